@@ -12,7 +12,7 @@ pub enum Error {
     InvalidName(&'static str),
     /// A command is longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
     TooLarge {
-        /// Its encoded length.
+        /// The command's encoded length.
         bytes: usize,
         /// The limit.
         limit: usize,

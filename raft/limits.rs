@@ -61,11 +61,13 @@ pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 pub const REPEATS_PROPOSALS: bool = cfg!(sim);
 /// The latest [generation](crate::state::generation) that this binary supports.
 pub const GENERATION: u32 = 8;
-/// How long a snapshot transfer, or a member that catches up after it, may make no progress before the leader gives it up.
+/// How long the leader waits for progress from a snapshot transfer, or from a member that is
+/// catching up after one, before it gives up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
 /// Maximum number of access keys and roles. Every core keeps them in memory.
 pub const KEYS_MAX: usize = 10_000;
-/// Maximum number of a key's pairs: its current one, and those in their grace periods.
+/// Maximum number of key pairs per access key, counting the current pair and the earlier pairs in
+/// their grace periods.
 pub const KEY_PAIRS_MAX: usize = 4;
 /// The length of a day in lifecycle rules, milliseconds. All members must be built with the same value.
 pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) {

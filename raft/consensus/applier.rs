@@ -64,7 +64,7 @@ impl Default for GenerationGuard {
 }
 
 impl GenerationGuard {
-    fn enter(&self, settings: &SettingsRecord) -> crate::Result<()> {
+    fn check_and_record(&self, settings: &SettingsRecord) -> crate::Result<()> {
         generation::require(settings.generation(), self.supported)?;
         (self.record)(settings.generation())
     }
@@ -125,10 +125,10 @@ impl AppliedState {
         if !cursor.0.is_empty() {
             return None;
         }
-        let [last, set_by] = ids;
+        let [last, membership_log_id] = ids;
         Some(AppliedState {
             last,
-            membership: StoredMembership::new(set_by, membership),
+            membership: StoredMembership::new(membership_log_id, membership),
         })
     }
 
@@ -210,7 +210,7 @@ impl ApplierHandle {
             .await
     }
 
-    /// Replaces all rows with those of a snapshot that was taken at `state`.
+    /// Replaces all rows with the rows of a snapshot that was taken at `state`.
     pub async fn install(
         &self,
         source: snapshot::Source,
@@ -231,8 +231,8 @@ impl ApplierHandle {
     }
 }
 
-/// Starts the apply thread of the node with these `drives`. `feeds` has one mailbox per core. A batch that never completes counts as a
-/// hang of its data directory.
+/// Starts the apply thread. `feeds` has one mailbox per core. A batch that never completes is
+/// reported to `drives` as a hang of the data directory.
 ///
 /// # Errors
 /// The thread can't be started, or the store can't be read.
@@ -244,7 +244,7 @@ pub fn start<K: Kv>(
     generation: GenerationGuard,
     on_fatal: OnFatal,
 ) -> crate::Result<(ApplierHandle, StoreContents)> {
-    let found = StoreContents::of(&kv.snapshot())?;
+    let contents = StoreContents::of(&kv.snapshot())?;
     let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
     let thread = ApplyThread {
@@ -252,14 +252,14 @@ pub fn start<K: Kv>(
         kv,
         feeds,
         progress,
-        applied: found.applied.clone(),
+        applied: contents.applied.clone(),
         applier: apply::Applier::new(),
         stats: stats.clone(),
         generation,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::Store(format!("can't start the apply thread: {error}")))?;
-    Ok((ApplierHandle { jobs, stats }, found))
+    Ok((ApplierHandle { jobs, stats }, contents))
 }
 
 struct ApplyThread<K> {
@@ -285,7 +285,7 @@ impl<K: Kv> ApplyThread<K> {
             return on_fatal(&error.to_string());
         }
         while let Some(job) = queue.recv().await {
-            let failed = match job {
+            let fatal_error = match job {
                 ApplyJob::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
                 ApplyJob::Persist(reply) => self.persist(reply, &on_fatal),
                 ApplyJob::Export(target, backup, reply) => {
@@ -297,7 +297,7 @@ impl<K: Kv> ApplyThread<K> {
                 }
                 ApplyJob::Clear(reply) => respond(self.clear(), reply),
             };
-            if let Some(error) = failed {
+            if let Some(error) = fatal_error {
                 on_fatal(&error.to_string());
                 return;
             }
@@ -323,7 +323,7 @@ impl<K: Kv> ApplyThread<K> {
         let encryption = read::encryption(&rows)?;
         self.progress.digests.load(&rows)?;
         let settings = read::settings(&rows)?;
-        self.generation.enter(&settings)?;
+        self.generation.check_and_record(&settings)?;
         self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
         for feed in &self.feeds {
@@ -381,7 +381,7 @@ impl<K: Kv> ApplyThread<K> {
         };
         let started = now();
         let disk = self.drives.system.clone();
-        let uses_disk = disk.watch(IoSource::Metadata);
+        let disk_watch = disk.watch(IoSource::Metadata);
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
         let mut batch = self.execute(entries, &mut updates)?;
@@ -392,9 +392,9 @@ impl<K: Kv> ApplyThread<K> {
         }
         self.progress.announce_batch(&updates, last.log_id.index);
         preemption_point().await;
-        let writing = now();
+        let write_started = now();
         self.kv.write(batch)?;
-        drop(uses_disk);
+        drop(disk_watch);
         if let Some((totals, changed)) = self.applier.census_changes() {
             self.progress.census.update(totals, changed);
         }
@@ -402,7 +402,7 @@ impl<K: Kv> ApplyThread<K> {
         preemption_point().await;
         self.record_stats(
             entries.len(),
-            writing.elapsed().as_micros(),
+            write_started.elapsed().as_micros(),
             started.elapsed().as_micros(),
         );
         // Send to core 0 last: it also waits for the reply to this batch, so one wake-up serves
@@ -463,7 +463,7 @@ impl<K: Kv> ApplyThread<K> {
                 let origin = Origin::of(id.to_bytes()).map(|(origin, _)| origin);
                 // The arrivals list only the shards that other nodes have written here.
                 let is_foreign = origin.is_some_and(|origin| origin.node != self.drives.node);
-                let arrived: SmallVec<[_; 2]> = shards
+                let arrived_shards: SmallVec<[_; 2]> = shards
                     .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
                     .collect();
                 let Some(outcome) = session.apply(command, &mut changes)? else {
@@ -471,12 +471,12 @@ impl<K: Kv> ApplyThread<K> {
                 };
                 for change in &changes {
                     if let Change::Settings(settings) = change {
-                        self.generation.enter(settings)?;
+                        self.generation.check_and_record(settings)?;
                     }
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
                 if !matches!(outcome, Outcome::Stale(_)) {
-                    for shard in &arrived {
+                    for shard in &arrived_shards {
                         self.drives.arrivals.remove(shard.drive, shard.stored_as);
                     }
                 }
@@ -497,16 +497,17 @@ impl<K: Kv> ApplyThread<K> {
         Ok(session.finish())
     }
 
-    fn record_stats(&self, entries: usize, write_us: u128, all_us: u128) {
+    fn record_stats(&self, entries: usize, write_us: u128, total_us: u128) {
         let entries = entries as u64;
         let write_us = u64::try_from(write_us).unwrap_or(u64::MAX);
         let stats = &self.stats;
         stats.batches.fetch_add(1, Ordering::Relaxed);
         stats.entries.fetch_add(entries, Ordering::Relaxed);
         stats.largest_batch.fetch_max(entries, Ordering::Relaxed);
-        stats
-            .busy_us
-            .fetch_add(u64::try_from(all_us).unwrap_or(u64::MAX), Ordering::Relaxed);
+        stats.busy_us.fetch_add(
+            u64::try_from(total_us).unwrap_or(u64::MAX),
+            Ordering::Relaxed,
+        );
         stats
             .longest_write_us
             .fetch_max(write_us, Ordering::Relaxed);
@@ -528,8 +529,8 @@ impl<K: Kv> ApplyThread<K> {
         source: snapshot::Source,
         expected: &AppliedState,
     ) -> crate::Result<AppliedState> {
-        self.applied = snapshot::install(&*self.kv, source, |found| {
-            if found != expected {
+        self.applied = snapshot::install(&*self.kv, source, |snapshot_state| {
+            if snapshot_state != expected {
                 // The log would resume at a different entry from the last one applied to the rows.
                 return Err(crate::Error::Corrupt {
                     what: "snapshot",
@@ -537,7 +538,7 @@ impl<K: Kv> ApplyThread<K> {
                 });
             }
             for core in 0..self.feeds.len() {
-                self.progress.announce(core, found.last_index());
+                self.progress.announce(core, snapshot_state.last_index());
             }
             Ok(())
         })?;
@@ -561,7 +562,8 @@ impl<K: Kv> ApplyThread<K> {
 pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let applied = AppliedState::read(&kv.snapshot())?;
     // The receiver is dropped, so updates are discarded.
-    let feeds = vec![mailbox(1).0];
+    let (feed, _) = mailbox(1);
+    let feeds = vec![feed];
     let progress = Arc::new(Progress::new(1));
     let applier = apply::Applier::new();
     let stats = Arc::default();
@@ -584,9 +586,9 @@ pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
 
 /// Replies to a job; returns the error, if there was one.
 fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error> {
-    let failed = result.as_ref().err().cloned();
+    let error = result.as_ref().err().cloned();
     let _ = reply.send(result);
-    failed
+    error
 }
 
 fn thread_ended() -> io::Error {

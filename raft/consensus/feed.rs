@@ -17,9 +17,10 @@ use crate::state::command::Outcome;
 use crate::state::record::SettingsRecord;
 use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};
 
-/// The initial and maximum interval for polling the cores' progress. An update takes about 50 µs, but a core that is
-/// still opening its segments may take minutes.
-const CHECK_INTERVALS: (Duration, Duration) = (Duration::from_micros(50), Duration::from_millis(1));
+/// The initial interval for polling the cores' progress. An update takes about 50 µs.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_micros(50);
+/// The maximum interval. A core that is still opening its segments may take minutes to catch up.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A message from apply to one core, in log order.
 #[derive(Debug)]
@@ -66,7 +67,7 @@ pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
     applied: AtomicU64,
-    /// The last announced index with a change that every core caches, such as that of a bucket.
+    /// The last announced index with a change that every core caches, such as a changed bucket.
     broadcast: AtomicU64,
     /// How often a caller was told that the outcome of its command is unknown.
     unknown_outcomes: AtomicU64,
@@ -116,7 +117,7 @@ impl Progress {
         self.unknown_outcomes.fetch_add(1, Ordering::Release);
     }
 
-    /// Returns the number of such commands since the node started.
+    /// Returns how many commands have had an unknown outcome since the node started.
     pub fn unknown_outcomes(&self) -> u64 {
         self.unknown_outcomes.load(Ordering::Acquire)
     }
@@ -133,10 +134,10 @@ impl Progress {
 
     /// Waits until the store holds all entries up to `index`.
     pub async fn wait_for(&self, index: u64) {
-        let (mut interval, longest) = CHECK_INTERVALS;
+        let mut interval = FIRST_POLL_INTERVAL;
         while self.applied() < index {
             sleep(interval).await;
-            interval = (interval * 2).min(longest);
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 
@@ -175,10 +176,10 @@ impl Progress {
     /// used afterwards.
     pub async fn wait(&self) {
         let announced = self.announced();
-        let (mut interval, longest) = CHECK_INTERVALS;
+        let mut interval = FIRST_POLL_INTERVAL;
         while !self.reached(&announced) {
             sleep(interval).await;
-            interval = (interval * 2).min(longest);
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
     }
 

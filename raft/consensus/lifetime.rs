@@ -20,7 +20,8 @@ impl CancellationToken {
         CancellationToken(Some(Arc::default()))
     }
 
-    /// Ends the lifetime of this token's commands. One that a leader has already received may still take effect.
+    /// Ends the lifetime of this token's commands. A command that a leader has already received may
+    /// still take effect.
     pub fn cancel(&self) {
         if let Some(is_cancelled) = &self.0 {
             is_cancelled.store(true, Ordering::Relaxed);

@@ -53,7 +53,8 @@ use crate::{Error, Result};
 const SUBMIT_MAILBOX: usize = 8192;
 /// Interval between checks of whether openraft has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that starts asks for a new read index if it has not applied the log up to the last one after this long.
+/// How long a starting node waits to apply the log up to a read index before it requests a new
+/// index.
 const READ_INDEX_RENEWAL: Duration = Duration::from_secs(5);
 /// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
 /// can connect.
@@ -368,13 +369,14 @@ impl NodeInit {
             .await
             .map_err(|error| raft_error(&error))?;
         if self.config.founds && !is_initialized {
-            found_group(&raft, &self.config.member.address).await?;
+            bootstrap_group(&raft, &self.config.member.address).await?;
         }
         // The only voter need not wait for an election timeout.
         if is_initialized && raft.is_only_voter() {
+            let with_pre_vote = false;
             raft.group
                 .trigger()
-                .elect(false)
+                .elect(with_pre_vote)
                 .await
                 .map_err(|error| raft_error(&error))?;
         }
@@ -405,14 +407,14 @@ impl NodeInit {
             .await
             .map_err(open_failed)?;
         let contents = log_contents(&wal, &self.store);
-        let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
-        match start {
+        let action = reconcile::decide(&contents, &self.store, self.config.node_id)?;
+        match action {
             StartAction::New if self.config.resyncs => {}
             StartAction::New => may_found.await?,
             StartAction::ClearStore => self.applier.clear().await.map_err(open_failed)?,
             StartAction::Apply => {}
         }
-        if start == StartAction::New {
+        if action == StartAction::New {
             let evidence = Evidence::NoLog {
                 is_founder: self.config.node_id == FOUNDER,
                 founds: self.config.founds,
@@ -447,7 +449,7 @@ fn raft_error(error: &dyn std::fmt::Display) -> Error {
 }
 
 /// Founds a group whose only voter is this node.
-async fn found_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
+async fn bootstrap_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
     let members = BTreeMap::from([(
         *id,
         BasicNode {
@@ -567,7 +569,7 @@ impl Node {
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
     pub(super) async fn read_barrier(&self) -> Result<()> {
         let RunningNode { raft, monitor, .. } = &*self.0;
-        let mut lowest = u64::MAX;
+        let mut lowest_index = u64::MAX;
         loop {
             raft.group
                 .metrics()
@@ -580,10 +582,13 @@ impl Node {
             if may_read && let Some(index) = monitor.test_quorum().await {
                 // Every index obtained during this call is valid. Wait for the lowest, because a
                 // new leader's log may never reach its predecessor's index.
-                lowest = lowest.min(index);
-                if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest))
-                    .await
-                    .is_ok()
+                lowest_index = lowest_index.min(index);
+                if timeout(
+                    READ_INDEX_RENEWAL,
+                    raft.shared.progress.wait_for(lowest_index),
+                )
+                .await
+                .is_ok()
                 {
                     return Ok(());
                 }

@@ -1,5 +1,5 @@
-//! Examines and rewrites the log and the metadata store of a node that does not run: the check for damage before a start, and
-//! the recovery of a cluster that has lost its quorum for good.
+//! Examines and rewrites the log and the metadata store of a stopped node. Used to check for damage
+//! before a start, and to recover a cluster that has permanently lost its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -68,7 +68,8 @@ impl Tail {
         Ok(kinds)
     }
 
-    /// Applies all entries to the store that they were read for, whether they were committed or not.
+    /// Applies all entries, committed or not. `kv` must be the store that was given to
+    /// [`read_tail`].
     ///
     /// # Errors
     /// The store fails, or an entry cannot be applied.

@@ -155,8 +155,8 @@ impl Proposal {
     /// # Errors
     /// The entry is corrupt, or needs a later version of this program.
     pub fn take_commands(&self) -> Result<Commands> {
-        let kept = self.decoded().take();
-        kept.map_or_else(|| decode(&self.0.bytes), Ok)
+        let cached_commands = self.decoded().take();
+        cached_commands.map_or_else(|| decode(&self.0.bytes), Ok)
     }
 }
 

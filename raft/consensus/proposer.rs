@@ -148,7 +148,8 @@ impl Entry {
         }
     }
 
-    /// Returns the earliest deadline of its commands; `None` if all were replaced.
+    /// Returns the earliest deadline of the entry's commands; `None` if all were replaced by
+    /// no-ops.
     fn deadline(&self) -> Option<Instant> {
         self.waiters
             .iter()
@@ -156,21 +157,24 @@ impl Entry {
             .min()
     }
 
-    /// Takes out the commands whose lifetime has ended. If a leader may have accepted the entry, they are replaced; otherwise
-    /// they are removed, and their waiters are returned.
+    /// Withdraws the commands whose lifetime has ended. If a leader may have accepted the entry,
+    /// each becomes a [`Noop`]. Otherwise they are removed, and their waiters are returned.
     fn withdraw_ended(&mut self, maybe_accepted: bool) -> Vec<Waiter> {
         let now = now();
         if !self.waiters.iter().any(|waiter| waiter.has_ended(now)) {
             return Vec::new();
         }
-        let before = self
+        let old_commands = self
             .proposal
             .take_commands()
             .expect("this node has encoded the entry")
             .commands;
         let mut commands = Vec::new();
-        let mut removed = Vec::new();
-        for (command, mut waiter) in before.into_iter().zip(std::mem::take(&mut self.waiters)) {
+        let mut removed_waiters = Vec::new();
+        for (command, mut waiter) in old_commands
+            .into_iter()
+            .zip(std::mem::take(&mut self.waiters))
+        {
             if !waiter.has_ended(now) {
                 commands.push(command);
                 self.waiters.push(waiter);
@@ -183,11 +187,11 @@ impl Entry {
                 waiter.lifetime = None;
                 self.waiters.push(waiter);
             } else {
-                removed.push(waiter);
+                removed_waiters.push(waiter);
             }
         }
         self.proposal = Proposal::of(unix_ms(), commands);
-        removed
+        removed_waiters
     }
 }
 
@@ -289,15 +293,15 @@ async fn gather(
     {
         gathered.push(first);
     }
-    let wanted = pacer.target_records().min(ENTRY_COMMANDS);
-    let more = async {
-        while gathered.len() < wanted
+    let target_len = pacer.target_records().min(ENTRY_COMMANDS);
+    let fill_batch = async {
+        while gathered.len() < target_len
             && let Some(next) = submissions.recv().await
         {
             gathered.push(next);
         }
     };
-    let _ = timeout(pacer.time_left(), more).await;
+    let _ = timeout(pacer.time_left(), fill_batch).await;
     while gathered.len() < ENTRY_COMMANDS
         && let Some(next) = submissions.try_recv()
     {

@@ -82,17 +82,17 @@ impl Readers {
         &self,
         mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
-        let mut held: Option<Snapshot> = None;
+        let mut held_snapshot: Option<Snapshot> = None;
         loop {
-            let next = move |fresh| {
-                let snapshot = held.unwrap_or(fresh);
+            let run_chunk = move |fresh_snapshot| {
+                let snapshot = held_snapshot.unwrap_or(fresh_snapshot);
                 Ok(match chunk(&View(&*snapshot))? {
-                    Some(found) => ControlFlow::Break(found),
+                    Some(output) => ControlFlow::Break(output),
                     None => ControlFlow::Continue((chunk, Some(snapshot))),
                 })
             };
-            (chunk, held) = match self.scans.run(next).await? {
-                ControlFlow::Break(found) => return Ok(found),
+            (chunk, held_snapshot) = match self.scans.run(run_chunk).await? {
+                ControlFlow::Break(output) => return Ok(output),
                 ControlFlow::Continue(paused) => paused,
             };
         }
@@ -111,20 +111,21 @@ impl Readers {
             .await
     }
 
-    /// Like [`Readers::background`], but on the view `held` if there is one. Also returns the view.
+    /// Like [`Readers::background`], but reads from `held_snapshot` if it is given. Also returns
+    /// the snapshot that was read.
     ///
     /// # Errors
     /// `chunk` fails, or the thread has stopped.
     pub async fn background_in<T: Send + 'static>(
         &self,
-        held: Option<Snapshot>,
+        held_snapshot: Option<Snapshot>,
         chunk: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(Snapshot, T)> {
         self.background
-            .run(move |fresh| {
-                let snapshot = held.unwrap_or(fresh);
-                let found = chunk(&View(&*snapshot))?;
-                Ok((snapshot, found))
+            .run(move |fresh_snapshot| {
+                let snapshot = held_snapshot.unwrap_or(fresh_snapshot);
+                let output = chunk(&View(&*snapshot))?;
+                Ok((snapshot, output))
             })
             .await
     }

@@ -126,28 +126,28 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
             }
         };
     };
-    let at = applied.index;
+    let applied_index = applied.index;
     if log_is_missing {
         return Err(refused(format!(
-            "the metadata store ends at entry {at}, but the log is missing"
+            "the metadata store ends at entry {applied_index}, but the log is missing"
         )));
     }
-    if let Some(purged) = log.purged.filter(|purged| purged.index > at) {
+    if let Some(purged) = log.purged.filter(|purged| purged.index > applied_index) {
         return Err(refused(format!(
-            "the metadata store ends at entry {at}, but the log begins after entry {}",
+            "the metadata store ends at entry {applied_index}, but the log begins after entry {}",
             purged.index
         )));
     }
     let end = log.last.map(|last| last.index);
-    if end < Some(at) {
-        let alone = store.applied.membership.membership().voter_ids().eq([id]);
-        return if alone {
+    if end < Some(applied_index) {
+        let is_only_voter = store.applied.membership.membership().voter_ids().eq([id]);
+        return if is_only_voter {
             engine::reach!("log-ends-before-the-store");
             let end = end.map_or("before its first entry".to_owned(), |end| {
                 format!("at entry {end}")
             });
             Err(refused(format!(
-                "the metadata store ends at entry {at}, but the log ends {end}"
+                "the metadata store ends at entry {applied_index}, but the log ends {end}"
             )))
         } else {
             Ok(StartAction::Apply)
@@ -155,15 +155,21 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
     }
     if log.at_applied != Some(applied) {
         return Err(refused(format!(
-            "the metadata store and the log differ at entry {at}"
+            "the metadata store and the log differ at entry {applied_index}"
         )));
     }
     engine::reach!(
         "start-with-the-log-purged-to-the-mark",
         log.purged == Some(applied)
     );
-    engine::reach!("start-with-all-of-the-log-applied", end == Some(at));
-    engine::reach!("start-applies-the-rest-of-the-log", end > Some(at));
+    engine::reach!(
+        "start-with-all-of-the-log-applied",
+        end == Some(applied_index)
+    );
+    engine::reach!(
+        "start-applies-the-rest-of-the-log",
+        end > Some(applied_index)
+    );
     Ok(StartAction::Apply)
 }
 

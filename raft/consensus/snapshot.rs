@@ -41,7 +41,7 @@ impl<T: Read + Seek + Send> Stream for T {}
 const MAGIC: &[u8; 8] = b"HWSN\x01\0\0\0";
 /// Maximum length of a key or a value, bytes: a version of 10,000 parts takes less.
 const MAX_FIELD_BYTES: usize = 8 << 20;
-/// All keys lie in the range from the first of these (inclusive) to the second (exclusive).
+/// All keys lie in the range `FIRST_KEY..END_OF_KEYS`.
 const FIRST_KEY: &[u8] = &[0];
 const END_OF_KEYS: &[u8] = &[0xff];
 const NAME: &str = "snapshot";
@@ -113,8 +113,8 @@ pub(crate) fn export_backup(
     export(&rows, target)
 }
 
-/// Replaces all rows of a store with those of a stream, and returns their applied state. `accept` is called with that
-/// state before anything changes, and may reject it.
+/// Replaces all rows of a store with the rows of a stream, and returns their applied state.
+/// `accept` is called with that state before anything changes, and may reject it.
 ///
 /// # Errors
 /// The stream is damaged or not accepted (then nothing was changed), or the store fails.
@@ -132,12 +132,13 @@ pub fn install<K: Kv>(
 /// Verifies a whole stream, and returns its applied state. Blocks.
 ///
 /// # Errors
-/// Those of [`summary`].
+/// As for [`summary`].
 pub fn verify(source: &mut Source) -> Result<AppliedState> {
     AppliedState::read(&summary(source)?.snapshot())
 }
 
-/// Verifies a whole stream, and returns its rows of the cluster's state and of the census. Blocks.
+/// Verifies a whole stream, and returns a store with only its cluster state and census rows.
+/// Blocks.
 ///
 /// # Errors
 /// The stream is damaged, or of a later generation.

@@ -49,12 +49,12 @@ impl Metadata {
         if let Ok(outcome) = timeout(time_limit, &mut outcome).await {
             return outcome.unwrap_or(Err(Error::OutcomeUnknown));
         }
-        let bytes = self.0.bytes.clone();
+        let byte_store = self.0.bytes.clone();
         spawn(async move {
             // Apply does not release the blob of a stale command, and the caller no longer waits
             // to delete it, so its shards are orphans.
             if let Ok(Ok(Outcome::Stale(_))) = outcome.await {
-                for drive in bytes.drives() {
+                for drive in byte_store.drives() {
                     drive.disk().note_orphans();
                 }
             }
@@ -109,10 +109,10 @@ impl Metadata {
     ) -> Result<Outcome> {
         let data_id = blob.header.data_id;
         let drive = self.0.bytes.drive(drive);
-        let found = drive
+        let drive_and_home = drive
             .as_ref()
             .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
-        let (drive, home) = found.ok_or(Error::Unavailable("the drive is missing"))?;
+        let (drive, home) = drive_and_home.ok_or(Error::Unavailable("the drive is missing"))?;
         let _writers = (home.writer(), self.0.writers.enter());
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored
@@ -174,12 +174,12 @@ impl Metadata {
 
     /// Locates this node's only shard of a blob, if that shard is the whole blob and this core owns its store.
     fn locate_here(&self, blob: &BlobRecord) -> Option<LocatedShard> {
-        let mut local = blob
+        let mut local_shards = blob
             .shards()
             .filter(|shard| shard.drive.node() == self.0.incarnation.node);
         let is_whole = blob.size <= SMALL_BLOB_BYTES as u64 || blob.drives.len() <= 1;
-        let shard = local.next()?;
-        if !is_whole || local.next().is_some() {
+        let shard = local_shards.next()?;
+        if !is_whole || local_shards.next().is_some() {
             return None;
         }
         let drive = self

@@ -22,9 +22,9 @@ use crate::state::record::{
 pub struct BucketState {
     /// The bucket.
     pub record: BucketRecord,
-    /// Its usage and quota.
+    /// The bucket's usage and quota.
     pub usage: UsageRecord,
-    /// The lifecycle job's progress in it.
+    /// The lifecycle job's progress in the bucket.
     pub progress: Option<LifecycleProgress>,
 }
 
@@ -47,7 +47,7 @@ impl Metadata {
     pub async fn known_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
         match self.cached_bucket(name) {
             None => self.bucket(name).await,
-            known => Ok(known),
+            cached_record => Ok(cached_record),
         }
     }
 
@@ -60,19 +60,19 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn local_bucket(&self, name: &str) -> Result<Option<Arc<BucketRecord>>> {
-        if let Some(known) = self.cached_bucket(name) {
-            return Ok(Some(known));
+        if let Some(cached_record) = self.cached_bucket(name) {
+            return Ok(Some(cached_record));
         }
         if crate::state::key::check_bucket(name).is_err() {
             return Ok(None);
         }
         self.0.buckets.borrow_mut().begin_read(name.as_bytes());
-        let owned = name.to_owned();
-        let found = self
-            .read_local(move |view| read::bucket(view, &owned))
+        let owned_name = name.to_owned();
+        let read_result = self
+            .read_local(move |view| read::bucket(view, &owned_name))
             .await;
         let mut buckets = self.0.buckets.borrow_mut();
-        match found {
+        match read_result {
             Ok((index, record)) => {
                 Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new)))))
             }
@@ -83,7 +83,8 @@ impl Metadata {
         }
     }
 
-    /// Returns a bucket's usage and quota, after a read barrier. A bucket that does not exist is not counted.
+    /// Returns a bucket's usage and quota, after a read barrier. If the bucket does not exist, the
+    /// record's `is_counted` is false.
     ///
     /// # Errors
     /// No leader responds, or the store can't be read.
@@ -109,17 +110,17 @@ impl Metadata {
     ) -> Result<Vec<(String, UsageRecord)>> {
         let end = last.map_or_else(|| key::prefix_end(key::USAGES), after_usage_row);
         let mut next = Some(after_usage_row(after));
-        let mut found = Vec::new();
+        let mut quotas = Vec::new();
         while let Some(start) = next {
             let end = end.clone();
             let (_, (rows, resume)) = self
                 .read_local(move |view| scan_uncounted_quotas(view, &start, &end))
                 .await?;
-            found.extend(rows);
-            next = if found.len() < max { resume } else { None };
+            quotas.extend(rows);
+            next = if quotas.len() < max { resume } else { None };
         }
-        found.truncate(max);
-        Ok(found)
+        quotas.truncate(max);
+        Ok(quotas)
     }
 
     /// Returns the clock that the lifecycle job last saved.
@@ -143,39 +144,50 @@ impl Metadata {
         &self,
         mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
-        let mut held = None;
+        let mut held_snapshot = None;
         loop {
-            let next = move |view: &View<'_>| Ok((chunk(view)?, chunk));
-            let (view, (found, paused)) = self.0.readers.background_in(held, next).await?;
-            match found {
-                Some(found) => return Ok(found),
-                None => (chunk, held) = (paused, Some(view)),
+            // The closure moves to the reader thread, and is handed back with its result.
+            let run_chunk = move |view: &View<'_>| Ok((chunk(view)?, chunk));
+            let (snapshot, (output, next_chunk)) = self
+                .0
+                .readers
+                .background_in(held_snapshot, run_chunk)
+                .await?;
+            match output {
+                Some(output) => return Ok(output),
+                None => {
+                    chunk = next_chunk;
+                    held_snapshot = Some(snapshot);
+                }
             }
         }
     }
 
-    /// Returns the next buckets after the name `after`; none after the last.
+    /// Returns the next page of buckets after the name `after`; empty if no buckets are left.
     ///
     /// # Errors
     /// The store can't be read.
     pub async fn bucket_states(&self, after: &str) -> Result<Vec<BucketState>> {
-        let mut paused = (after.to_owned(), Cursor::default());
-        // Jobs poll this, and must not wait behind the scans of other jobs. A chunk costs as much as one of ListBuckets.
+        let mut position = (after.to_owned(), Cursor::default());
+        // Jobs poll this, so it uses the point readers and does not wait behind other jobs' scans.
+        // A chunk costs as much as a ListBuckets chunk.
         loop {
             let chunk = move |view: &View<'_>| {
-                let page = list::buckets(view, "", &paused.0, JOB_BATCH, &mut paused.1)?;
+                let (marker, cursor) = &mut position;
+                let page = list::buckets(view, "", marker, JOB_BATCH, cursor)?;
                 let Some((buckets, _)) = page else {
-                    return Ok((None, paused));
+                    return Ok((None, position));
                 };
                 let states: Result<Vec<BucketState>> = buckets
                     .into_iter()
                     .map(|record| bucket_state(view, record))
                     .collect();
-                Ok((Some(states?), paused))
+                Ok((Some(states?), position))
             };
-            match self.read_local(chunk).await?.1 {
+            let (_, output) = self.read_local(chunk).await?;
+            match output {
                 (Some(page), _) => return Ok(page),
-                (None, rest) => paused = rest,
+                (None, next_position) => position = next_position,
             }
         }
     }
@@ -254,18 +266,18 @@ impl Metadata {
 type QuotaChunk = (Vec<(String, UsageRecord)>, Option<Vec<u8>>);
 
 fn scan_uncounted_quotas(view: &View<'_>, start: &[u8], end: &[u8]) -> Result<QuotaChunk> {
-    let mut found = Vec::new();
+    let mut quotas = Vec::new();
     let resume = ScanBudget::default().scan(view, start, end, &mut |row, value| {
         let record = UsageRecord::from_row(value)?;
         if !record.is_counted && record.quota != Quota::default() {
-            found.push((
+            quotas.push((
                 String::from_utf8_lossy(&row[key::USAGES.len()..]).into_owned(),
                 record,
             ));
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok((found, resume))
+    Ok((quotas, resume))
 }
 
 /// Returns the first row key after a bucket's usage row.

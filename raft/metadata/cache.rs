@@ -21,6 +21,13 @@ struct InFlightRead<V> {
     invalid_before: u64,
 }
 
+/// What to do with a cached entry that has the same log index as a new value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnSameIndex {
+    Replace,
+    Keep,
+}
+
 /// A size-bounded cache whose entries are versioned by log index.
 pub struct Cache<V> {
     entries: LruCache<CacheEntry<V>>,
@@ -56,26 +63,27 @@ impl<V> Cache<V> {
 
     /// Looks up a key. Returns `None` on a miss, and `Some(None)` if the key is known to be absent.
     pub fn get(&mut self, key: &[u8]) -> Option<Option<Arc<V>>> {
-        let found = self.entries.get(key);
-        match found {
+        let entry = self.entries.get(key);
+        match entry {
             Some(_) => self.stats.hits += 1,
             None => self.stats.misses += 1,
         }
-        found.map(|(value, _)| value)
+        entry.map(|(value, _)| value)
     }
 
-    /// Stores a value that is valid at log index `index`, unless the cached entry has a higher index. An entry with the
-    /// same index is replaced only if `overwrite` is set.
-    fn store(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64, overwrite: bool) {
+    /// Stores a value that is valid at log index `index`, unless the cached entry has a higher
+    /// index.
+    fn store(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64, on_same_index: OnSameIndex) {
         if index < self.epoch {
             return;
         }
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
         self.entries
-            .insert(key, (value, index), bytes, |(_, present)| {
-                let newer = *present < index || (overwrite && *present == index);
-                engine::reach!("stale-row-not-cached", !newer);
-                newer
+            .insert(key, (value, index), bytes, |(_, cached_index)| {
+                let is_newer = *cached_index < index
+                    || (on_same_index == OnSameIndex::Replace && *cached_index == index);
+                engine::reach!("stale-row-not-cached", !is_newer);
+                is_newer
             });
     }
 
@@ -92,7 +100,7 @@ impl<V> Cache<V> {
         {
             reading.update = Some((index, value.clone()));
         }
-        self.store(key, value, index, true);
+        self.store(key, value, index, OnSameIndex::Replace);
     }
 
     /// Forgets a key's value, because it changed at log index `index`. A read in flight may still return the old value, since
@@ -104,7 +112,7 @@ impl<V> Cache<V> {
         // Keep a newer value: it includes the change, and its index rejects the older updates
         // that are still to come.
         self.entries
-            .remove_if(key, |(_, present)| *present <= index);
+            .remove_if(key, |(_, cached_index)| *cached_index <= index);
     }
 
     /// Registers a store read of a key. Call it before the read is sent.
@@ -122,9 +130,13 @@ impl<V> Cache<V> {
         }
     }
 
-    /// Ends a read and returns the key's current value. `found` is the log index of the state that was read and the
+    /// Ends a read and returns the key's current value. `read_result` is the log index of the state that was read and the
     /// value in it, or `None` if the read failed.
-    pub fn end_read(&mut self, key: &[u8], found: Option<(u64, Option<Arc<V>>)>) -> Option<Arc<V>> {
+    pub fn end_read(
+        &mut self,
+        key: &[u8],
+        read_result: Option<(u64, Option<Arc<V>>)>,
+    ) -> Option<Arc<V>> {
         let invalid_before = self
             .in_flight
             .get(key)
@@ -139,17 +151,17 @@ impl<V> Cache<V> {
                 .remove(key)
                 .and_then(|reading| reading.update),
         };
-        let (index, value) = found?;
-        if let Some((updated, value)) = update
-            && updated >= index
+        let (index, value) = read_result?;
+        if let Some((update_index, value)) = update
+            && update_index >= index
             // The update may precede an invalidation in the same batch, which the read includes.
-            && (updated, index) != (invalid_before, invalid_before)
+            && !(update_index == invalid_before && index == invalid_before)
         {
             engine::reach!("update-won-over-a-read");
             return value;
         }
         if index >= invalid_before {
-            self.store(key, value.clone(), index, false);
+            self.store(key, value.clone(), index, OnSameIndex::Keep);
         }
         value
     }

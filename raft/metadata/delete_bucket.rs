@@ -1,9 +1,9 @@
 //! Implements DeleteBucket. The emptiness check runs outside apply, because an emptied bucket may hold millions of
 //! tombstones.
 //!
-//! The proposer commits a fence in the bucket's record, scans the bucket, and includes it in its delete command. Any
-//! new version or upload clears the fence, and apply then refuses the delete. A fence blocks nothing, so a proposer that
-//! crashes leaves nothing to clean up.
+//! The proposer commits a fence in the bucket's record, scans the bucket, and includes the fence in
+//! its delete command. Any new version or upload clears the fence, and apply then refuses the
+//! delete. A fence blocks nothing, so a proposer that crashes leaves nothing to clean up.
 
 use super::{ListQuery, Metadata};
 use crate::Result;
@@ -50,7 +50,7 @@ impl Metadata {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
-        // Concurrent deletes share the first one's fence.
+        // Concurrent deletes share the fence that was set first.
         let Some(bucket) = self.bucket(name).await? else {
             return Ok(Outcome::NoSuchBucket);
         };
@@ -97,8 +97,9 @@ impl Metadata {
                     .commit(CommandKind::DeleteBucket(delete).under(authority.cloned()))
                     .await?
                 {
-                    // The uploads have more parts than one command deletes. Apply has read 20,000 rows to find that out, so
-                    // the refusal must not be repeatable: abort them one by one, and try again.
+                    // The uploads have more parts than one command may delete. Apply has read
+                    // 20,000 rows to find that out, which a client must not be able to trigger
+                    // repeatedly. Abort the uploads one by one, and try again.
                     Outcome::BucketNotEmpty => {}
                     outcome => return Ok(outcome),
                 }

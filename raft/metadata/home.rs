@@ -27,15 +27,15 @@ thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Calls `with` with the cache key of an object.
-fn with_cache_key<T>(bucket: &str, key: &str, with: impl FnOnce(&[u8]) -> T) -> T {
+/// Calls `use_key` with the cache key of an object.
+fn with_cache_key<T>(bucket: &str, key: &str, use_key: impl FnOnce(&[u8]) -> T) -> T {
     SCRATCH.with(|scratch| {
         let mut bytes = scratch.borrow_mut();
         bytes.clear();
         bytes.extend_from_slice(bucket.as_bytes());
         bytes.push(0);
         bytes.extend_from_slice(key.as_bytes());
-        with(&bytes)
+        use_key(&bytes)
     })
 }
 
@@ -89,7 +89,7 @@ impl Metadata {
             self.0.core,
             "commands are committed on their home core"
         );
-        // The caller's core may have learned of the generation before this one.
+        // The caller's core may have seen the new generation before this core has.
         if kind.generation() > self.generation().max(self.0.progress.generation()) {
             engine::reach!("command-awaits-the-upgrade");
             return Err(Error::UpgradeIncomplete(kind.generation()));
@@ -148,13 +148,13 @@ impl Metadata {
         let entry = with_cache_key(name.bucket(), name.key(), |key| {
             self.0.rows.borrow_mut().get(key)
         });
-        let known = entry.flatten()?;
+        let cached_version = entry.flatten()?;
         let is_selected = match selector {
             Selector::Current(_) => true,
-            Selector::Null(_) => known.null_version,
-            Selector::Id(id) => known.version_id == *id && !known.null_version,
+            Selector::Null(_) => cached_version.null_version,
+            Selector::Id(id) => cached_version.version_id == *id && !cached_version.null_version,
         };
-        is_selected.then_some(known)
+        is_selected.then_some(cached_version)
     }
 
     /// Returns the selected version of a key whose home is this core. The requesting core must have passed the read
@@ -181,8 +181,8 @@ impl Metadata {
             if !keeps_versions {
                 return Ok(None);
             }
-        } else if let Some(known) = self.cached(name, selector) {
-            return Ok(Some(known));
+        } else if let Some(cached_version) = self.cached(name, selector) {
+            return Ok(Some(cached_version));
         }
         let bucket = bucket.to_owned();
         let key = key.to_owned();
@@ -196,20 +196,22 @@ impl Metadata {
     async fn current(&self, name: Name<'_>) -> Result<Option<Arc<VersionRecord>>> {
         let bucket = name.bucket();
         let key = name.key();
-        if let Some(known) = with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().get(key)) {
-            return Ok(known);
+        if let Some(cached_version) =
+            with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().get(key))
+        {
+            return Ok(cached_version);
         }
         with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
-        let found = self
+        let read_result = self
             .0
             .readers
             .read(move |view| read::current(view, Name::new(&owned_bucket, &owned_key)?))
             .await;
         with_cache_key(bucket, key, |key| {
             let mut rows = self.0.rows.borrow_mut();
-            match found {
+            match read_result {
                 Ok((index, version)) => {
                     Ok(rows.end_read(key, Some((index, version.map(Arc::new)))))
                 }
@@ -342,8 +344,9 @@ impl Metadata {
             let now = now();
             let expired: Vec<PendingCommand> = {
                 let mut pending = self.0.pending.borrow_mut();
-                let expired =
-                    pending.extract_if(|_, pending| pending.give_up_at.is_some_and(|at| at < now));
+                let expired = pending.extract_if(|_, pending| {
+                    pending.give_up_at.is_some_and(|deadline| deadline < now)
+                });
                 expired.map(|(_, pending)| pending).collect()
             };
             for pending in expired {

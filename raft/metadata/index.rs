@@ -56,26 +56,26 @@ impl Metadata {
     /// The store can't be read. The scan cannot be continued then.
     pub async fn next_entries(&self, cursor: &mut IndexCursor) -> Result<Option<Vec<IndexEntry>>> {
         let node = cursor.node;
-        let held = cursor.view.take();
+        let held_view = cursor.view.take();
         let Some(start) = cursor.next.clone() else {
             return Ok(None);
         };
-        let last = key::index_of_partition(PARTITIONS);
+        let index_end = key::index_of_partition(PARTITIONS);
         // A held view serves only the rest of its partition.
-        let end = if held.is_some() {
+        let end = if held_view.is_some() {
             key::index_of_partition(key::partition_in_index(&start) + 1)
         } else {
-            last.clone()
+            index_end.clone()
         };
-        let after = (end != last).then(|| end.clone());
+        let next_partition = (end != index_end).then(|| end.clone());
         let chunk = move |view: &View<'_>| {
             index::entries(view, (&start, &end), ScanBudget::default(), |group| {
                 has_shard_on(group, node)
             })
         };
-        let (view, (entries, next)) = self.0.readers.background_in(held, chunk).await?;
+        let (view, (entries, next)) = self.0.readers.background_in(held_view, chunk).await?;
         cursor.view = next.is_some().then_some(view);
-        cursor.next = next.or(after);
+        cursor.next = next.or(next_partition);
         Ok(Some(entries))
     }
 
@@ -155,7 +155,8 @@ impl Metadata {
     /// # Errors
     /// The store can't be read.
     pub async fn scrubs(&self) -> Result<BTreeMap<u16, ScrubRecord>> {
-        Ok(self.0.readers.read(|view| read::scrubs(view)).await?.1)
+        let (_, scrubs) = self.0.readers.read(|view| read::scrubs(view)).await?;
+        Ok(scrubs)
     }
 
     /// Reads some of the blobs that parts and versions reference, from the row `start` on, or from the beginning if that is
@@ -184,8 +185,8 @@ fn referenced_blobs(
     start: &[u8],
 ) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
     let mut blobs = Vec::new();
-    let seen_last = start.split_last().map(|(_, last)| key::decode(last));
-    if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = seen_last {
+    let previous_row = start.split_last().map(|(_, last)| key::decode(last));
+    if let Some(Ok(RowKey::Newest(name) | RowKey::Version(name, _))) = previous_row {
         // Since the previous batch, an older version in a row not yet scanned may have become this key's newest.
         let mut newest = read::newest_row(reader, name)?.unwrap_or_default();
         if let Some(blob) = newest.blobs.pop() {
@@ -195,14 +196,14 @@ fn referenced_blobs(
     let mut rows = 0;
     let mut next = None;
     reader.scan_with_tombstones(start, &[TAG_VERSION_PART + 1], &mut |row, value| {
-        let found = match key::decode(row)? {
+        let row_blob = match key::decode(row)? {
             _ if value.is_empty() => None,
             RowKey::Part(..) => Some(PartRecord::from_row(value)?.blob),
             RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?.blobs.pop(),
             RowKey::VersionPart(..) => Some(BlobRecord::from_row(value)?),
             _ => None,
         };
-        if let Some(blob) = found {
+        if let Some(blob) = row_blob {
             blobs.push((row.to_vec(), blob));
         }
         rows += 1;

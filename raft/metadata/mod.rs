@@ -436,8 +436,8 @@ impl Metadata {
     /// would create a reference cycle.
     pub fn watch_members(&self, watcher: impl Fn(&[Member], &SettingsRecord) + 'static) {
         watcher(&self.members(), &self.settings());
-        let first = self.0.members_watcher.set(Box::new(watcher)).is_ok();
-        debug_assert!(first, "a members watcher is already set");
+        let was_unset = self.0.members_watcher.set(Box::new(watcher)).is_ok();
+        debug_assert!(was_unset, "a members watcher is already set");
     }
 
     fn set_members(&self, members: Arc<Vec<Member>>) {
@@ -481,7 +481,8 @@ impl Metadata {
     /// # Errors
     /// No leader responds, or the store can't be read.
     pub async fn recoveries(&self) -> Result<Vec<crate::state::record::RecoveryRecord>> {
-        Ok(self.read_store(|view| read::recoveries(view)).await?.1)
+        let (_, recoveries) = self.read_store(|view| read::recoveries(view)).await?;
+        Ok(recoveries)
     }
 
     /// Returns this core's view of the access keys.
@@ -499,12 +500,14 @@ impl Metadata {
         self.settings().generation()
     }
 
-    /// Reads the state of the CA's rotation from this node's rows. Call [`Metadata::read_barrier`] first for the current one.
+    /// Reads the state of the CA's rotation from this node's rows, which may lag behind the
+    /// leader's. Call [`Metadata::read_barrier`] first to get the current state.
     ///
     /// # Errors
     /// The store can't be read.
     pub async fn local_ca(&self) -> Result<CaRecord> {
-        Ok(self.0.readers.read(|view| read::ca(view)).await?.1)
+        let (_, ca) = self.0.readers.read(|view| read::ca(view)).await?;
+        Ok(ca)
     }
 
     fn set_settings(&self, settings: SettingsRecord) {
@@ -575,8 +578,8 @@ impl Metadata {
         chunk: impl FnMut(&reader_pool::View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {
         self.read_barrier().await?;
-        let found = self.0.readers.scan(chunk).await?;
-        self.publish(found).await
+        let output = self.0.readers.scan(chunk).await?;
+        self.after_cores_catch_up(output).await
     }
 
     /// Reads this node's applied state without a read barrier, then waits until every core has caught up with that
@@ -586,14 +589,14 @@ impl Metadata {
         &self,
         read: impl FnOnce(&reader_pool::View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
-        let found = self.0.readers.read(read).await?;
-        self.publish(found).await
+        let output = self.0.readers.read(read).await?;
+        self.after_cores_catch_up(output).await
     }
 
     /// Returns the result of a store read once every core has caught up with it.
-    async fn publish<T>(&self, found: T) -> Result<T> {
+    async fn after_cores_catch_up<T>(&self, output: T) -> Result<T> {
         self.wait_for_cores().await?;
-        Ok(found)
+        Ok(output)
     }
 
     /// Waits until every core has processed all updates announced so far.
@@ -624,10 +627,10 @@ impl Metadata {
     ) -> Result<Option<Arc<UploadRecord>>> {
         let bucket = bucket.to_owned();
         let key = key.to_owned();
-        let found = self
+        let (_, upload) = self
             .read_store(move |view| read::upload(view, Name::new(&bucket, &key)?, id))
             .await?;
-        Ok(found.1.map(Arc::new))
+        Ok(upload.map(Arc::new))
     }
 
     /// Returns the state of an upload; see [`read::upload_state`].

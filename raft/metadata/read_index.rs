@@ -32,8 +32,8 @@ impl Metadata {
     /// Makes this core request read indexes from the leader on behalf of all cores. Call it on the Raft core.
     pub fn set_read_index_source(&self, node: &Node) {
         let raft = node.raft().clone();
-        let first = self.0.read_index_queue.raft.set(raft).is_ok();
-        debug_assert!(first, "the read index source is already set");
+        let was_unset = self.0.read_index_queue.raft.set(raft).is_ok();
+        debug_assert!(was_unset, "the read index source is already set");
     }
 
     /// Waits until this node has applied every write that any node acknowledged before this call.
@@ -76,8 +76,9 @@ impl Metadata {
         Error::OutcomeUnknown
     }
 
-    /// Call this after dropping a future that may have waited for a command, and before reporting that to anyone. Once it
-    /// returns, after [`ABANDON_WAIT`], the command takes effect before every later command and read, or never.
+    /// Waits for [`ABANDON_WAIT`], after which an abandoned command either takes effect before
+    /// every later command and read, or never does. Call this after dropping a future that may have
+    /// been waiting for a command, and before reporting the failure.
     pub async fn abandon_commands(&self) {
         sleep(ABANDON_WAIT).await;
         self.give_up();
@@ -98,14 +99,14 @@ impl Metadata {
     /// Requests read indexes until no reads are waiting. Reads that arrive while a request is in flight must wait for
     /// the next request.
     async fn fetch_read_indexes(self) {
-        let waiting = &self.0.read_index_queue;
+        let queue = &self.0.read_index_queue;
         loop {
-            let reads = waiting.reads.take();
+            let reads = queue.reads.take();
             if reads.is_empty() {
-                waiting.in_flight.set(false);
+                queue.in_flight.set(false);
                 return;
             }
-            let index = match waiting.raft.get() {
+            let index = match queue.raft.get() {
                 Some(raft) => raft.read_index().await,
                 None => match self.call(0, CoreRequest::ReadIndex).await {
                     Some(CoreReply::Index(index)) => index,

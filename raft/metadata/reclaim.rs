@@ -21,7 +21,8 @@ use crate::state::record::{Bytes16, ReclaimEntry, ReleasedBlob};
 
 /// How long to wait for a batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of blobs queued in memory; those beyond it are found by reading the store's queue again.
+/// Maximum number of blobs queued in memory. Further blobs are found by reading the store's queue
+/// again.
 const MAX_QUEUED: usize = if cfg!(any(sim, test)) { 8 } else { 100_000 };
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -78,7 +79,8 @@ impl Queue {
 }
 
 impl Metadata {
-    /// Starts deleting this core's unreferenced blobs, beginning with those left by earlier incarnations.
+    /// Starts deleting this core's unreferenced blobs, beginning with the backlog of earlier
+    /// incarnations.
     pub fn start_reclaim(&self, reclaimer: Reclaimer) {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
@@ -125,14 +127,14 @@ impl Metadata {
     async fn reclaim_backlog(&self, reclaimer: &Reclaimer) -> Result<()> {
         let mut after = None;
         loop {
-            let (found, next) = self.queued_in_store(after).await?;
-            let mine: Vec<_> = found
+            let (entries, next) = self.queued_in_store(after).await?;
+            let local_entries: Vec<_> = entries
                 .into_iter()
-                .filter(|released| self.is_mine(&released.blob))
+                .filter(|released| self.may_hold_shards(&released.blob))
                 .collect();
-            if !mine.is_empty() {
+            if !local_entries.is_empty() {
                 engine::reach!("reclaim-queue-refilled-from-the-store");
-                self.reclaim(mine, reclaimer).await?;
+                self.reclaim(local_entries, reclaimer).await?;
             }
             let Some(row) = next else { return Ok(()) };
             after = Some(row);
@@ -152,7 +154,7 @@ impl Metadata {
         rows.sort_unstable();
         rows.dedup();
         let data_ids = reclaimer(batch.into_iter().map(|released| released.blob).collect()).await;
-        let all_gone = data_ids.len() == requested;
+        let all_deleted = data_ids.len() == requested;
         if !data_ids.is_empty() {
             let node = self.0.incarnation.node.into();
             self.commit_here(CommandKind::Reclaimed(Reclaimed {
@@ -162,9 +164,9 @@ impl Metadata {
             }))
             .await?;
         }
-        engine::reach!("blobs-not-reclaimed", !all_gone);
+        engine::reach!("blobs-not-reclaimed", !all_deleted);
         // Blobs that were not deleted stay in the store's queue and are retried later.
-        if all_gone {
+        if all_deleted {
             Ok(())
         } else {
             Err(crate::Error::Unavailable("blobs could not be deleted"))
@@ -172,22 +174,23 @@ impl Metadata {
     }
 
     /// Whether this core may hold shards of a released blob.
-    fn is_mine(&self, blob: &ReleasedBlob) -> bool {
+    fn may_hold_shards(&self, blob: &ReleasedBlob) -> bool {
         blob.is_held_by(self.0.incarnation.node)
             && u16::try_from(blob.partition)
                 .is_ok_and(|partition| home_core(partition, self.0.cores) == self.0.core)
     }
 
-    /// Removes a removed member from the store's queue: it will never confirm that it has deleted its shards.
+    /// Marks a removed member's shards as reclaimed in the store's queue, because that member will
+    /// never confirm their deletion.
     ///
     /// # Errors
     /// The store can't be read, or a command fails.
     pub async fn reclaim_for_removed(&self, node: u16) -> Result<()> {
         let mut after = None;
         loop {
-            let (mut found, next) = self.queued_in_store(after).await?;
-            found.retain(|released| released.blob.is_held_by(node));
-            let (mut rows, data_ids): (Vec<_>, Vec<_>) = found
+            let (mut entries, next) = self.queued_in_store(after).await?;
+            entries.retain(|released| released.blob.is_held_by(node));
+            let (mut rows, data_ids): (Vec<_>, Vec<_>) = entries
                 .iter()
                 .map(|released| (released.row, released.blob.data_id))
                 .unzip();

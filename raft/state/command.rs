@@ -184,34 +184,35 @@ pub enum CommandKind {
 
 /// What a kind of command declares about itself, beside its definition.
 pub(crate) trait CommandSpec {
-    /// Returns the [generation](super::generation) that a member must support to execute it.
+    /// Returns the [generation](super::generation) that a member must support to execute the
+    /// command.
     fn generation(&self) -> u32;
 
-    /// Returns what it changes.
+    /// Returns what the command changes.
     fn scope(&self) -> Scope<'_>;
 
     /// Says what a client or an operator has asked for, as in "delete the bucket photos". Returns
     /// `None` for the cluster's own housekeeping.
     fn describe(&self) -> Option<String>;
 
-    /// Executes it, and appends what the cores must learn to `changes`.
+    /// Executes the command, and appends what the cores must learn to `changes`.
     fn apply<R: Reader>(
         self,
         session: &mut Session<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome>;
 
-    /// Whether S3 requests make it, so that [`Authorised`] can carry it.
+    /// Whether S3 requests make this command, so that [`Authorised`] can carry it.
     fn is_s3_write(&self) -> bool {
         false
     }
 
-    /// Returns false if one of its enumerations has a value of a later release.
+    /// Returns false if an enumeration in the command has a value from a later release.
     fn is_known(&self) -> bool {
         true
     }
 
-    /// Returns the blob that was written for it. Once the command is executed, the blob is
+    /// Returns the blob that was written for the command. Once the command is executed, the blob is
     /// referenced or released, unless the outcome is [`Outcome::Stale`].
     fn new_blob(&self) -> Option<&BlobRecord> {
         None

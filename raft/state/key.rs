@@ -300,14 +300,15 @@ pub fn credential(name: &str) -> Vec<u8> {
 ///
 /// # Panics
 ///
-/// If `prefix` is empty or all 0xff. No row's prefix is: each starts with a tag.
+/// If `prefix` is empty or all 0xff. That cannot happen for a row's prefix, which starts with a
+/// tag.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
-    let keep = prefix
+    let last_index = prefix
         .iter()
         .rposition(|&byte| byte != 0xff)
         .expect("a row starts with a tag below 0xff");
-    let mut end = prefix[..=keep].to_vec();
-    end[keep] += 1;
+    let mut end = prefix[..=last_index].to_vec();
+    end[last_index] += 1;
     end
 }
 

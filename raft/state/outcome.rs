@@ -42,7 +42,7 @@ pub enum Outcome {
     NoSuchBucket,
     /// Refused: the bucket exists.
     BucketAlreadyExists {
-        /// It belongs to the requester.
+        /// Whether the bucket belongs to the requester.
         same_owner: bool,
     },
     /// Refused: the bucket holds versions.
@@ -79,16 +79,16 @@ pub enum Outcome {
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.
     InvalidPart {
-        /// Its number.
+        /// The part's number.
         number: u32,
     },
     /// Refused: the part numbers are not in ascending order.
     InvalidPartOrder,
     /// Refused: a part other than the last is below 5 MiB.
     EntityTooSmall {
-        /// Its number.
+        /// The part's number.
         number: u32,
-        /// Its size, bytes.
+        /// The part's size, bytes.
         size: u64,
     },
     /// Refused: the parts add up to more than the maximum object size.
@@ -99,7 +99,7 @@ pub enum Outcome {
     SizeMismatch,
     /// The node is a member.
     Joined {
-        /// Its number.
+        /// The member's number.
         number: u16,
     },
     /// Refused: the node may not join.

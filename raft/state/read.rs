@@ -66,11 +66,11 @@ pub(crate) fn version_row(
         Selector::Null(_) => Ok(newest),
         // The null version has an id too, but clients cannot address it by that id.
         Selector::Id(id) => {
-            let found = match newest.filter(|newest| newest.version_id == id) {
+            let version = match newest.filter(|newest| newest.version_id == id) {
                 Some(newest) => Some(newest),
                 None => record(reader, &name.version(id))?,
             };
-            Ok(found.filter(|version| !version.null_version))
+            Ok(version.filter(|version| !version.null_version))
         }
     }
 }
@@ -203,19 +203,19 @@ pub fn incarnation(reader: &impl Reader, node: u16) -> Result<Option<Incarnation
 
 /// Returns each node's latest incarnation number, by node number.
 pub fn incarnations(reader: &impl Reader) -> Result<BTreeMap<u16, u32>> {
-    let mut out = BTreeMap::new();
+    let mut incarnations = BTreeMap::new();
     reader.scan(
         key::INCARNATIONS,
         &key::prefix_end(key::INCARNATIONS),
         &mut |row, value| {
-            out.insert(
+            incarnations.insert(
                 node_number(row, key::INCARNATIONS)?,
                 IncarnationRecord::from_row(value)?.incarnation,
             );
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    Ok(out)
+    Ok(incarnations)
 }
 
 /// Parses the node number that follows `prefix` in a row key.
@@ -226,34 +226,34 @@ fn node_number(row: &[u8], prefix: &[u8]) -> Result<u16> {
 
 /// The cluster's members by number, including those that were removed.
 pub fn members(reader: &impl Reader) -> Result<Vec<Member>> {
-    let mut out = Vec::new();
+    let mut members = Vec::new();
     reader.scan(
         key::MEMBERS,
         &key::prefix_end(key::MEMBERS),
         &mut |row, value| {
             let number = node_number(row, key::MEMBERS)?;
-            out.push(Member {
+            members.push(Member {
                 number,
                 record: MemberRecord::from_row(value)?,
             });
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    Ok(out)
+    Ok(members)
 }
 
 /// Reads all access keys and roles, by name.
 pub fn keys(reader: &impl Reader) -> Result<Vec<KeyRecord>> {
-    let mut out = Vec::new();
+    let mut keys = Vec::new();
     reader.scan(
         &[key::TAG_CREDENTIAL],
         &[key::TAG_CREDENTIAL + 1],
         &mut |_, value| {
-            out.push(KeyRecord::from_row(value)?);
+            keys.push(KeyRecord::from_row(value)?);
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    Ok(out)
+    Ok(keys)
 }
 
 /// Reads the cluster's settings.
@@ -267,7 +267,7 @@ pub fn recoveries(reader: &impl Reader) -> Result<Vec<super::record::RecoveryRec
     Ok(row.unwrap_or_default().recoveries)
 }
 
-/// Reads the description of a backup; `None` in any other rows.
+/// Reads the description of a backup; `None` if the rows do not come from a backup.
 pub fn backup(reader: &impl Reader) -> Result<Option<super::record::BackupRecord>> {
     record(reader, key::BACKUP)
 }
@@ -279,19 +279,19 @@ pub fn ca(reader: &impl Reader) -> Result<super::record::CaRecord> {
 
 /// Reads the saved progress of each node's scrub, by node number.
 pub fn scrubs(reader: &impl Reader) -> Result<BTreeMap<u16, ScrubRecord>> {
-    let mut out = BTreeMap::new();
+    let mut scrubs = BTreeMap::new();
     reader.scan(
         key::SCRUBS,
         &key::prefix_end(key::SCRUBS),
         &mut |row, value| {
-            out.insert(
+            scrubs.insert(
                 node_number(row, key::SCRUBS)?,
                 ScrubRecord::from_row(value)?,
             );
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    Ok(out)
+    Ok(scrubs)
 }
 
 /// Reads the cluster's encryption settings; `None` if encryption is off.
@@ -306,7 +306,7 @@ pub fn reclaim_queue(
     after: Option<Bytes16>,
     max: usize,
 ) -> Result<(Vec<ReclaimEntry>, Option<Bytes16>)> {
-    let mut out = Vec::new();
+    let mut entries = Vec::new();
     let mut tombstones = 0;
     let mut next = None;
     let start = after.map_or(vec![key::TAG_RECLAIM], |id| {
@@ -319,18 +319,18 @@ pub fn reclaim_queue(
         if value.is_empty() {
             tombstones += 1;
         } else {
-            out.extend(
+            entries.extend(
                 ReclaimRecord::from_row(value)?
                     .blobs
                     .into_iter()
                     .map(|blob| ReclaimEntry { row, blob }),
             );
         }
-        if out.len() + tombstones >= max {
+        if entries.len() + tombstones >= max {
             next = Some(row);
             return Ok(ControlFlow::Break(()));
         }
         Ok(ControlFlow::Continue(()))
     })?;
-    Ok((out, next))
+    Ok((entries, next))
 }

@@ -48,18 +48,18 @@ impl Digests {
         let checksum = u64::from(crc32c(entry));
         let mut digests = self.lock();
         if let Some(leader) = leader
-            && let Some(&own) = digests.iter().rfind(|own| own.index <= leader.index)
+            && let Some(&own) = digests.iter().rfind(|digest| digest.index <= leader.index)
             && let Verdict::Stale(cause) = judge(Evidence::Digests { own, leader })
         {
             return Err(Error::stale(cause));
         }
-        let before = digests.back().map_or(0, |last| last.hash);
+        let previous_hash = digests.back().map_or(0, |last| last.hash);
         if digests.len() == MAX_DIGESTS {
             digests.pop_front();
         }
         digests.push_back(DigestRecord {
             index,
-            hash: mix64(mix64(before ^ index) ^ checksum),
+            hash: mix64(mix64(previous_hash ^ index) ^ checksum),
         });
         Ok(())
     }

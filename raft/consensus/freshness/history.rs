@@ -51,7 +51,7 @@ pub struct History {
     /// The directory is new or a copy, and has not caught up with the cluster since.
     #[prost(bool, tag = "3")]
     pub unconfirmed: bool,
-    /// Why the directory is stale; empty unless it is known to be.
+    /// Why the directory is stale; empty if it is not known to be stale.
     #[prost(string, tag = "4")]
     pub stale: String,
 }

@@ -17,7 +17,7 @@
 //! | F8  | peer connects   | it knows a committed start that the history lacks               | stale       |
 //! | F9  | peer connects   | it knows an acknowledged entry that the log lacks               | stale       |
 //! | F10 | peer connects   | it knows a later membership, and this node is the only voter    | stale       |
-//! | F11 | peer connects   | F8 or F9 from a stranger, while known members may still answer  | disputed    |
+//! | F11 | peer connects   | F8 or F9 from an unknown peer, while members may still answer   | disputed    |
 //! | F12 | peer connects   | F8 or F9, but the quorum confirms this incarnation              | disputed    |
 //! | F13 | peer connects   | none of these                                                   | fresh       |
 //! | F14 | leader appends  | its log contradicts an entry that this node knows as committed  | stale       |
@@ -108,9 +108,10 @@ pub struct OwnState<'a> {
 pub enum Verdict {
     /// There is no sign that the directory is stale.
     Fresh,
-    /// It may be stale without proof. The node stays out of Raft until enough voters have answered.
+    /// The directory may be stale, but there is no proof. The node stays out of Raft until enough
+    /// voters have answered.
     Unconfirmed,
-    /// A peer's claim that it is stale is not believed. The peer is refused.
+    /// A peer claims that the directory is stale. This node rejects the claim and refuses the peer.
     Disputed(Dispute),
     /// The process ends, and later starts are refused.
     Stale(Cause),
@@ -210,8 +211,8 @@ fn contradiction(claim: PeerClaim, own: OwnState<'_>) -> Option<Cause> {
     {
         return Some(Cause::RanElsewhere(claim.incarnation));
     }
-    // An incarnation that has applied its own start has every entry committed before it, and loses
-    // none. A node that resynchronises has given its log up on purpose.
+    // An incarnation that has applied its own start holds every entry committed before that start.
+    // A resynchronising node has discarded its log on purpose.
     if own.log_index < claim.acknowledged && !own.has_started && !own.resyncs {
         return Some(Cause::ShortLog {
             log_index: own.log_index,

@@ -23,12 +23,13 @@ pub struct Clocks(BTreeMap<u64, (u64, Instant)>);
 /// The cluster's time at one moment, milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClusterTime {
-    /// The median of the voters' clocks. With two middle clocks it is the later, so that a slow clock shortens no new
-    /// retention.
+    /// The median of the voters' clocks. With an even number of clocks, the later of the two middle
+    /// clocks is used, so that a slow clock cannot shorten a new retention.
     pub at_ms: u64,
     /// A time that a quorum of the voters' clocks has passed; 0 without a quorum of recent readings.
     pub passed_ms: u64,
-    /// How far this node's clock is ahead of the median, negative if behind. 0 for both of two middle clocks.
+    /// How far this node's clock is ahead of the median, negative if behind. With an even number of
+    /// clocks, both middle clocks have a skew of 0.
     pub skew_ms: i64,
     /// Like `skew_ms`, but each of two middle clocks is compared with the other, since either may be wrong.
     pub possible_skew_ms: i64,
@@ -40,14 +41,21 @@ impl Clocks {
         self.0.insert(member, (unix_ms, now));
     }
 
-    /// Returns the clocks of the `voters` whose readings are at most `age` old, earliest first.
-    fn sorted(&self, voters: &BTreeSet<u64>, age: Duration, now: Instant) -> SmallVec<[u64; 5]> {
+    /// Returns the clocks of the `voters` whose readings are at most `max_age` old, earliest first.
+    fn sorted(
+        &self,
+        voters: &BTreeSet<u64>,
+        max_age: Duration,
+        now: Instant,
+    ) -> SmallVec<[u64; 5]> {
         let readings = voters
             .iter()
             .filter_map(|voter| self.0.get(voter))
-            .filter(|(_, at)| now - *at <= age);
+            .filter(|(_, arrived_at)| now - *arrived_at <= max_age);
         let mut clocks: SmallVec<_> = readings
-            .map(|(unix_ms, at)| unix_ms.saturating_add((now - *at).as_millis() as u64))
+            .map(|(unix_ms, arrived_at)| {
+                unix_ms.saturating_add((now - *arrived_at).as_millis() as u64)
+            })
             .collect();
         clocks.sort_unstable();
         clocks
@@ -62,16 +70,16 @@ impl Clocks {
             .unwrap_or(0)
     }
 
-    /// Returns the cluster time at member `own`, whose clock shows `own_ms`. `voters` has two sets during joint
+    /// Returns the cluster time at member `own_id`, whose clock shows `own_ms`. `voters` has two sets during joint
     /// consensus.
     pub fn time(
         &mut self,
-        own: u64,
+        own_id: u64,
         own_ms: u64,
         voters: &[BTreeSet<u64>],
         now: Instant,
     ) -> ClusterTime {
-        self.record(own, own_ms, now);
+        self.record(own_id, own_ms, now);
         let passed_ms = voters
             .iter()
             .map(|voters| self.passed_by_quorum(voters, now))
@@ -82,20 +90,26 @@ impl Clocks {
             .last()
             .map(|voters| self.sorted(voters, Duration::MAX, now))
             .unwrap_or_default();
-        let (early, late) = match clocks.len() {
+        let (lower_median, upper_median) = match clocks.len() {
             0 => (own_ms, own_ms),
             count => (clocks[(count - 1) / 2], clocks[count / 2]),
         };
-        let at_ms = if own_ms.saturating_sub(late) < TRANSIT_MS {
-            late.max(own_ms)
+        let at_ms = if own_ms.saturating_sub(upper_median) < TRANSIT_MS {
+            upper_median.max(own_ms)
         } else {
-            late
+            upper_median
         };
-        let other_ms = if own_ms <= early { late } else { early };
+        let other_ms = if own_ms <= lower_median {
+            upper_median
+        } else {
+            lower_median
+        };
         ClusterTime {
             at_ms,
             passed_ms,
-            skew_ms: own_ms.wrapping_sub(own_ms.clamp(early, late)).cast_signed(),
+            skew_ms: own_ms
+                .wrapping_sub(own_ms.clamp(lower_median, upper_median))
+                .cast_signed(),
             possible_skew_ms: own_ms.wrapping_sub(other_ms).cast_signed(),
         }
     }

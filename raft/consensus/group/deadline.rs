@@ -21,7 +21,7 @@ use super::message::ClockReading;
 const READING_TTL: Duration = Duration::from_secs(10);
 /// The longest pause that one reading can add to this node's clock. It exceeds every deadline, and
 /// keeps a faulty peer from overflowing the sum.
-const LOST_MAX: Duration = Duration::from_secs(3600);
+const MAX_PAUSE: Duration = Duration::from_secs(3600);
 
 /// This node's monotonic time, plus the time for which its clock is known to have stood still.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +40,8 @@ struct Bound {
 /// The members' monotonic clocks, and the deadlines of the entries that this node has appended as the leader.
 #[derive(Default)]
 pub struct Deadlines {
-    lost: Duration,
+    /// The total time for which this node's clock is known to have stood still.
+    lost_time: Duration,
     bounds: BTreeMap<u64, Bound>,
     /// The number of unresolved entries for each deadline.
     appended: BTreeMap<SteadyTime, usize>,
@@ -49,7 +50,7 @@ pub struct Deadlines {
 impl Deadlines {
     /// Converts a time of this node's monotonic clock.
     pub fn steady(&self, now: Instant) -> SteadyTime {
-        SteadyTime(now + self.lost)
+        SteadyTime(now + self.lost_time)
     }
 
     /// Records the reading in a member's response to a request that was sent at `sent`.
@@ -62,27 +63,30 @@ impl Deadlines {
     ) {
         self.detect_pause(member, reading, now);
         let checked = self.steady(now);
-        let new = Bound {
+        let new_bound = Bound {
             process: reading.process,
             reading: Instant(reading.nanos),
             at: sent,
             checked,
         };
-        let bound = self.bounds.entry(member).or_insert(new);
+        let bound = self.bounds.entry(member).or_insert(new_bound);
         // A slow response gives a loose bound, so the tighter one is kept.
-        if bound.process != new.process || new.reading_at(checked) < bound.reading_at(checked) {
-            *bound = new;
+        if bound.process != new_bound.process
+            || new_bound.reading_at(checked) < bound.reading_at(checked)
+        {
+            *bound = new_bound;
         }
         bound.checked = checked;
     }
 
-    /// Compares a reading that has just arrived with its bound. If it is later, this node's clock has lost the difference.
+    /// Compares a new reading with the member's bound. A reading beyond the bound shows that this
+    /// node's clock stood still, so the difference is added to the lost time.
     pub fn detect_pause(&mut self, member: u64, reading: ClockReading, now: Instant) {
         if let Some(bound) = self.bounds.get(&member)
             && bound.process == reading.process
         {
-            let lost = Instant(reading.nanos) - bound.reading_at(self.steady(now));
-            self.lost = self.lost.saturating_add(lost.min(LOST_MAX));
+            let lost_time = Instant(reading.nanos) - bound.reading_at(self.steady(now));
+            self.lost_time = self.lost_time.saturating_add(lost_time.min(MAX_PAUSE));
         }
     }
 

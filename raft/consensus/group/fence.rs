@@ -69,15 +69,15 @@ impl Fence {
     /// # Errors
     /// The history can't be read, or says that the directory is stale.
     pub fn open(dir: PathBuf, resyncs: bool, on_fatal: OnFatal) -> Result<Fence> {
-        let found = History::read(&dir).map_err(|error| disk_failed(&error))?;
+        let stored_history = History::read(&dir).map_err(|error| disk_failed(&error))?;
         let verdict = judge(Evidence::Start {
-            history: found.as_ref(),
+            history: stored_history.as_ref(),
             resyncs,
         });
         if let Verdict::Stale(cause) = verdict {
             return Err(Error::stale(cause));
         }
-        let mut history = found.unwrap_or_default();
+        let mut history = stored_history.unwrap_or_default();
         history.unconfirmed = verdict == Verdict::Unconfirmed;
         let knows_starts = !resyncs || history.has_served();
         let is_catching_up = Cell::new(resyncs);
@@ -208,8 +208,9 @@ impl Fence {
         io::Error::other(error)
     }
 
-    /// Ends the process with `error` if it has not started. Once it has, the cluster's generation cannot rise above its own, so
-    /// only a faulty peer sends data that is too new.
+    /// Ends the process with `error`, unless this incarnation's start has been applied. After that,
+    /// the cluster's generation cannot rise above the generation that this node supports, so only a
+    /// faulty peer sends data that is too new.
     pub fn stop_unless_started(&self, error: &Error) {
         if self.started().is_none() {
             (self.on_fatal)(&error.to_string());

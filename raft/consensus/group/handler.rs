@@ -62,8 +62,16 @@ struct HandlerState {
     /// Held while a chunk is handled, so that pipelined chunks are written in order, and no chunk
     /// is handled during an installation.
     spooling: Semaphore,
-    /// The number and the leader of the last complete snapshot, and the response to it, which may have been lost.
-    installed: Cell<Option<(u64, Vote, SnapshotAck)>>,
+    /// The last snapshot that was received in full.
+    installed: Cell<Option<InstalledSnapshot>>,
+}
+
+/// An installed snapshot, remembered in case the leader has missed the acknowledgement.
+#[derive(Clone, Copy)]
+struct InstalledSnapshot {
+    number: u64,
+    leader: Vote,
+    ack: SnapshotAck,
 }
 
 /// What the latest leader's append requests have said.
@@ -139,7 +147,7 @@ impl RpcHandler {
             .borrow_watched()
             .membership_config
             .log_id();
-        let mut own = OwnState {
+        let mut own_state = OwnState {
             history: history.as_ref(),
             log_index: last_log.max(raft.shared.progress.applied()),
             membership: membership.map(|id| id.index),
@@ -149,17 +157,18 @@ impl RpcHandler {
             may_hear_members: fence.is_open() || self.0.started.elapsed() < MEMBERS_WAIT,
             is_confirmed_by_quorum: false,
         };
-        let mut verdict = judge(Evidence::Peer(claim, own));
+        let mut verdict = judge(Evidence::Peer(claim, own_state));
         // The quorum's view costs a read of the store, so it is fetched only if it can matter.
-        if matches!(verdict, Verdict::Stale(_)) && !own.is_only_voter && self.is_current() {
-            own.is_confirmed_by_quorum =
+        if matches!(verdict, Verdict::Stale(_)) && !own_state.is_only_voter && self.is_current() {
+            own_state.is_confirmed_by_quorum =
                 fence.started() == Some(self.last_seen(raft.id as u16).await?.nonce);
-            verdict = judge(Evidence::Peer(claim, own));
+            verdict = judge(Evidence::Peer(claim, own_state));
         }
         self.enforce(verdict).await
     }
 
-    /// Fails unless the verdict lets this node go on with the peer. Ends the process if it is stale.
+    /// Fails unless the verdict lets this node talk to the peer. Ends the process if the data
+    /// directory is stale.
     async fn enforce(&self, verdict: Verdict) -> io::Result<()> {
         match verdict {
             Verdict::Fresh | Verdict::Unconfirmed => Ok(()),
@@ -307,7 +316,7 @@ impl RpcHandler {
         for id in ids {
             let agrees = committed
                 .iter()
-                .all(|own| validate::can_share_log(Some(id), *own));
+                .all(|committed_id| validate::can_share_log(Some(id), *committed_id));
             if !agrees {
                 let verdict = judge(Evidence::LeaderContradicts(id.index));
                 return Box::pin(self.enforce(verdict)).await;
@@ -342,7 +351,7 @@ impl RpcHandler {
         Ok(reply)
     }
 
-    /// Checks a request against the earlier ones of its leader, and records what it says.
+    /// Checks a request against its leader's earlier requests, and records its claims.
     fn record_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let monitor = &self.0.monitor;
         let mut leader = self.0.leader.borrow_mut();
@@ -387,7 +396,8 @@ impl RpcHandler {
         let is_allowed = kind == RpcKind::PreVote || shared.fence.allows_vote(&request.vote);
         if is_early || !is_allowed || !shared.fence.allows_log(request.last_log_id) {
             let vote = group.metrics().borrow_watched().vote;
-            return Ok(VoteResponse::new(vote, None, false).into());
+            let is_granted = false;
+            return Ok(VoteResponse::new(vote, None, is_granted).into());
         }
         let response = match kind {
             RpcKind::PreVote => group.pre_vote(request).await,
@@ -408,8 +418,12 @@ impl RpcHandler {
         let vote = Vote::from(chunk.vote);
         validate::sender(from, SenderRole::Leader, &vote, None)?;
         self.check_leader(&vote, []).await?;
-        let _turn = self.0.spooling.acquire(1).await;
-        if let Some((number, leader, ack)) = self.0.installed.get()
+        let _permit = self.0.spooling.acquire(1).await;
+        if let Some(InstalledSnapshot {
+            number,
+            leader,
+            ack,
+        }) = self.0.installed.get()
             && number == chunk.number
             && leader == vote
         {
@@ -436,12 +450,12 @@ impl RpcHandler {
                 _ => Ok(ack),
             };
         }
-        let known = self
+        let transfer_in_progress = self
             .0
             .incoming
             .take()
             .filter(|incoming| incoming.matches(&chunk));
-        let mut incoming = match known {
+        let mut incoming = match transfer_in_progress {
             Some(incoming) => incoming,
             None => Incoming::begin(&chunk, &self.0.dir).await?,
         };
@@ -483,7 +497,11 @@ impl RpcHandler {
             vote: Some(installed.vote.into()),
             ..ack
         };
-        self.0.installed.set(Some((chunk.number, vote, ack)));
+        self.0.installed.set(Some(InstalledSnapshot {
+            number: chunk.number,
+            leader: vote,
+            ack,
+        }));
         Ok(ack)
     }
 }

@@ -73,11 +73,7 @@ async fn reconcile(
         return Ok(());
     };
     let is_up = |member: u64| {
-        let last = heartbeats.get(&member).copied().flatten();
-        member == raft.id
-            || last.is_some_and(|last| {
-                <runtime::Instant as openraft_rt::Instant>::now() - *last < UP_WITHIN
-            })
+        member == raft.id || is_recent(heartbeats.get(&member).copied().flatten().as_deref())
     };
     let caught_up = |member: u64| {
         let matched = replication.get(&member).copied().flatten();
@@ -94,7 +90,7 @@ async fn reconcile(
         let clock = outages
             .entry(member.number)
             .or_insert_with(|| OutageClock::resume(member.record.outage_ms, now()));
-        commands.extend(change_of(
+        commands.extend(observe_member(
             member,
             is_up(member.number.into()),
             may_vote(member.number),
@@ -116,25 +112,26 @@ async fn reconcile(
             Err(Error::OutcomeUnknown)
         };
     }
-    let mut staying = members.iter().filter(|member| member.record.is_counted());
-    let leader_stays = staying
+    let mut staying_members = members.iter().filter(|member| member.record.is_counted());
+    let leader_stays = staying_members
         .clone()
         .any(|member| u64::from(member.number) == raft.id);
     if !leader_stays
-        && let Some(next) =
-            staying.find(|member| may_vote(member.number) && caught_up(member.number.into()))
+        && let Some(successor) = staying_members
+            .find(|member| may_vote(member.number) && caught_up(member.number.into()))
     {
         engine::reach!("leaving-leader-hands-over");
         let handed_over = raft
             .group
             .trigger()
-            .transfer_leader(next.number.into())
+            .transfer_leader(successor.number.into())
             .await;
         return handed_over.map_err(|error| Error::Refused(error.to_string()));
     }
     let change = next_change(&members, membership, raft.id, caught_up);
-    if let Some((change, keeps_voters_as_learners)) = change {
+    if let Some(change) = change {
         engine::reach!("membership-changed");
+        let keeps_voters_as_learners = !matches!(change, Change::RemoveNodes(_));
         let changed = raft
             .group
             .change_membership(change, keeps_voters_as_learners)
@@ -144,8 +141,14 @@ async fn reconcile(
     Ok(())
 }
 
-/// Updates a member's clock, and returns the command that its record needs.
-fn change_of(
+/// Whether a member's last response to a heartbeat is recent enough for it to count as up.
+fn is_recent(last_response: Option<&runtime::Instant>) -> bool {
+    last_response
+        .is_some_and(|time| <runtime::Instant as openraft_rt::Instant>::now() - *time < UP_WITHIN)
+}
+
+/// Updates a member's outage clock, and returns the command that updates its record, if any.
+fn observe_member(
     member: &Member,
     is_up: bool,
     may_vote: bool,
@@ -160,7 +163,7 @@ fn change_of(
         _ => Observation::Up,
     };
     clock.observe(observation, now(), delay);
-    let to = match state {
+    let new_state = match state {
         MemberState::Active if clock.is_overdue(delay) => MemberState::Out,
         MemberState::Leaving if !may_vote => MemberState::Removed,
         MemberState::Out if is_up => MemberState::Active,
@@ -178,45 +181,44 @@ fn change_of(
     let change = ChangeMember {
         number: member.number.into(),
         from: member.record.state,
-        to: to.into(),
+        to: new_state.into(),
     };
     Some(CommandKind::ChangeMember(change))
 }
 
-/// Returns the next change towards the membership that the member records specify, and whether demoted voters stay as
-/// learners.
+/// Returns the next change towards the membership that the member records specify.
 fn next_change(
     members: &[Member],
     membership: &Membership,
     leader: u64,
     caught_up: impl Fn(u64) -> bool,
-) -> Option<(Change, bool)> {
-    let known: BTreeMap<u64, &BasicNode> = membership
+) -> Option<Change> {
+    let raft_nodes: BTreeMap<u64, &BasicNode> = membership
         .nodes()
         .map(|(number, node)| (*number, node))
         .collect();
-    let voting: BTreeSet<u64> = membership.voter_ids().collect();
-    let remaining: Vec<&Member> = members
+    let current_voters: BTreeSet<u64> = membership.voter_ids().collect();
+    let remaining_members: Vec<&Member> = members
         .iter()
         .filter(|member| member.record.state() != MemberState::Removed)
         .collect();
-    let joined: BTreeMap<u64, BasicNode> = remaining
+    let joined_nodes: BTreeMap<u64, BasicNode> = remaining_members
         .iter()
         .map(|member| raft_node(member))
-        .filter(|(number, _)| !known.contains_key(number))
+        .filter(|(number, _)| !raft_nodes.contains_key(number))
         .collect();
-    if !joined.is_empty() {
-        return Some((Change::AddNodes(joined), true));
+    if !joined_nodes.is_empty() {
+        return Some(Change::AddNodes(joined_nodes));
     }
-    let moved: BTreeMap<u64, BasicNode> = remaining
+    let moved_nodes: BTreeMap<u64, BasicNode> = remaining_members
         .iter()
         .map(|member| raft_node(member))
-        .filter(|(number, node)| known.get(number) != Some(&node))
+        .filter(|(number, node)| raft_nodes.get(number) != Some(&node))
         .collect();
-    if !moved.is_empty() {
-        return Some((Change::SetNodes(moved), true));
+    if !moved_nodes.is_empty() {
+        return Some(Change::SetNodes(moved_nodes));
     }
-    let candidates: Vec<Candidate<'_>> = remaining
+    let candidates: Vec<Candidate<'_>> = remaining_members
         .iter()
         // A leader that is leaving keeps its vote until another voter can take over.
         .filter(|member| member.record.is_counted() || u64::from(member.number) == leader)
@@ -224,7 +226,7 @@ fn next_change(
             number: member.number.into(),
             zone: &member.record.zone,
             host: &member.record.host,
-            is_voter: voting.contains(&member.number.into()),
+            is_voter: current_voters.contains(&member.number.into()),
             caught_up: caught_up(member.number.into()),
             is_out: matches!(
                 member.record.state(),
@@ -232,24 +234,25 @@ fn next_change(
             ),
         })
         .collect();
-    let chosen = voters(&candidates, leader);
-    if membership.get_joint_config().len() > 1 || chosen != voting {
+    let chosen_voters = voters(&candidates, leader);
+    if membership.get_joint_config().len() > 1 || chosen_voters != current_voters {
         // A change to voters without a live quorum could never be committed or undone.
-        let live = chosen
+        let live_voters = chosen_voters
             .iter()
             .filter(|voter| **voter == leader || caught_up(**voter))
             .count();
-        return (live > chosen.len() / 2).then_some((Change::ReplaceAllVoters(chosen), true));
+        return (live_voters > chosen_voters.len() / 2)
+            .then_some(Change::ReplaceAllVoters(chosen_voters));
     }
-    let removed: BTreeSet<u64> = known
+    let removed_nodes: BTreeSet<u64> = raft_nodes
         .into_keys()
         .filter(|number| {
-            !remaining
+            !remaining_members
                 .iter()
                 .any(|member| u64::from(member.number) == *number)
         })
         .collect();
-    (!removed.is_empty()).then_some((Change::RemoveNodes(removed), false))
+    (!removed_nodes.is_empty()).then_some(Change::RemoveNodes(removed_nodes))
 }
 
 /// Returns a member's id and address in openraft's form.
@@ -298,7 +301,7 @@ mod tests {
         use MemberState::{Active, Removed};
         let two = [member(1, "a", Active), member(2, "b", Active)];
         let change = |members: &[Member], now: &Membership, caught_up: bool| {
-            next_change(members, now, 1, |_| caught_up).map(|(change, _)| change)
+            next_change(members, now, 1, |_| caught_up)
         };
         let b = || {
             BTreeMap::from([(
@@ -348,13 +351,13 @@ mod tests {
         )]);
         assert_eq!(
             next_change(&two, &now, 1, |_| true),
-            Some((Change::SetNodes(moved), true))
+            Some(Change::SetNodes(moved))
         );
         let joint = membership(&[&[1], &[1, 2]], &[(1, "a"), (2, "c")]);
         let both = BTreeSet::from([1, 2]);
         assert_eq!(
             next_change(&two, &joint, 1, |_| true),
-            Some((Change::ReplaceAllVoters(both), true))
+            Some(Change::ReplaceAllVoters(both))
         );
     }
 }

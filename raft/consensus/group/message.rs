@@ -478,36 +478,36 @@ pub struct Probe {
 /// A member's state, which every other member polls.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PeerState {
-    /// Its clock, milliseconds since 1970.
+    /// The member's clock, milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub unix_ms: u64,
     #[prost(message, required, tag = "2")]
     pub vote: VoteMessage,
-    /// The end of its log.
+    /// The last entry of the member's log.
     #[prost(message, optional, tag = "3")]
     pub last: Option<LogIdMessage>,
-    /// The voters according to its log: two sets during joint consensus.
+    /// The voters according to the member's log: two sets during joint consensus.
     #[prost(message, repeated, tag = "4")]
     pub voters: Vec<Voters>,
-    /// Its directory is known to be current.
+    /// Whether the member's data directory is known to be current.
     #[prost(bool, tag = "5")]
     pub confirmed: bool,
-    /// Its disk and its clock are healthy, and it is not stopping.
+    /// Whether the member has a healthy disk and clock, and is not stopping.
     #[prost(bool, tag = "6")]
     pub can_lead: bool,
     /// From the leader: the last committed index that each member has acknowledged as durable.
     #[prost(btree_map = "uint64, uint64", tag = "7")]
     pub acknowledged: BTreeMap<u64, u64>,
-    /// It has given up its log, and has not caught up again.
+    /// Whether the member has discarded its log and has not caught up yet.
     #[prost(bool, tag = "8")]
     pub is_catching_up: bool,
-    /// It may have forgotten a later vote than `vote`.
+    /// Whether the member may have forgotten a later vote than `vote`.
     #[prost(bool, tag = "9")]
     pub is_fenced: bool,
     /// The member's monotonic clock. Earlier versions send none.
     #[prost(message, optional, tag = "10")]
     pub monotonic: Option<ClockReading>,
-    /// The members to which its links keep failing.
+    /// The peers to which the member's links keep failing.
     #[prost(uint64, repeated, tag = "11")]
     pub faulty_links: Vec<u64>,
 }

@@ -108,7 +108,7 @@ impl Monitor {
         } else if self
             .quorum_at
             .get()
-            .is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT)
+            .is_none_or(|answered_at| answered_at.elapsed() > QUORUM_TIMEOUT)
         {
             Some(Unavailable::NoQuorum)
         } else {
@@ -220,16 +220,16 @@ impl Monitor {
     }
 
     fn note_acknowledged(&self, state: &PeerState) {
-        let mut known = self.acknowledged.borrow_mut();
-        let last = self.last_log().map_or(0, |id| id.index);
+        let mut acknowledged = self.acknowledged.borrow_mut();
+        let last_index = self.last_log().map_or(0, |id| id.index);
         // An index beyond this node's log can't be checked, and is not passed on.
-        let plausible = state
+        let plausible_indexes = state
             .acknowledged
             .range(..=u64::from(u16::MAX))
-            .filter(|(_, index)| **index <= last);
-        for (member, index) in plausible {
-            let known = known.entry(*member).or_default();
-            *known = (*known).max(*index);
+            .filter(|(_, index)| **index <= last_index);
+        for (member, index) in plausible_indexes {
+            let highest_index = acknowledged.entry(*member).or_default();
+            *highest_index = (*highest_index).max(*index);
         }
     }
 
@@ -400,8 +400,11 @@ impl Monitor {
             None => "its links to the other voters keep failing".to_owned(),
         };
         // A node whose disk hangs cannot record that it was deposed.
-        let own = group.metrics().borrow_watched().vote;
-        if states.values().any(|state| Vote::from(state.vote) > own) {
+        let own_vote = group.metrics().borrow_watched().vote;
+        if states
+            .values()
+            .any(|state| Vote::from(state.vote) > own_vote)
+        {
             return false;
         }
         // Give a new leader time: the stall may have been its predecessor's fault.

@@ -402,18 +402,18 @@ impl PeerClient {
     ) -> io::Result<Vote> {
         let (_, response) = self.send_chunk(vote, snapshot, None).await?;
         let mut ack = response.await?;
-        let mut next = ack.bytes.min(snapshot.length());
+        let mut next_offset = ack.bytes.min(snapshot.length());
         let mut in_flight = VecDeque::new();
         loop {
             if let Some(vote) = ack.vote {
                 return Ok(vote.into());
             }
             while in_flight.len() < (ack.window as usize).clamp(1, SNAPSHOT_CHUNKS_IN_FLIGHT)
-                && next < snapshot.length()
+                && next_offset < snapshot.length()
             {
-                let (length, response) = self.send_chunk(vote, snapshot, Some(next)).await?;
-                next += length;
-                in_flight.push_back((next, response));
+                let (length, response) = self.send_chunk(vote, snapshot, Some(next_offset)).await?;
+                next_offset += length;
+                in_flight.push_back((next_offset, response));
                 engine::reach!("snapshot-chunks-pipelined", in_flight.len() > 1);
             }
             let (end, response) = in_flight
@@ -667,13 +667,13 @@ impl RaftHandle {
         if self.leader() != Some(self.id) {
             return Box::pin(async { ProposalResult::NotAccepted });
         }
-        let mut admitted = None;
+        let mut unresolved_entry = None;
         if let Some(deadline) = deadline {
             if !self.shared.deadlines.borrow_mut().admit(deadline, now()) {
                 engine::reach!("entry-arrived-after-its-deadline");
                 return Box::pin(async { ProposalResult::NotAccepted });
             }
-            admitted = Some(Admitted {
+            unresolved_entry = Some(UnresolvedEntry {
                 shared: self.shared.clone(),
                 deadline,
             });
@@ -691,9 +691,10 @@ impl RaftHandle {
             .group
             .client_write_many([proposal.stamped(stamp)])
             .await;
-        // The entry stays in the log if the caller stops waiting, so a task follows it to its end.
+        // The entry stays in the log even if the caller stops waiting, so a separate task awaits
+        // the result.
         let result = spawn(async move {
-            let _admitted = admitted;
+            let _unresolved_entry = unresolved_entry;
             let Ok(mut results) = results else {
                 return ProposalResult::Unknown;
             };
@@ -709,13 +710,13 @@ impl RaftHandle {
     }
 }
 
-/// Counts an entry as unresolved until it is dropped.
-struct Admitted {
+/// A guard that counts an appended entry as unresolved until the guard is dropped.
+struct UnresolvedEntry {
     shared: Rc<ProtocolState>,
     deadline: SteadyTime,
 }
 
-impl Drop for Admitted {
+impl Drop for UnresolvedEntry {
     fn drop(&mut self) {
         self.shared.deadlines.borrow_mut().resolve(self.deadline);
     }

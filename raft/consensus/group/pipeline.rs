@@ -1,7 +1,8 @@
 //! Pipelined replication: the leader sends further append requests to a member before the earlier ones are answered.
 //!
-//! Requests arrive in order ([`super::Peers::send`]), and their results are returned in order. The number in flight grows with the
-//! round-trip time. Without delay it is one, because the entries that accumulate meanwhile share a message and a sync.
+//! Requests arrive in order ([`super::Peers::send`]), and their results are returned in order. The
+//! number in flight grows with the round-trip time. On a fast link only one request is in flight,
+//! so that the entries that accumulate meanwhile share a message and a sync.
 
 use std::collections::VecDeque;
 use std::io;
@@ -41,15 +42,15 @@ pub(super) fn last_of(request: &AppendRequest) -> Option<LogId> {
 /// Shortens a request to the entries that fit one message, and returns a request for the others.
 pub(super) fn split_append(request: &mut AppendRequest) -> Option<AppendRequest> {
     let mut bytes = 0;
-    let mut fitting = 0;
+    let mut fitting_entries = 0;
     for entry in request.entries.iter().take(APPEND_ENTRIES_MAX) {
         bytes += entry_bytes(entry);
         if bytes > LINK_BULK_BYTES {
             break;
         }
-        fitting += 1;
+        fitting_entries += 1;
     }
-    let entries = request.entries.split_off(fitting);
+    let entries = request.entries.split_off(fitting_entries);
     if entries.is_empty() {
         return None;
     }
@@ -108,7 +109,7 @@ pub(super) fn pipeline(
 struct Pipeline<S> {
     shared: Rc<ProtocolState>,
     member: u64,
-    /// `None` once it has ended, or a request has failed.
+    /// The requests to send; `None` once the stream has ended or a request has failed.
     input: Option<S>,
     /// The part of the last request that did not fit one message.
     rest: Option<AppendRequest>,
@@ -122,7 +123,7 @@ struct InFlight {
 }
 
 enum Stage {
-    /// A later request could still overtake it.
+    /// The request is still being sent, so a later request could overtake it.
     Sending(BoxedLocal<io::Result<PendingAppend>>),
     Sent(PendingAppend),
 }
@@ -156,7 +157,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         self.in_flight.clear();
     }
 
-    /// Ready when it has started another request.
+    /// Starts sending the next request. Returns `Ready` if a request was started.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(InFlight { stage, .. }) = self.in_flight.back_mut()
             && let Stage::Sending(sending) = stage

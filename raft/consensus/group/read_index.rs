@@ -45,7 +45,7 @@ struct Answer {
     round: u64,
     /// The voter's vote; `None` if it did not answer, or may have forgotten a later vote.
     leader: Option<LeaderId>,
-    is_probed_again: bool,
+    is_probe_in_flight: bool,
 }
 
 impl RaftHandle {
@@ -93,8 +93,8 @@ impl RaftHandle {
             .filter(|vote| self.shared.fence.allows_vote(vote))
     }
 
-    /// Returns the read index if this node is the leader, and a quorum confirms it. `witness` must have been stated after
-    /// the read began.
+    /// Returns the read index if this node is the leader and a quorum confirms it. The `witness`
+    /// must have sent its vote after the read began.
     pub(super) async fn local_read_index(&self, witness: Option<Witness>) -> Option<u64> {
         let leader = self.group.metrics().borrow_watched().vote.leader_id;
         if leader.node_id != self.id || !self.confirm(leader, witness).await {
@@ -103,16 +103,17 @@ impl RaftHandle {
         // Checked before the commit index is read: an overdue entry that is resolved by then is covered by that index.
         let has_overdue = self.shared.deadlines.borrow().has_overdue(now());
         // This is the leader's own confirmation. It costs no message while openraft's lease is valid.
-        let (read, _) = self
+        let sends_heartbeat_if_stale = true;
+        let (read_log_id, _) = self
             .group
-            .get_read_log_id(LinearizerOption::new(None, true))
+            .get_read_log_id(LinearizerOption::new(None, sends_heartbeat_if_stale))
             .await
             .ok()?;
-        if *read.committed_leader_id() != leader {
+        if *read_log_id.committed_leader_id() != leader {
             return None;
         }
         if !has_overdue {
-            return Some(read.index());
+            return Some(read_log_id.index());
         }
         // A client was told that the outcome of its write is unknown. The write must not appear after this read.
         engine::reach!("read-waits-for-an-overdue-entry");
@@ -158,8 +159,8 @@ impl RaftHandle {
         let metrics = metrics.borrow_watched();
         let mut has_quorum = true;
         // There are two sets of voters during joint consensus.
-        let sets = metrics.membership_config.membership().get_joint_config();
-        for voters in sets {
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        for voters in voter_sets {
             let mut confirmed = 0;
             for &voter in voters {
                 let answer = answers.get(&voter).copied().unwrap_or_default();
@@ -176,13 +177,13 @@ impl RaftHandle {
         if has_quorum {
             return None;
         }
-        let others = sets
+        let other_voters = voter_sets
             .iter()
             .flatten()
             .copied()
             .filter(|voter| *voter != self.id);
         Some(
-            others
+            other_voters
                 .filter(|voter| answers.get(voter).is_none_or(|answer| answer.round < round))
                 .collect(),
         )
@@ -192,10 +193,10 @@ impl RaftHandle {
     fn start_confirmation(&self, voter: u64) {
         let mut answers = self.shared.confirmations.voters.borrow_mut();
         let answer = answers.entry(voter).or_default();
-        if answer.is_probed_again {
+        if answer.is_probe_in_flight {
             return;
         }
-        answer.is_probed_again = true;
+        answer.is_probe_in_flight = true;
         drop(answers);
         let raft = self.clone();
         spawn_urgent(async move {
@@ -214,7 +215,7 @@ impl RaftHandle {
                 Answer {
                     round,
                     leader,
-                    is_probed_again: false,
+                    is_probe_in_flight: false,
                 },
             );
             confirmations.answered.notify_waiters();

@@ -86,8 +86,8 @@ pub struct Outbox {
 /// A member that needs the entries after `index`.
 struct Receiver {
     index: u64,
-    /// When it last made progress.
-    advanced: Instant,
+    /// When the member last made progress.
+    last_progress: Instant,
     /// The running transfer holds a clone, so the reference count shows whether it still runs.
     transfer: Rc<()>,
 }
@@ -101,7 +101,7 @@ impl Outbox {
             member,
             Receiver {
                 index,
-                advanced: now(),
+                last_progress: now(),
                 transfer: transfer.clone(),
             },
         );
@@ -121,11 +121,11 @@ impl Outbox {
             let is_sending = Rc::strong_count(&receiver.transfer) > 1;
             if is_sending || matched > receiver.index {
                 receiver.index = receiver.index.max(matched);
-                receiver.advanced = now();
+                receiver.last_progress = now();
             }
             is_sending
                 || (receiver.index < snapshot
-                    && receiver.advanced.elapsed() < TRANSFER_STALL_TIMEOUT)
+                    && receiver.last_progress.elapsed() < TRANSFER_STALL_TIMEOUT)
         });
         receivers.values().map(|receiver| receiver.index).min()
     }

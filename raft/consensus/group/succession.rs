@@ -1,4 +1,5 @@
-//! Chooses the voter to which a leader hands over, and judges the members' links for that. Pure.
+//! Chooses the voter to which a leader transfers leadership, based on the health of the members and
+//! their links. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,19 +13,20 @@ pub fn has_sound_quorum(
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> bool {
-    let faulty = voters
-        .iter()
-        .filter(|voter| blames(states, member, **voter) || blames(states, **voter, member));
-    voters.len() - faulty.count() > voters.len() / 2
+    let unreachable_voters = voters.iter().filter(|voter| {
+        reports_faulty_link(states, member, **voter) || reports_faulty_link(states, **voter, member)
+    });
+    voters.len() - unreachable_voters.count() > voters.len() / 2
 }
 
-fn blames(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool {
+fn reports_faulty_link(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool {
     states
         .get(&reporter)
         .is_some_and(|state| state.faulty_links.contains(&other))
 }
 
-/// Returns the healthy voter with the longest log, other than `leader`, among those with sound links to a quorum.
+/// Returns the healthy voter, other than `leader`, that has working links to a quorum and the
+/// longest log.
 ///
 /// If there is none and the leader `is_stalled`, the links are ignored: a link counts as faulty for
 /// a while after it has recovered, and no voter can be worse than a stalled leader.
@@ -34,19 +36,19 @@ pub fn successor(
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> Option<u64> {
-    let others = states
+    let other_voters = states
         .iter()
         .filter(|(member, _)| **member != leader && voters.contains(member));
-    let healthy = others.filter(|(_, state)| state.can_lead && state.confirmed);
-    let ranked = healthy.map(|(member, state)| {
+    let healthy_voters = other_voters.filter(|(_, state)| state.can_lead && state.confirmed);
+    let ranked = healthy_voters.map(|(member, state)| {
         (
             has_sound_quorum(*member, voters, states),
             state.last.map(LogId::from),
             *member,
         )
     });
-    let (is_sound, _, member) = ranked.max()?;
-    (is_sound || is_stalled).then_some(member)
+    let (reaches_quorum, _, member) = ranked.max()?;
+    (reaches_quorum || is_stalled).then_some(member)
 }
 
 #[cfg(test)]

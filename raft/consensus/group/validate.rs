@@ -114,25 +114,26 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Records a request, and checks that it contradicts neither the earlier requests nor the entries that the leader shares
-    /// with this node, whose ids `own` returns. openraft applies up to the commit id without checking that its log holds
-    /// that entry.
+    /// Records a request. Fails if it contradicts the leader's earlier requests, or an entry that
+    /// the leader shares with this node. `local_id_at` returns the id at an index of this node's
+    /// log. The check is needed because openraft applies up to the commit id without checking that
+    /// its log holds that entry.
     pub fn add(
         &mut self,
         request: &AppendEntriesRequest<TypeConfig>,
-        own: impl Fn(u64) -> Option<LogId>,
+        local_id_at: impl Fn(u64) -> Option<LogId>,
     ) -> io::Result<()> {
         const CONTRADICTION: &str = "the leader contradicts its own log";
         let mut shared = self.shared;
         if let Some(previous) = request.prev_log_id
-            && own(previous.index) == Some(previous)
+            && local_id_at(previous.index) == Some(previous)
         {
             shared = shared.max(Some(previous));
         }
         for id in ids(request).chain(self.commit) {
             let is_shared = shared.is_some_and(|shared| id.index <= shared.index);
             require(
-                !is_shared || own(id.index).is_none_or(|own| own == id),
+                !is_shared || local_id_at(id.index).is_none_or(|local_id| local_id == id),
                 CONTRADICTION,
             )?;
             require(self.insert(id), CONTRADICTION)?;

@@ -9,17 +9,17 @@ use std::collections::BTreeSet;
 /// A member that may vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate<'a> {
-    /// Its number.
+    /// The member's number.
     pub number: u64,
-    /// Its zone.
+    /// The member's zone.
     pub zone: &'a str,
-    /// Its machine.
+    /// The member's machine.
     pub host: &'a str,
-    /// It is currently a voter.
+    /// Whether the member is currently a voter.
     pub is_voter: bool,
-    /// It responds to the leader, and its log is nearly up to date.
+    /// Whether the member responds to the leader and its log is nearly up to date.
     pub caught_up: bool,
-    /// It has been down long enough to be marked out, or it is draining.
+    /// Whether the member is marked out or is draining.
     pub is_out: bool,
 }
 
@@ -43,16 +43,17 @@ pub fn voters(members: &[Candidate<'_>], leader: u64) -> BTreeSet<u64> {
         .collect();
     let mut chosen: Vec<&Candidate<'_>> = Vec::new();
     while chosen.len() < voter_count(members.len()) {
-        let best = (0..remaining.len()).min_by_key(|at| rank(remaining[*at], &chosen, leader));
-        let Some(at) = best else {
+        let best =
+            (0..remaining.len()).min_by_key(|index| rank(remaining[*index], &chosen, leader));
+        let Some(index) = best else {
             break;
         };
-        chosen.push(remaining.swap_remove(at));
+        chosen.push(remaining.swap_remove(index));
     }
     chosen.iter().map(|member| member.number).collect()
 }
 
-/// Ranks a member as the next voter after those already `chosen`. The lowest rank is the best.
+/// Ranks a member as the next voter, given the voters already `chosen`. The lowest rank wins.
 fn rank(member: &Candidate<'_>, chosen: &[&Candidate<'_>], leader: u64) -> impl Ord + use<> {
     let in_zone = chosen.iter().filter(|other| other.zone == member.zone);
     let on_host = in_zone

@@ -52,9 +52,9 @@ impl<T> Sender<T> {
         if self.0.receivers.get() == 0 {
             return Err(value);
         }
-        let before = self.0.value.replace(value);
+        let old_value = self.0.value.replace(value);
         self.changed();
-        drop(before);
+        drop(old_value);
         Ok(())
     }
 

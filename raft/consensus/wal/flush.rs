@@ -102,7 +102,7 @@ impl Wal {
 
     async fn write_batch(&self, batch: &Batch) -> io::Result<()> {
         let started = now();
-        let fresh = self.make_room(batch.bytes).await?;
+        let is_new_segment = self.make_room(batch.bytes).await?;
         let (file, id, header, position) = {
             let state = self.0.state.borrow();
             let Some(active) = state.segments.back() else {
@@ -114,11 +114,21 @@ impl Wal {
             };
             (active.file.clone(), active.id, header, state.position)
         };
-        let checkpoint = if fresh { self.checkpoint() } else { Vec::new() };
-        let (buf, locations) =
-            encode_batch(&checkpoint, &batch.records, id, header, position, fresh);
+        let checkpoint = if is_new_segment {
+            self.checkpoint()
+        } else {
+            Vec::new()
+        };
+        let (buf, locations) = encode_batch(
+            &checkpoint,
+            &batch.records,
+            id,
+            header,
+            position,
+            is_new_segment,
+        );
         let len = buf.len() as u64;
-        let start = if fresh { 0 } else { position };
+        let start = if is_new_segment { 0 } else { position };
         let disk = &self.0.config.disk;
         disk.track(IoSource::RaftLog, file.write_at(buf, start))
             .await?;
@@ -301,23 +311,29 @@ impl Batch {
     }
 }
 
-/// Encodes a batch, padded to whole pages, and returns it with the locations of its entries. `header` supplies the salt
-/// and the batch's sequence number, and is also written if `fresh` (the segment's first batch).
+/// Encodes a batch, padded to whole pages, and returns it with the locations of its entries.
+/// `header` supplies the salt and the batch's sequence number. In a new segment, the header itself
+/// is written before the batch.
 fn encode_batch(
     checkpoint: &[LogRecord],
     records: &[LogRecord],
     segment: u64,
     header: Header,
     position: u64,
-    fresh: bool,
+    is_new_segment: bool,
 ) -> (Buf, Vec<(LogId, RecordLocation)>) {
     let mut bytes = Vec::new();
     let mut locations = Vec::new();
     let salt = segment::salt(header.log_salt, segment);
-    let all = checkpoint.len() + records.len();
+    let record_count = checkpoint.len() + records.len();
     for (number, record) in checkpoint.iter().chain(records).enumerate() {
         let start = bytes.len();
-        record.encode(salt, header.first_sequence, number + 1 == all, &mut bytes);
+        record.encode(
+            salt,
+            header.first_sequence,
+            number + 1 == record_count,
+            &mut bytes,
+        );
         if let LogRecord::Entry(entry) = record {
             let offset = u32::try_from(position + start as u64).unwrap_or(u32::MAX);
             let len = u32::try_from(bytes.len() - start).unwrap_or(u32::MAX);
@@ -332,7 +348,7 @@ fn encode_batch(
         }
     }
     let mut buf = Buf::with_capacity(bytes.len() + ALIGNMENT);
-    if fresh {
+    if is_new_segment {
         buf.extend_from_slice(&segment::header(segment, header));
     }
     buf.extend_from_slice(&bytes);

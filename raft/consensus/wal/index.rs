@@ -133,12 +133,12 @@ impl WalIndex {
         let Some(first) = self.first_index() else {
             return;
         };
-        let Some(at) = log_id.index.checked_sub(first) else {
+        let Some(offset) = log_id.index.checked_sub(first) else {
             return;
         };
-        let slot = usize::try_from(at)
+        let slot = usize::try_from(offset)
             .ok()
-            .and_then(|at| self.slots.get_mut(at));
+            .and_then(|offset| self.slots.get_mut(offset));
         if let Some(slot) = slot.filter(|slot| slot.log_id == log_id) {
             slot.location = Some(location);
         }
@@ -197,19 +197,19 @@ impl WalIndex {
             return Vec::new();
         };
         let end = first + self.slots.len() as u64;
-        let in_memory = end - self.recent.len() as u64;
+        let first_cached = end - self.recent.len() as u64;
         (from.max(first)..to.min(end))
             .filter_map(|index| {
-                if let Some(at) = index.checked_sub(in_memory) {
+                if let Some(offset) = index.checked_sub(first_cached) {
                     return self
                         .recent
-                        .get(usize::try_from(at).ok()?)
+                        .get(usize::try_from(offset).ok()?)
                         .cloned()
                         .map(Lookup::Cached);
                 }
                 let slot = self.slots.get(usize::try_from(index - first).ok()?)?;
                 slot.location
-                    .map(|place| Lookup::OnDisk(slot.log_id, place))
+                    .map(|location| Lookup::OnDisk(slot.log_id, location))
             })
             .collect()
     }

@@ -35,7 +35,7 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// The contents of the marker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Marker {
-    /// The salt of the log that it describes.
+    /// The salt of the log that the marker describes.
     pub log_salt: u64,
     /// All batches with a lower sequence number were synced.
     pub next_sequence: u64,
@@ -78,13 +78,14 @@ impl Marker {
 }
 
 impl Wal {
-    /// Keeps the marker up to date, until the log is closed. `marked` is the sequence number that the file holds.
-    pub(super) async fn mark_loop(self, mut marked: u64) {
+    /// Keeps the marker up to date until the log is closed. `marked_sequence` is the sequence
+    /// number that the file holds.
+    pub(super) async fn mark_loop(self, mut marked_sequence: u64) {
         let mut file = None;
         let mut is_failing = false;
         loop {
             let is_last_round = self.0.is_closing.get();
-            match self.mark_until_idle(&mut file, &mut marked).await {
+            match self.mark_until_idle(&mut file, &mut marked_sequence).await {
                 Ok(()) => is_failing = false,
                 // The log itself is intact, and a later marker may succeed.
                 Err(error) if !is_failing => {
@@ -106,19 +107,23 @@ impl Wal {
     }
 
     /// Writes the marker after each sync of the log, and syncs it once the log is idle.
-    async fn mark_until_idle(&self, file: &mut Option<File>, marked: &mut u64) -> io::Result<()> {
-        while self.marker().next_sequence > *marked {
-            let open = match file {
-                Some(open) => open,
+    async fn mark_until_idle(
+        &self,
+        file: &mut Option<File>,
+        marked_sequence: &mut u64,
+    ) -> io::Result<()> {
+        while self.marker().next_sequence > *marked_sequence {
+            let marker_file = match file {
+                Some(marker_file) => marker_file,
                 None => file.insert(open_or_create(&self.0.config.directory).await?),
             };
-            let began = now();
+            let started = now();
             loop {
                 let marker = self.marker();
-                open.write_at(marker.encode(), 0).await?;
-                *marked = marker.next_sequence;
+                marker_file.write_at(marker.encode(), 0).await?;
+                *marked_sequence = marker.next_sequence;
                 if self.0.is_closing.get()
-                    || began.elapsed() > SYNC_INTERVAL
+                    || started.elapsed() > SYNC_INTERVAL
                     || timeout(IDLE_BEFORE_SYNC, self.0.synced.wait())
                         .await
                         .is_err()
@@ -126,7 +131,7 @@ impl Wal {
                     break;
                 }
             }
-            open.sync_data().await?;
+            marker_file.sync_data().await?;
         }
         Ok(())
     }

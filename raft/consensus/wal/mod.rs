@@ -134,11 +134,15 @@ struct LogState {
     segments: VecDeque<Segment>,
     /// The checksum salt, chosen when the log was created.
     salt: u64,
+    /// The offset of the next batch in the active segment.
     position: u64,
+    /// The sequence number of the next batch.
     sequence: u64,
+    /// The prepared segment that becomes active next.
     next: Option<BlankSegment>,
     next_id: u64,
     spares: VecDeque<Segment>,
+    /// The error message, once the log has failed.
     failed: Option<String>,
     stats: WalStats,
 }
@@ -183,10 +187,10 @@ impl Wal {
                 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64)
         );
         create_dir_all(&config.directory)?;
-        let found = recovery::recover(&config).await?;
-        let last_id = found.segments.last().map_or(0, |segment| segment.id);
+        let recovered = recovery::recover(&config).await?;
+        let last_id = recovered.segments.last().map_or(0, |segment| segment.id);
         // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
-        let (next, surplus): (Vec<_>, Vec<_>) = found
+        let (next, surplus): (Vec<_>, Vec<_>) = recovered
             .blanks
             .into_iter()
             .partition(|blank| blank.id == last_id + 1);
@@ -197,13 +201,13 @@ impl Wal {
         let next = next.into_iter().next();
         let next_id = last_id + 1 + u64::from(next.is_some());
         let state = LogState {
-            index: found.index,
+            index: recovered.index,
             pending: VecDeque::new(),
             committed_dirty: false,
-            segments: VecDeque::from(found.segments),
-            salt: found.salt.unwrap_or_else(engine::io::random_u64),
-            position: found.position,
-            sequence: found.sequence,
+            segments: VecDeque::from(recovered.segments),
+            salt: recovered.salt.unwrap_or_else(engine::io::random_u64),
+            position: recovered.position,
+            sequence: recovered.sequence,
             next,
             next_id,
             spares: VecDeque::new(),
@@ -227,7 +231,7 @@ impl Wal {
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn_urgent(wal.clone().flush_loop());
         wal.0.marking.set(Some(spawn_urgent(
-            wal.clone().mark_loop(found.marked_sequence),
+            wal.clone().mark_loop(recovered.marked_sequence),
         )));
         Ok(wal)
     }

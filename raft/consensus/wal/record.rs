@@ -52,9 +52,9 @@ pub enum LogRecord {
 pub struct DecodedRecord {
     /// The record.
     pub record: LogRecord,
-    /// Its length in the file, bytes.
+    /// The record's length in the file, bytes.
     pub len: usize,
-    /// It is the last one of its batch.
+    /// Whether the record is the last of its batch.
     pub ends_batch: bool,
 }
 

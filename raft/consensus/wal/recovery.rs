@@ -51,7 +51,7 @@ const READ_BYTES: usize = 1 << 20;
 
 /// The log as recovery found it.
 pub struct Recovered {
-    /// Its entries and state.
+    /// The log's entries and state.
     pub index: WalIndex,
     /// Used segments, oldest first.
     pub segments: Vec<Segment>,
@@ -79,7 +79,7 @@ fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
 pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     let directory = &*config.directory;
     let segment_bytes = config.segment_bytes;
-    let mut found = Recovered {
+    let mut recovered = Recovered {
         index: WalIndex::new(config.cache_bytes),
         segments: Vec::new(),
         salt: None,
@@ -91,7 +91,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
     // old name would return with damaged contents.
     sync_dir(directory).await?;
-    let mut end_of_last = None;
+    let mut previous_segment_end = None;
     let mut is_dirty = false;
     for path in read_dir(directory)? {
         if path.extension().is_some_and(|extension| extension == "tmp") {
@@ -115,68 +115,72 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         let Some(header) = header else {
             engine::reach!("wal-blank-found");
             // The header and the first batch are one write, and only that write may have been torn.
-            is_dirty = check_no_later_batch(&path, id, &found, &mut window, 0).await?;
+            is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, 0).await?;
             engine::reach!("wal-blank-was-used-before", is_dirty);
             if len < segment_bytes {
                 segment::zero(&file, len, segment_bytes).await?;
             }
-            found.blanks.push(BlankSegment { id, file });
+            recovered.blanks.push(BlankSegment { id, file });
             continue;
         };
-        if !found.blanks.is_empty() {
+        if !recovered.blanks.is_empty() {
             return Err(refused(
                 &path,
                 "the log segment before it has lost its header",
             ));
         }
-        if let Some(last) = found.segments.last() {
+        if let Some(last) = recovered.segments.last() {
             if last.id + 1 != id {
                 return Err(refused(&path, "the log segment before it is missing"));
             }
-            if header.first_sequence != found.sequence {
-                let at = end_of_last.unwrap_or(HEADER_PAGE);
+            if header.first_sequence != recovered.sequence {
+                let offset = previous_segment_end.unwrap_or(HEADER_PAGE);
                 let path = segment::path(directory, last.id);
-                return Err(refused(&path, format!("the log is damaged at byte {at}")));
+                return Err(refused(
+                    &path,
+                    format!("the log is damaged at byte {offset}"),
+                ));
             }
         }
-        if found.salt.is_some_and(|salt| salt != header.log_salt) {
+        if recovered.salt.is_some_and(|salt| salt != header.log_salt) {
             return Err(refused(&path, "this segment belongs to another log"));
         }
-        found.sequence = header.first_sequence;
-        found.salt = Some(header.log_salt);
-        let mut used = Segment {
+        recovered.sequence = header.first_sequence;
+        recovered.salt = Some(header.log_salt);
+        let mut used_segment = Segment {
             id,
             file,
             max_index: 0,
         };
-        let end = replay(&path, &mut used, &mut window, &mut found).await?;
-        is_dirty =
-            check_no_later_batch(&path, id, &found, &mut window, end as usize).await? || end > len;
+        let end = replay(&path, &mut used_segment, &mut window, &mut recovered).await?;
+        is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, end as usize).await?
+            || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
-        end_of_last = Some(end);
-        found.position = end;
-        found.segments.push(used);
+        previous_segment_end = Some(end);
+        recovered.position = end;
+        recovered.segments.push(used_segment);
     }
-    read_sync_marker(directory, &mut found).await?;
-    if found.sequence < found.marked_sequence && !config.accepts_lost_end {
+    read_sync_marker(directory, &mut recovered).await?;
+    if recovered.sequence < recovered.marked_sequence && !config.accepts_lost_end {
         engine::reach!("wal-end-lost");
-        let lost = found.marked_sequence - found.sequence;
+        let lost = recovered.marked_sequence - recovered.sequence;
         return Err(refused(
             directory,
             format!("the end of the log is damaged or missing (synced writes lost: {lost})"),
         ));
     }
-    finish(directory, segment_bytes, is_dirty, &mut found).await?;
-    Ok(found)
+    finish_recovery(directory, segment_bytes, is_dirty, &mut recovered).await?;
+    Ok(recovered)
 }
 
-/// Sets `found.marked_sequence` from the sync marker, if the marker is intact and belongs to this log.
-async fn read_sync_marker(directory: &Path, found: &mut Recovered) -> io::Result<()> {
+/// Sets `recovered.marked_sequence` from the sync marker, if the marker is intact and belongs to
+/// this log.
+async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) -> io::Result<()> {
     match Marker::read(directory).await? {
-        Some(marker) if found.salt.is_none_or(|salt| salt == marker.log_salt) => {
-            found.marked_sequence = marker.next_sequence;
+        Some(marker) if recovered.salt.is_none_or(|salt| salt == marker.log_salt) => {
+            recovered.marked_sequence = marker.next_sequence;
         }
-        _ if found.sequence > 1 => tracing::warn!(
+        _ if recovered.sequence > 1 => tracing::warn!(
             directory = %directory.display(),
             "the Raft log has no intact sync marker, so damage to its last write cannot be \
              detected at this start; this is expected once after an upgrade to generation 8"
@@ -198,10 +202,10 @@ struct Window {
 impl Window {
     /// Returns the bytes from `offset` on: at least the longest batch, unless the file ends. Offsets must not decrease.
     async fn at(&mut self, offset: usize) -> io::Result<&[u8]> {
-        let passed = (offset - self.start).min(self.bytes.len());
-        if passed as u64 >= MAX_BATCH_BYTES / 2 {
-            self.bytes.drain(..passed);
-            self.start += passed;
+        let consumed_bytes = (offset - self.start).min(self.bytes.len());
+        if consumed_bytes as u64 >= MAX_BATCH_BYTES / 2 {
+            self.bytes.drain(..consumed_bytes);
+            self.start += consumed_bytes;
         }
         loop {
             let end = (self.start + self.bytes.len()) as u64;
@@ -220,24 +224,28 @@ impl Window {
 /// Replays a segment's complete batches; returns the offset after the last.
 async fn replay(
     path: &Path,
-    used: &mut Segment,
+    used_segment: &mut Segment,
     window: &mut Window,
-    found: &mut Recovered,
+    recovered: &mut Recovered,
 ) -> io::Result<u64> {
     let mut position = usize::try_from(HEADER_PAGE).unwrap_or(ALIGNMENT);
-    while let Some((records, end)) =
-        decode_batch(path, used.id, found, window.at(position).await?, position)?
-    {
+    while let Some((records, end)) = decode_batch(
+        path,
+        used_segment.id,
+        recovered,
+        window.at(position).await?,
+        position,
+    )? {
         for (record, location) in records {
             if let LogRecord::Entry(entry) = &record {
-                used.max_index = used.max_index.max(entry.log_id.index);
+                used_segment.max_index = used_segment.max_index.max(entry.log_id.index);
             }
-            found
+            recovered
                 .index
                 .replay(record, location)
                 .map_err(|why| refused(path, why))?;
         }
-        found.sequence += 1;
+        recovered.sequence += 1;
         position = end;
     }
     Ok(position as u64)
@@ -245,31 +253,35 @@ async fn replay(
 
 type Batch = (Vec<(LogRecord, RecordLocation)>, usize);
 
-/// Decodes the batch that `bytes` begin with, at `position` in the file, and returns it with the next batch's offset; `None` if it is incomplete.
+/// Decodes the batch at the start of `bytes`, which is at `position` in the file. Returns its
+/// records and the next batch's offset, or `None` if the batch is incomplete.
 fn decode_batch(
     path: &Path,
     id: u64,
-    found: &Recovered,
+    recovered: &Recovered,
     bytes: &[u8],
     position: usize,
 ) -> io::Result<Option<Batch>> {
-    let salt = segment::salt(found.salt.unwrap_or_default(), id);
+    let salt = segment::salt(recovered.salt.unwrap_or_default(), id);
     let mut records = Vec::new();
-    let mut at = position;
+    let mut record_start = position;
     loop {
-        let rest = bytes.get(at - position..).unwrap_or_default();
-        let record = match LogRecord::decode(salt, found.sequence, rest) {
+        let rest = bytes.get(record_start - position..).unwrap_or_default();
+        let record = match LogRecord::decode(salt, recovered.sequence, rest) {
             Ok(record) => record,
             Err(RecordError::Absent) => {
                 engine::reach!("wal-batch-torn", !records.is_empty());
                 return Ok(None);
             }
             Err(RecordError::Unknown(why)) => {
-                return Err(refused(path, format!("record at byte {at}: {why}")));
+                return Err(refused(
+                    path,
+                    format!("record at byte {record_start}: {why}"),
+                ));
             }
         };
-        let offset =
-            u32::try_from(at).map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
+        let offset = u32::try_from(record_start)
+            .map_err(|_| refused(path, "the segment is larger than 4 GiB"))?;
         let len = u32::try_from(record.len).unwrap_or(u32::MAX);
         records.push((
             record.record,
@@ -279,9 +291,9 @@ fn decode_batch(
                 len,
             },
         ));
-        at += record.len;
+        record_start += record.len;
         if record.ends_batch {
-            return Ok(Some((records, at.next_multiple_of(ALIGNMENT))));
+            return Ok(Some((records, record_start.next_multiple_of(ALIGNMENT))));
         }
     }
 }
@@ -290,20 +302,20 @@ fn decode_batch(
 async fn check_no_later_batch(
     path: &Path,
     id: u64,
-    found: &Recovered,
+    recovered: &Recovered,
     window: &mut Window,
     end: usize,
 ) -> io::Result<bool> {
     let mut is_dirty = false;
-    for at in (end..window.len as usize).step_by(ALIGNMENT) {
-        let bytes = window.at(at).await?;
+    for page_start in (end..window.len as usize).step_by(ALIGNMENT) {
+        let bytes = window.at(page_start).await?;
         is_dirty = is_dirty || !is_zero(&bytes[..bytes.len().min(ALIGNMENT)]);
-        let is_later = match found.salt {
+        let is_later = match recovered.salt {
             Some(salt) => frame(segment::salt(salt, id), bytes)
-                .is_some_and(|(sequence, _)| sequence > found.sequence),
+                .is_some_and(|(sequence, _)| sequence > recovered.sequence),
             // Without a salt, this is the log's first segment. It was never recycled, and its
             // first batch fills one page, so any record after that page is from a later batch.
-            None => at as u64 > HEADER_PAGE && starts_as_record(bytes),
+            None => page_start as u64 > HEADER_PAGE && starts_as_record(bytes),
         };
         if is_later {
             return Err(refused(path, format!("the log is damaged at byte {end}")));
@@ -313,28 +325,28 @@ async fn check_no_later_batch(
 }
 
 /// Zeroes the remains of a torn write, in the active segment and in blank segments.
-async fn finish(
+async fn finish_recovery(
     directory: &Path,
     segment_bytes: u64,
-    dirty: bool,
-    found: &mut Recovered,
+    is_dirty: bool,
+    recovered: &mut Recovered,
 ) -> io::Result<()> {
-    found
+    recovered
         .index
         .finish_replay()
         .map_err(|why| refused(directory, why))?;
-    if let Some(active) = found.segments.last() {
-        let from = found.position;
+    if let Some(active) = recovered.segments.last() {
+        let from = recovered.position;
         let to = segment_bytes.min(from + MAX_BATCH_BYTES);
-        // If blank segments follow, `dirty` does not describe the active segment, so assume that it is dirty.
-        engine::reach!("wal-tail-zeroed", dirty);
-        if from < to && (dirty || !found.blanks.is_empty()) {
+        // If blank segments follow, `is_dirty` does not describe the active segment, so assume that it is dirty.
+        engine::reach!("wal-tail-zeroed", is_dirty);
+        if from < to && (is_dirty || !recovered.blanks.is_empty()) {
             segment::zero(&active.file, from, to).await?;
         }
         // Sync even if nothing was zeroed: a killed process may have written its last batch without syncing it.
         active.file.sync_data().await?;
     }
-    for blank in &found.blanks {
+    for blank in &recovered.blanks {
         segment::zero(
             &blank.file,
             0,

@@ -39,13 +39,13 @@ pub struct Segment {
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
-    /// The highest index of an entry in it; 0 if it holds none.
+    /// The highest index of an entry in the segment; 0 if it holds no entries.
     pub max_index: u64,
 }
 
 /// A prepared, unused segment, ready to be written from its start.
 pub struct BlankSegment {
-    /// The id that it will have.
+    /// The id that the segment will have.
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
@@ -98,7 +98,7 @@ pub fn header(id: u64, header: Header) -> [u8; ALIGNMENT] {
 /// Decodes a header page; `None` for a blank segment.
 ///
 /// # Errors
-/// A later version of this program wrote it.
+/// A later version of this program wrote the segment.
 pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str> {
     let Some(fields) = page.get(..36) else {
         return Ok(None);
@@ -107,12 +107,12 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
         return Ok(None);
     }
     let version = u16::from_le_bytes([fields[4], fields[5]]);
-    let (log_salt, checked) = if version == VERSION_UNSALTED {
+    let (log_salt, crc_offset) = if version == VERSION_UNSALTED {
         (0, 24)
     } else {
         (u64_at(fields, 24), 32)
     };
-    if fields[checked..checked + 4] != crc32c(&fields[..checked]).to_le_bytes() {
+    if fields[crc_offset..crc_offset + 4] != crc32c(&fields[..crc_offset]).to_le_bytes() {
         return Ok(None);
     }
     if version > VERSION {

@@ -11,7 +11,7 @@
 //! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
 //! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
-//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. Those of a stale
+//!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. The blobs of a stale
 //!   command stay with its proposer.
 //! - The version ids of a key increase in log order. If clock skew between nodes would break this, apply replaces the
 //!   proposed id with one after the newest. No id is used twice.
@@ -51,9 +51,9 @@ pub(super) const CACHED_BUCKETS: usize = 4096;
 pub enum Change {
     /// A bucket was created, changed, or (`None`) deleted.
     Bucket {
-        /// Its name.
+        /// The bucket's name.
         name: String,
-        /// Its new state.
+        /// The bucket's new state.
         record: Option<Arc<BucketRecord>>,
     },
     /// A key's version list changed.
@@ -62,7 +62,8 @@ pub enum Change {
         bucket: String,
         /// The key.
         key: String,
-        /// Its current object; `None` if it has none (no version, or a delete marker is the newest).
+        /// The key's current object; `None` if it has none (no version, or a delete marker is the
+        /// newest).
         current: Option<Arc<VersionRecord>>,
     },
     /// A key's current object must be read again: one of its blob records changed, or it has too many blobs to be sent along.
@@ -74,20 +75,20 @@ pub enum Change {
     },
     /// An access key was created, changed, or (`None`) revoked.
     AccessKey {
-        /// Its name.
+        /// The key's name.
         name: String,
-        /// Its new state.
+        /// The key's new state.
         record: Option<Arc<KeyRecord>>,
     },
     /// The cluster's new settings.
     Settings(SettingsRecord),
     /// These shards are no longer referenced.
     Reclaim(ReclaimEntry),
-    /// An upload was started (`true`) or ended.
+    /// An upload was started or ended.
     Upload {
-        /// Its id.
+        /// The upload's id.
         upload_id: Bytes16,
-        /// It is in progress.
+        /// Whether the upload is in progress.
         open: bool,
     },
     /// The cluster's members, after one of them changed.

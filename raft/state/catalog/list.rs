@@ -63,16 +63,16 @@ pub struct Page<T, M> {
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedObject {
-    /// Its key.
+    /// The object's key.
     pub key: String,
-    /// Its current version, without its blobs if there are several.
+    /// The object's current version, without its blobs if there are several.
     pub version: VersionRecord,
 }
 
 /// A version in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedVersion {
-    /// Its key.
+    /// The version's key.
     pub key: String,
     /// The version, possibly a delete marker, without its blobs if there are several.
     pub version: VersionRecord,
@@ -128,7 +128,7 @@ pub type UploadsPage = Page<UploadRecord, (String, Option<Bytes16>)>;
 pub struct PartsPage {
     /// The upload.
     pub upload: UploadRecord,
-    /// Its parts, by number.
+    /// The upload's parts, by number.
     pub parts: Vec<PartRecord>,
     /// The part-number marker of the next page, if there is more.
     pub next: Option<u32>,
@@ -324,13 +324,13 @@ pub fn buckets(
     max: usize,
     cursor: &mut Cursor<BucketRecord>,
 ) -> Result<Option<(Vec<BucketRecord>, bool)>> {
-    let found = &mut cursor.entries;
+    let buckets = &mut cursor.entries;
     let mut budget = cursor.budget;
     let mut truncated = false;
-    let mut first = vec![key::TAG_BUCKET];
-    first.extend_from_slice(prefix.as_bytes());
+    let mut first_row = vec![key::TAG_BUCKET];
+    first_row.extend_from_slice(prefix.as_bytes());
     let start = if marker.is_empty() {
-        first.clone()
+        first_row.clone()
     } else {
         key::prefix_end(&key::in_bucket(key::TAG_BUCKET, marker))
     };
@@ -338,21 +338,25 @@ pub fn buckets(
         let start = cursor
             .resume
             .take()
-            .unwrap_or_else(|| start.max(first.clone()));
-        cursor.resume =
-            budget.scan(reader, &start, &key::prefix_end(&first), &mut |_, value| {
-                if found.len() == max {
+            .unwrap_or_else(|| start.max(first_row.clone()));
+        cursor.resume = budget.scan(
+            reader,
+            &start,
+            &key::prefix_end(&first_row),
+            &mut |_, value| {
+                if buckets.len() == max {
                     truncated = true;
                     return Ok(ControlFlow::Break(()));
                 }
-                found.push(BucketRecord::from_row(value)?);
+                buckets.push(BucketRecord::from_row(value)?);
                 Ok(ControlFlow::Continue(()))
-            })?;
+            },
+        )?;
     }
     if cursor.resume.is_some() {
         return Ok(None);
     }
-    Ok(Some((std::mem::take(found), truncated)))
+    Ok(Some((std::mem::take(buckets), truncated)))
 }
 
 /// What to do with a row.
@@ -404,10 +408,10 @@ impl BucketScan<'_> {
             return Ok(Some((Vec::new(), false)));
         }
         let delimiter = delimiter.filter(|delimiter| !delimiter.is_empty());
-        let mut first = key::in_bucket(self.tag, self.bucket);
-        let head = first.len();
-        first.extend_from_slice(prefix.as_bytes());
-        let end = key::prefix_end(&first);
+        let mut first_row = key::in_bucket(self.tag, self.bucket);
+        let key_offset = first_row.len();
+        first_row.extend_from_slice(prefix.as_bytes());
+        let end = key::prefix_end(&first_row);
         // The length of a key's common prefix.
         let group_of = |key: &str| {
             let delimiter = delimiter?;
@@ -419,31 +423,31 @@ impl BucketScan<'_> {
             _ => marker[..group_of(marker).unwrap_or(0)].to_owned(),
         };
         let mut truncated = false;
-        let mut from = cursor.resume.take().or(Some(start.max(first)));
-        while let Some(start) = from.take() {
+        let mut next_start = cursor.resume.take().or(Some(start.max(first_row)));
+        while let Some(start) = next_start.take() {
             let skipped = Cell::new(0);
             let mut skip = |group: &[u8]| {
                 skipped.set(skipped.get() + 1);
                 if skipped.get() <= STEPS_BEFORE_SEEK {
                     return ControlFlow::Continue(());
                 }
-                from = Some(key::prefix_end(group));
+                next_start = Some(key::prefix_end(group));
                 ControlFlow::Break(())
             };
             cursor.resume = budget.scan(reader, &start, &end, &mut |row, value| {
-                let (key, tail) = key::component(&row[head..]).ok_or(corrupt(
+                let (key, tail) = key::component(&row[key_offset..]).ok_or(corrupt(
                     "row key",
                     "the object key is not NUL-terminated UTF-8",
                 ))?;
                 let group = group_of(key);
                 if let Some(len) = group.filter(|len| common == key[..*len]) {
-                    return Ok(skip(&row[..head + len]));
+                    return Ok(skip(&row[..key_offset + len]));
                 }
                 let entry = match (on_row(key, tail, value)?, group) {
                     (RowAction::Take(_), Some(len)) => Listed::CommonPrefix(key[..len].to_owned()),
                     (RowAction::Take(entry), None) => Listed::Row(entry),
                     (RowAction::Skip { same_tail }, _) => {
-                        return Ok(skip(&row[..head + key.len() + 1 + same_tail]));
+                        return Ok(skip(&row[..key_offset + key.len() + 1 + same_tail]));
                     }
                 };
                 if entries.len() == max {

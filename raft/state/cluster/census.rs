@@ -29,9 +29,11 @@ pub struct Census {
     pub groups: BTreeMap<Group, BlobCount>,
     /// The buckets and objects.
     pub totals: Totals,
-    /// The number of the last checkpoint, and the rows and counts that were written since it began.
+    /// The number of the last checkpoint.
     checkpoint: u64,
+    /// The number of rows written since that checkpoint began.
     rows: u32,
+    /// The number of counts in those rows.
     counts: usize,
 }
 
@@ -54,7 +56,7 @@ impl Census {
             while !rest.is_empty() {
                 let (group, count, after) = decode_count(rest)
                     .ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
-                set(&mut census.groups, group, count);
+                set_count(&mut census.groups, group, count);
                 rest = after;
                 census.counts += 1;
             }
@@ -71,9 +73,9 @@ impl Census {
     ) -> BlobCount {
         let mut count = BlobCount::default();
         match self.groups.get_mut(group) {
-            Some(known) => {
-                change(known);
-                count = *known;
+            Some(stored_count) => {
+                change(stored_count);
+                count = *stored_count;
                 if count.blobs == 0 {
                     self.groups.remove(group);
                 }
@@ -104,7 +106,7 @@ impl Census {
                     .collect()
             };
         let mut rows = Vec::new();
-        for some in counts
+        for row_counts in counts
             .chunks(CENSUS_ROW_COUNTS)
             .chain(counts.is_empty().then_some(&[][..]))
         {
@@ -113,14 +115,14 @@ impl Census {
                 totals: self.totals,
                 counts: Vec::new(),
             };
-            for (group, count) in some {
+            for (group, count) in row_counts {
                 group.encode(&mut record.counts);
                 record.counts.extend_from_slice(&count.blobs.to_be_bytes());
                 record.counts.extend_from_slice(&count.bytes.to_be_bytes());
             }
             rows.push((key::census(self.rows), record.to_row()));
             self.rows += 1;
-            self.counts += some.len();
+            self.counts += row_counts.len();
         }
         rows
     }
@@ -137,8 +139,9 @@ impl Census {
     }
 }
 
-/// Whether giving up the `leaving` drives may make a group's blobs unreadable: they hold one of its shards, and fewer than k
-/// intact ones are on the other drives that are `available`. `exists` tells which drives were not removed.
+/// Whether giving up the `leaving` drives may make a group's blobs unreadable. That is the case if
+/// those drives hold one of the group's shards, and fewer than k intact shards are on the other
+/// `available` drives. `exists` tells which drives have not been removed.
 ///
 /// Damaged shards are still sources for the stripes that they have intact. So for a group with damage this is an upper bound, and
 /// only reading those shards can tell ([`engine::blob::is_recoverable`]).
@@ -187,7 +190,7 @@ fn decode_count(bytes: &[u8]) -> Option<(Group, BlobCount, &[u8])> {
 }
 
 /// Sets a group's count. Returns whether that adds or removes the group.
-fn set(groups: &mut BTreeMap<Group, BlobCount>, group: Group, count: BlobCount) -> bool {
+fn set_count(groups: &mut BTreeMap<Group, BlobCount>, group: Group, count: BlobCount) -> bool {
     if count.blobs == 0 {
         groups.remove(&group).is_some()
     } else {
@@ -241,7 +244,7 @@ impl SharedCensus {
         let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
         published.totals = totals;
         for (group, count) in changed {
-            published.versions.groups += u64::from(set(&mut published.groups, group, count));
+            published.versions.groups += u64::from(set_count(&mut published.groups, group, count));
             published.versions.counts += 1;
         }
     }
@@ -266,30 +269,31 @@ impl SharedCensus {
         self.read().versions
     }
 
-    /// Calls `visit` with every group of the `wanted` partitions and its count, yielding to other tasks in between. All
-    /// groups of a partition are from the same moment, so every blob that exists throughout is counted exactly once.
+    /// Calls `visit` with every group of the included partitions and its count, yielding to other
+    /// tasks in between. All groups of a partition are read at the same moment, so every blob that
+    /// exists throughout is counted exactly once.
     pub async fn for_each(
         &self,
-        wanted: impl Fn(Partition) -> bool,
+        includes_partition: impl Fn(Partition) -> bool,
         mut visit: impl FnMut(Group, BlobCount),
     ) {
         let mut next = Some(0);
         while let Some(partition) = next.take() {
             let mut groups: Vec<(Group, BlobCount)> = Vec::new();
-            let mut last = partition;
-            for (seen, (group, count)) in self
+            let mut last_partition = partition;
+            for (groups_seen, (group, count)) in self
                 .read()
                 .groups
                 .range(Group::first_of(partition)..)
                 .enumerate()
             {
-                let starts_partition = group.partition != last;
-                last = group.partition;
-                if starts_partition && seen >= GROUPS_PER_TURN {
+                let starts_partition = group.partition != last_partition;
+                last_partition = group.partition;
+                if starts_partition && groups_seen >= GROUPS_PER_TURN {
                     next = Some(group.partition);
                     break;
                 }
-                if wanted(group.partition) {
+                if includes_partition(group.partition) {
                     groups.push((group.clone(), *count));
                 }
             }

@@ -13,21 +13,21 @@ const RECOVERY_FACTOR: u32 = 2;
 /// The total is saved when it has changed by the out delay divided by this number.
 const SAVES_PER_DELAY: u32 = 20;
 /// Smaller changes are not saved, because each save makes all nodes plan again.
-const LEAST_SAVED_CHANGE: Duration = Duration::from_secs(2);
+const MIN_SAVED_CHANGE: Duration = Duration::from_secs(2);
 /// A node or drive is marked out only after it was seen down for this long, because a new leader
 /// has not heard from any member yet.
-const LEAST_OUTAGE: Duration = Duration::from_secs(3);
+const MIN_OUTAGE: Duration = Duration::from_secs(3);
 /// A longer gap between two observations counts as this much, because the observer was paused.
-const LONGEST_STEP: Duration = Duration::from_secs(5);
+const MAX_STEP: Duration = Duration::from_secs(5);
 
 /// What was observed of a node or a drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Observation {
-    /// It works.
+    /// The node or drive works.
     Up,
-    /// It is down or faulty.
+    /// The node or drive is down or faulty.
     Down,
-    /// It is marked out, whether or not it works.
+    /// The node or drive is marked out, whether or not it works.
     Out,
 }
 
@@ -35,7 +35,7 @@ pub enum Observation {
 #[derive(Clone, Copy, Debug)]
 pub struct OutageClock {
     total: Duration,
-    /// The part of the total since it was last seen up.
+    /// The downtime since the node or drive was last seen up.
     current: Duration,
     observed_at: Instant,
 }
@@ -52,7 +52,7 @@ impl OutageClock {
 
     /// Accounts for the time since the last observation. `delay` is the out delay.
     pub fn observe(&mut self, observation: Observation, now: Instant, delay: Duration) {
-        let step = (now - self.observed_at).min(LONGEST_STEP);
+        let step = (now - self.observed_at).min(MAX_STEP);
         self.observed_at = now;
         self.current = if observation == Observation::Down {
             self.current + step
@@ -62,22 +62,23 @@ impl OutageClock {
         self.total = match observation {
             Observation::Up => self.total.saturating_sub(step / RECOVERY_FACTOR),
             Observation::Down => self.total + step,
-            // Half the delay, so that it can restart once after returning without being marked out.
+            // Half the delay, so that a node that returns can restart once without being marked out
+            // again.
             Observation::Out => delay / 2,
         };
     }
 
     /// Whether the node or drive should be marked out.
     pub fn is_overdue(&self, delay: Duration) -> bool {
-        self.total > delay && self.current >= LEAST_OUTAGE.min(delay)
+        self.total > delay && self.current >= MIN_OUTAGE.min(delay)
     }
 
     /// Returns the total in milliseconds, if it differs enough from the saved one.
     pub fn to_save(&self, saved_ms: u64, delay: Duration) -> Option<u64> {
         let total = self.total.min(delay);
         let change = total.abs_diff(Duration::from_millis(saved_ms));
-        let is_worked_off = total.is_zero() && saved_ms > 0;
-        let is_due = is_worked_off || change >= LEAST_SAVED_CHANGE.max(delay / SAVES_PER_DELAY);
+        let is_back_to_zero = total.is_zero() && saved_ms > 0;
+        let is_due = is_back_to_zero || change >= MIN_SAVED_CHANGE.max(delay / SAVES_PER_DELAY);
         is_due.then_some(total.as_millis() as u64)
     }
 }

@@ -6,8 +6,9 @@
 //! To replace all rows, the store writes them into a new generation of both keyspaces, with the applied state row last.
 //! After a crash at any point, the valid generation is therefore the latest one that has an applied state.
 //!
-//! Memory: see [`StoreMemory`]. Index and filter blocks stay in memory only for the first level. Those of the lower levels, which
-//! hold nearly all rows, are partitioned and share the block cache.
+//! Memory: see [`StoreMemory`]. Index and filter blocks stay in memory only for the first level. In
+//! the lower levels, which hold nearly all rows, these blocks are partitioned and share the block
+//! cache.
 //!
 //! fjall frees a flushed write buffer, row by row, under a lock that every read needs. The store therefore keeps the last reference
 //! to each buffer, and drops it on a thread of its own.
@@ -32,7 +33,8 @@ use crate::{Error, Result};
 const MIB: u64 = 1024 * 1024;
 /// The largest write buffer. Larger ones make a start after a crash slower.
 const WRITE_BUFFER_BYTES: u64 = 8 * MIB;
-/// The write buffers that two keyspaces have while one of each is flushed. fjall allows ten if the disk falls behind.
+/// The number of write buffers in the memory budget: each of the two keyspaces has one active
+/// buffer and one being flushed. fjall allows ten if the disk falls behind.
 const WRITE_BUFFERS: u64 = 4;
 
 /// The memory of the store, bytes.
@@ -171,20 +173,20 @@ impl FjallKv {
 
     fn write_to(&self, keyspaces: &Keyspaces, batch: Batch) -> Result<()> {
         self.guarded(|| {
-            let mut out =
+            let mut fjall_batch =
                 ::fjall::OwnedWriteBatch::with_capacity(self.database.clone(), batch.changes.len());
             for (key, value) in batch.changes {
-                let keyspace = keyspaces.of(&key);
-                out.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
+                let keyspace = keyspaces.for_key(&key);
+                fjall_batch.insert(keyspace, key, value.unwrap_or_else(Slice::empty));
             }
             // Written to the OS but not synced, so the batch survives kill -9. The Raft log covers a machine crash.
-            out.durability(Some(PersistMode::Buffer)).commit()?;
+            fjall_batch.durability(Some(PersistMode::Buffer)).commit()?;
             self.manage_write_buffers(keyspaces)
         })
     }
 
-    /// Flushes write buffers above the configured size, and frees those that fjall no longer uses. fjall's own limit cannot change
-    /// after a keyspace is created.
+    /// Flushes write buffers above the configured size, and frees the buffers that fjall no longer
+    /// uses. fjall's own limit cannot change after a keyspace is created.
     fn manage_write_buffers(&self, keyspaces: &Keyspaces) -> ::fjall::Result<()> {
         let mut buffers = self
             .write_buffers
@@ -197,10 +199,9 @@ impl FjallKv {
             {
                 keyspace.rotate_memtable()?;
             }
-            if !buffers
-                .iter()
-                .any(|known| std::ptr::addr_eq(Arc::as_ptr(known), Arc::as_ptr(&buffer)))
-            {
+            if !buffers.iter().any(|tracked_buffer| {
+                std::ptr::addr_eq(Arc::as_ptr(tracked_buffer), Arc::as_ptr(&buffer))
+            }) {
                 buffers.push(buffer);
             }
         }
@@ -288,6 +289,7 @@ fn keyspace_options() -> KeyspaceCreateOptions {
         .compaction_strategy(Arc::new(
             Leveled::default().with_table_target_size(TABLE_BYTES),
         ))
+        // In each pair, the first value is for the first level, and the second for all lower levels.
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
         .index_block_partitioning_policy(PartitioningPolicy::new([false, true]))
@@ -329,7 +331,7 @@ impl Keyspaces {
         Ok(())
     }
 
-    fn of(&self, key: &[u8]) -> &Keyspace {
+    fn for_key(&self, key: &[u8]) -> &Keyspace {
         if key.first() >= Some(&TAG_VERSION) {
             &self.versions
         } else {
@@ -446,7 +448,7 @@ impl Reader for FjallSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
         Ok(self
             .snapshot
-            .get(self.keyspaces.of(key), key)
+            .get(self.keyspaces.for_key(key), key)
             .map_err(|error| self.read_error(error))?
             .filter(|value| !value.is_empty()))
     }
@@ -455,9 +457,9 @@ impl Reader for FjallSnapshot {
         let Keyspaces {
             versions, others, ..
         } = &*self.keyspaces;
-        let first: &[u8] = &[TAG_VERSION];
-        if !self.scan_in(others, start, end.min(first), visit)? {
-            self.scan_in(versions, start.max(first), end, visit)?;
+        let versions_start: &[u8] = &[TAG_VERSION];
+        if !self.scan_in(others, start, end.min(versions_start), visit)? {
+            self.scan_in(versions, start.max(versions_start), end, visit)?;
         }
         Ok(())
     }

@@ -91,7 +91,7 @@ impl ScanBudget {
 
 /// An ordered key-value store with atomic batches and snapshots.
 pub trait Kv: Send + Sync + 'static {
-    /// Its consistent view.
+    /// A consistent view of the store.
     type Snapshot: Reader + Send;
 
     /// Returns a view of the rows as of the last write. Hold it briefly: it keeps replaced rows alive.
@@ -126,7 +126,7 @@ impl Batch {
         self.changes.push((key.into(), None));
     }
 
-    /// Whether it changes nothing.
+    /// Whether the batch has no changes.
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }

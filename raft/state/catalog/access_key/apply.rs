@@ -39,13 +39,13 @@ impl<R: Reader> Session<'_, R> {
         match &mut self.applier.keys {
             Some(index) => Ok(index),
             empty => {
-                let all = read::keys(&self.rows)?;
-                let versions = all
+                let keys = read::keys(&self.rows)?;
+                let versions = keys
                     .iter()
                     .map(|key| (key.name.clone(), key.access_version))
                     .collect();
                 Ok(empty.insert(KeyIndex {
-                    ids: ids(&all),
+                    ids: ids(&keys),
                     versions,
                 }))
             }

@@ -5,38 +5,39 @@ use crate::state::record::{Bytes16, Record};
 /// A named identity with its permissions.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct KeyRecord {
-    /// Its name, as in the row's key.
+    /// The key's name, as in the row's key.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// When it was created, milliseconds since 1970.
+    /// When the key was created, milliseconds since 1970.
     #[prost(uint64, tag = "2")]
     pub created_ms: u64,
-    /// When it stops working, milliseconds since 1970.
+    /// When the key expires, milliseconds since 1970.
     #[prost(uint64, optional, tag = "3")]
     pub expires_ms: Option<u64>,
-    /// It may do everything that no policy denies.
+    /// Whether the key may do everything that no policy denies.
     #[prost(bool, tag = "4")]
     pub is_admin: bool,
-    /// Its policy in AWS's JSON; empty if it has none.
+    /// The key's policy in AWS's JSON; empty if it has none.
     #[prost(string, tag = "5")]
     pub policy: String,
-    /// The buckets that it may read; `*` stands for all.
+    /// The buckets that the key may read; `*` stands for all.
     #[prost(string, repeated, tag = "6")]
     pub read: Vec<String>,
-    /// The buckets that it may write.
+    /// The buckets that the key may write.
     #[prost(string, repeated, tag = "7")]
     pub write: Vec<String>,
-    /// Its current pair, and then the earlier ones that have a grace period.
+    /// The current key pair, followed by the earlier pairs that have a grace period.
     #[prost(message, repeated, tag = "8")]
     pub pairs: Vec<KeyPair>,
     /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
     #[prost(message, optional, tag = "9")]
     pub web_identity: Option<WebIdentity>,
-    /// It may run the admin operations that change nothing. This is independent of `is_admin`, so a binary that does not know
-    /// the field grants nothing for it.
+    /// Whether the key may run the admin operations that change nothing. This is independent of
+    /// `is_admin`, so that a binary that does not know this field grants no admin rights.
     #[prost(bool, tag = "12")]
     pub is_read_only_admin: bool,
-    /// The id of the command that last changed it, which apply sets. See [`Authority`](crate::state::command::Authority).
+    /// The id of the command that last changed the key. Set by apply; see
+    /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "10")]
     pub access_version: Option<Bytes16>,
 }
@@ -53,7 +54,8 @@ pub struct KeyPair {
     /// The end of its grace period, milliseconds since 1970.
     #[prost(uint64, optional, tag = "3")]
     pub until_ms: Option<u64>,
-    /// Random bytes that the key's holder never sees, and so cannot make session tokens.
+    /// Random bytes that are hidden from the key's holder, so that the holder cannot forge session
+    /// tokens.
     #[prost(bytes = "vec", tag = "4")]
     pub session_salt: Vec<u8>,
 }

@@ -37,7 +37,8 @@ impl<R: Reader> Session<'_, R> {
         kind.apply(self, changes)
     }
 
-    /// Returns the access version of a record that the current command changes. Older members would not store one.
+    /// Returns the access version for a record that the current command changes. Returns `None`
+    /// before generation 8, because older members would not store it.
     pub(crate) fn new_access_version(&self) -> Option<Bytes16> {
         (self.applier.derived.generation >= SAFEGUARD_GENERATION).then_some(self.command_id)
     }

@@ -86,10 +86,10 @@ pub struct Authority {
 /// An access key or a bucket, as a node saw it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct AccessVersion {
-    /// Its name.
+    /// The record's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its access version.
+    /// The record's access version.
     #[prost(message, optional, tag = "2")]
     pub version: Option<Bytes16>,
 }
@@ -110,7 +110,7 @@ impl CommandKind {
         }))
     }
 
-    /// Returns the write inside an [`Authorised`] command, and any other command itself.
+    /// Returns the write inside an [`Authorised`] command, or `self` for any other command.
     pub fn operation(&self) -> &CommandKind {
         match self {
             CommandKind::Authorised(authorised) => authorised.kind.as_ref().unwrap_or(self),

@@ -13,12 +13,12 @@ use crate::state::record::{BlobRecord, EncryptionRecord, Record};
 
 impl<R: Reader> Session<'_, R> {
     fn encryption(&mut self) -> Result<Option<EncryptionRecord>> {
-        let known = match self.applier.encryption {
-            Some(known) => known,
+        let settings = match self.applier.encryption {
+            Some(settings) => settings,
             None => self.record(key::ENCRYPTION)?,
         };
-        self.applier.encryption = Some(known);
-        Ok(known)
+        self.applier.encryption = Some(settings);
+        Ok(settings)
     }
 
     /// Whether new blobs meet the encryption settings. A client-provided key (SSE-C) is always accepted.

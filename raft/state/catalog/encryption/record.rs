@@ -46,7 +46,7 @@ impl WrappedKey {
 impl BlobRecord {
     /// The data id under which the blob was encrypted.
     pub fn encrypted_as(&self) -> DataId {
-        let other = self.key.as_ref().and_then(|key| key.encrypted_as);
-        DataId(other.unwrap_or(self.data_id).to_bytes())
+        let original_id = self.key.as_ref().and_then(|key| key.encrypted_as);
+        DataId(original_id.unwrap_or(self.data_id).to_bytes())
     }
 }

@@ -1,5 +1,6 @@
-//! Applies lifecycle rules. The job only proposes candidates: whether one expires is decided here, by the rules, the rows and
-//! the quorum of clocks at its place in the log.
+//! Applies lifecycle rules. The lifecycle job only proposes candidates. Apply decides whether a
+//! candidate expires, using the rules, the rows and the quorum of clocks at the command's place in
+//! the log.
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
@@ -15,7 +16,8 @@ use crate::state::record::{Lifecycle, Position, Record, VersionRecord, Versionin
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Session<'_, R> {
-    /// The outcome is `NotExpired` if the candidate stays, and `ExpiryUnconfirmed` if only the quorum of clocks is missing.
+    /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due, and
+    /// `ExpiryUnconfirmed` if it is due by the job's clock but not yet by a quorum of clocks.
     pub(crate) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
             return Ok(Outcome::InvalidKey);
@@ -57,6 +59,7 @@ impl<R: Reader> Session<'_, R> {
         if let Some(refusal) = self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms) {
             return Ok(refusal);
         }
+        let bypasses_governance = false;
         if bucket.versioning() == Versioning::Unversioned {
             self.remove_unversioned(name, &version, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
@@ -68,7 +71,7 @@ impl<R: Reader> Session<'_, R> {
                 delete_marker(command.marker_version_id),
                 changes,
             )?;
-        } else if self.is_protected(&version, false) {
+        } else if self.is_protected(&version, bypasses_governance) {
             return Ok(Outcome::ObjectLocked);
         } else {
             self.remove_version(name, &version, changes)?;
@@ -106,7 +109,7 @@ impl<R: Reader> Session<'_, R> {
         let Some(version) = version.filter(|version| version.tags == command.tags) else {
             return Ok(None);
         };
-        let enough = rules
+        let max_kept_versions = rules
             .enabled()
             .filter_map(|rule| rule.noncurrent_kept)
             .max()
@@ -115,7 +118,7 @@ impl<R: Reader> Session<'_, R> {
         let mut since_ms = None;
         let mut newer = 0;
         for _ in 0..NEWER_VERSIONS_MAX {
-            if since_ms.is_some() && newer >= enough {
+            if since_ms.is_some() && newer >= max_kept_versions {
                 break;
             }
             let Some(id) = next else {

@@ -7,7 +7,8 @@ use crate::state::generation::TENANCY_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, ClockRecord, LifecycleProgress, Tags};
 
-/// Expires a version or an upload, if it is as the lifecycle job saw it and the bucket's current rules say so.
+/// Expires a version or an upload, if it is unchanged since the lifecycle job read it and is due
+/// under the bucket's current rules.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Expire {
     /// The bucket.
@@ -31,7 +32,8 @@ pub struct Expire {
     /// The id of the delete marker, if one is needed.
     #[prost(message, required, tag = "7")]
     pub marker_version_id: Bytes16,
-    /// The time by the job's clock, milliseconds since 1970. Both it and a quorum of clocks must have passed the expiry.
+    /// The time by the job's clock, milliseconds since 1970. Both this time and a quorum of clocks
+    /// must have passed the expiry.
     #[prost(uint64, tag = "8")]
     pub seen_ms: u64,
 }

@@ -6,10 +6,10 @@ use crate::state::record::{Record, Tag, VersionRecord};
 /// A bucket's lifecycle configuration.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Lifecycle {
-    /// Its rules.
+    /// The configuration's rules.
     #[prost(message, repeated, tag = "1")]
     pub rules: Vec<LifecycleRule>,
-    /// A random number that distinguishes it from the bucket's earlier configurations.
+    /// A random number that distinguishes this configuration from the bucket's earlier ones.
     #[prost(fixed64, tag = "2")]
     pub revision: u64,
     /// The client chose `varies_by_storage_class` as the default minimum size for transitions. Only reported back.
@@ -20,10 +20,10 @@ pub struct Lifecycle {
 /// A filter, and the actions for the versions and uploads that match it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct LifecycleRule {
-    /// Its id, unique in the configuration.
+    /// The rule's id, unique in the configuration.
     #[prost(string, tag = "1")]
     pub id: String,
-    /// Whether it applies.
+    /// Whether the rule is enabled.
     #[prost(bool, tag = "2")]
     pub is_enabled: bool,
     /// The required prefix of the key.
@@ -61,15 +61,15 @@ pub struct LifecycleRule {
     pub abort_days: Option<u32>,
 }
 
-/// The place of a version among those of its key.
+/// The position of a version in its key's version list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Position {
-    /// It is the newest.
+    /// The version is the newest.
     Current {
         /// The key has no other version.
         is_only: bool,
     },
-    /// It has a successor.
+    /// A newer version exists.
     Noncurrent {
         /// When the successor was written, milliseconds since 1970.
         since_ms: u64,
@@ -173,7 +173,8 @@ impl Record for LifecycleProgress {
     const NAME: &'static str = "lifecycle progress record";
 }
 
-/// The clock as the lifecycle job last saw it (`s/clock` row). A single node notices from it that its clock has jumped.
+/// The clock as the lifecycle job last saw it (`s/clock` row). A single node uses this record to
+/// detect a jump of its clock.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ClockRecord {
     /// The time, milliseconds since 1970; 0 while the cluster has several voters.
@@ -182,7 +183,7 @@ pub struct ClockRecord {
     /// Nothing expires before this time.
     #[prost(uint64, tag = "2")]
     pub paused_until_ms: u64,
-    /// The last backward jump, until the clock is back at the time that it left.
+    /// The last backward jump. It is kept until the clock reaches the time from which it jumped.
     #[prost(message, optional, tag = "3")]
     pub behind: Option<ClockSpan>,
     /// The times that the clock showed between a backward jump and the jump that corrected it.

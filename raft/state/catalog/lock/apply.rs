@@ -27,21 +27,23 @@ impl<R: Reader> Session<'_, R> {
         let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else {
             return true;
         };
-        let keeps_it = new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
-        keeps_it || (old.mode() == LockMode::Governance && bypasses_governance)
+        let keeps_protection =
+            new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
+        keeps_protection || (old.mode() == LockMode::Governance && bypasses_governance)
     }
 
-    /// Returns the lock for a new object: `own`, plus the bucket's default retention if `own` has no retention.
+    /// Returns the lock for a new object: the `requested` lock, plus the bucket's default retention
+    /// if no retention was requested.
     pub(crate) fn lock_of_new(
         &self,
         bucket: &BucketRecord,
-        own: Option<ObjectLock>,
+        requested: Option<ObjectLock>,
     ) -> Option<ObjectLock> {
-        if own.is_some_and(|own| own.retention.is_some()) {
-            return own;
+        if requested.is_some_and(|requested| requested.retention.is_some()) {
+            return requested;
         }
         let Some(default) = bucket.object_lock.and_then(|lock| lock.default) else {
-            return own;
+            return requested;
         };
         let retention = Some(Retention {
             mode: default.mode,
@@ -49,7 +51,7 @@ impl<R: Reader> Session<'_, R> {
         });
         Some(ObjectLock {
             retention,
-            ..own.unwrap_or_default()
+            ..requested.unwrap_or_default()
         })
     }
 

@@ -14,7 +14,7 @@ pub enum LockMode {
 /// Prevents the deletion of a version until a given time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Retention {
-    /// Read it with `mode()`.
+    /// The stored [`LockMode`]; read it with `mode()`.
     #[prost(enumeration = "LockMode", tag = "1")]
     pub mode: i32,
     /// Milliseconds since 1970.
@@ -25,10 +25,10 @@ pub struct Retention {
 /// A version's retention and legal hold.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ObjectLock {
-    /// Its retention, which may have ended.
+    /// The version's retention, which may have ended.
     #[prost(message, optional, tag = "1")]
     pub retention: Option<Retention>,
-    /// Whether there is a legal hold, under which it can't be deleted; `None` if there never was one.
+    /// Whether a legal hold prevents the version's deletion; `None` if a hold was never set.
     #[prost(bool, optional, tag = "2")]
     pub legal_hold: Option<bool>,
 }
@@ -44,13 +44,13 @@ impl ObjectLock {
 /// The retention of new versions in a bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct DefaultRetention {
-    /// Read it with `mode()`.
+    /// The stored [`LockMode`]; read it with `mode()`.
     #[prost(enumeration = "LockMode", tag = "1")]
     pub mode: i32,
-    /// Its length in days; 0 if it is in years.
+    /// The retention period in days; 0 if it is given in years.
     #[prost(uint32, tag = "2")]
     pub days: u32,
-    /// Its length in calendar years; 0 if it is in days.
+    /// The retention period in calendar years; 0 if it is given in days.
     #[prost(uint32, tag = "3")]
     pub years: u32,
 }

@@ -161,11 +161,11 @@ impl<R: Reader> Session<'_, R> {
         if let Some(outcome) = refused {
             return Ok(outcome);
         }
-        let chosen = match self.listed_parts(name, command)? {
-            Ok(chosen) => chosen,
+        let chosen_parts = match self.listed_parts(name, command)? {
+            Ok(chosen_parts) => chosen_parts,
             Err(refused) => return Ok(refused),
         };
-        let version = match assemble(command, upload, &chosen) {
+        let version = match assemble(command, upload, &chosen_parts) {
             Ok(version) => version,
             Err(refused) => return Ok(refused),
         };
@@ -175,7 +175,7 @@ impl<R: Reader> Session<'_, R> {
         }
         let parts = self.parts(name, command.upload_id)?;
         // Both lists ascend by number.
-        let mut kept = chosen.iter().map(|part| part.number).peekable();
+        let mut kept = chosen_parts.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
         self.end_upload(name, command.upload_id, &parts, unused, changes);
         let version = self.add_version(name, &bucket, state, version, changes)?;
@@ -190,18 +190,18 @@ impl<R: Reader> Session<'_, R> {
         };
         // Refuse before loading the blobs if the version has more of them than the command lists,
         // so that a small command cannot make apply read 10,000 rows.
-        let past_the_list = name.version_part(
+        let first_unlisted_row = name.version_part(
             row.version_id,
             u16::try_from(command.parts.len()).unwrap_or(u16::MAX),
         );
-        if row.has_blob_list && self.rows.get(&past_the_list)?.is_some() {
+        if row.has_blob_list && self.rows.get(&first_unlisted_row)?.is_some() {
             return Ok(Outcome::NoSuchUpload);
         }
         let version = read::with_blobs(&self.rows, name, row)?;
         Ok(command.repeated(version))
     }
 
-    /// Returns the stored parts that the client listed, or a refusal at the first that is wrong.
+    /// Returns the stored parts that the client listed, or the refusal for the first invalid part.
     fn listed_parts(
         &self,
         name: Name<'_>,
@@ -214,30 +214,30 @@ impl<R: Reader> Session<'_, R> {
         if !listed.is_sorted_by(|a, b| a.number < b.number) {
             return Ok(Err(Outcome::InvalidPartOrder));
         }
-        let mut chosen = Vec::new();
+        let mut chosen_parts = Vec::new();
         for (index, part) in listed.iter().enumerate() {
             let number = part.number;
-            let found = match u16::try_from(number) {
+            let stored_part = match u16::try_from(number) {
                 Ok(number) => self.record::<PartRecord>(&name.part(command.upload_id, number))?,
                 Err(_) => None,
             };
-            let Some(found) = found else {
+            let Some(stored_part) = stored_part else {
                 return Ok(Err(Outcome::InvalidPart { number }));
             };
-            let same_checksum = part.checksum.is_empty() || part.checksum == found.checksum;
-            let same_md5 = part.md5 == found.md5;
+            let same_checksum = part.checksum.is_empty() || part.checksum == stored_part.checksum;
+            let same_md5 = part.md5 == stored_part.md5;
             if !same_md5 || !same_checksum {
                 return Ok(Err(Outcome::InvalidPart { number }));
             }
-            if found.size < MIN_PART_BYTES && index + 1 < listed.len() {
+            if stored_part.size < MIN_PART_BYTES && index + 1 < listed.len() {
                 return Ok(Err(Outcome::EntityTooSmall {
                     number,
-                    size: found.size,
+                    size: stored_part.size,
                 }));
             }
-            chosen.push(found);
+            chosen_parts.push(stored_part);
         }
-        Ok(Ok(chosen))
+        Ok(Ok(chosen_parts))
     }
 
     /// An upload's parts, by ascending number.
@@ -270,7 +270,7 @@ impl<R: Reader> Session<'_, R> {
             if unused(part) {
                 self.release(&part.blob, changes);
             } else {
-                // The new version indexes it again, with its own row.
+                // The blob is indexed again when the new version's row is written.
                 self.unindex_blob(&part.blob);
             }
         }
@@ -318,13 +318,13 @@ fn matches_blob(part: &CompletedPart, blob: &BlobRecord) -> bool {
         && (part.checksum.is_empty() || part.checksum == blob.checksum)
 }
 
-/// Assembles the version from the chosen parts.
+/// Assembles the version from the parts that the client listed.
 fn assemble(
     command: &CompleteUpload,
     upload: UploadRecord,
-    chosen: &[PartRecord],
+    chosen_parts: &[PartRecord],
 ) -> Result<VersionRecord, Refused> {
-    let size = chosen
+    let size = chosen_parts
         .iter()
         .try_fold(0u64, |sum, part| sum.checked_add(part.size));
     let size = size
@@ -336,12 +336,12 @@ fn assemble(
     {
         return Err(Outcome::SizeMismatch);
     }
-    let checksum = checksum_of(upload.checksum, chosen)?;
+    let checksum = checksum_of(upload.checksum, chosen_parts)?;
     if command.expected_checksum.is_some() && command.expected_checksum != checksum {
         return Err(Outcome::BadChecksum);
     }
     let mut md5 = Md5::new();
-    for part in chosen {
+    for part in chosen_parts {
         md5.update(part.md5.to_bytes());
     }
     let md5: [u8; 16] = md5.finalize().into();
@@ -351,10 +351,10 @@ fn assemble(
         upload_id: Some(command.upload_id),
         size,
         md5: md5.into(),
-        part_count: u32::try_from(chosen.len()).expect("part numbers are 10,000 at most"),
+        part_count: u32::try_from(chosen_parts.len()).expect("part numbers are 10,000 at most"),
         headers: upload.headers,
         checksum,
-        blobs: chosen.iter().map(blob_of).collect(),
+        blobs: chosen_parts.iter().map(blob_of).collect(),
         storage_class: upload.storage_class,
         lock: upload.lock,
         tags: upload.tags,
@@ -367,12 +367,12 @@ fn assemble(
 /// part has such a checksum; parts stored by earlier releases may not.
 fn checksum_of(
     requested: Option<ChecksumSpec>,
-    chosen: &[PartRecord],
+    chosen_parts: &[PartRecord],
 ) -> Result<Option<Checksum>, Refused> {
     let spec = requested.unwrap_or(ChecksumSpec::DEFAULT);
     let len = spec.algorithm().map_or(0, ChecksumAlgorithm::value_len);
-    let lacking = chosen.iter().find(|part| part.checksum.len() != len);
-    match (lacking, requested) {
+    let part_without_checksum = chosen_parts.iter().find(|part| part.checksum.len() != len);
+    match (part_without_checksum, requested) {
         (Some(_), None) => return Ok(None),
         (Some(part), Some(_)) => {
             return Err(Outcome::InvalidPart {
@@ -381,7 +381,7 @@ fn checksum_of(
         }
         (None, _) => {}
     }
-    let parts: Vec<_> = chosen
+    let parts: Vec<_> = chosen_parts
         .iter()
         .map(|part| (part.checksum.as_slice(), part.size))
         .collect();

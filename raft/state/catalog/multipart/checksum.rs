@@ -1,4 +1,5 @@
-//! Computes the checksum of an object from those of its parts (AWS, "Checking object integrity").
+//! Computes an object's checksum from the checksums of its parts (AWS, "Checking object
+//! integrity").
 
 use engine::hash;
 

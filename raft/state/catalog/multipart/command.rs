@@ -153,13 +153,13 @@ impl CommandSpec for AbortUpload {
 /// A part as the client lists it in a Complete.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CompletedPart {
-    /// Its number.
+    /// The part's number.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its ETag.
+    /// The part's ETag.
     #[prost(message, required, tag = "2")]
     pub md5: Bytes16,
-    /// Its checksum; empty if the client gave none.
+    /// The part's checksum; empty if the client gave none.
     #[prost(bytes = "vec", tag = "3")]
     pub checksum: Vec<u8>,
 }
@@ -176,7 +176,7 @@ pub struct CompleteUpload {
     /// The upload.
     #[prost(message, required, tag = "3")]
     pub upload_id: Bytes16,
-    /// Its parts, by ascending number.
+    /// The upload's parts, by ascending number.
     #[prost(message, repeated, tag = "4")]
     pub parts: Vec<CompletedPart>,
     /// The id of the new version.

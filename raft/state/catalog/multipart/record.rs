@@ -18,7 +18,7 @@ pub struct UploadRecord {
     /// The object's key, as in the row's key.
     #[prost(string, tag = "3")]
     pub key: String,
-    /// When it was started, milliseconds since 1970.
+    /// When the upload was started, milliseconds since 1970.
     #[prost(uint64, tag = "4")]
     pub created_ms: u64,
     /// The headers that the object will have.
@@ -50,7 +50,8 @@ pub struct UploadRecord {
     /// It was created with a condition that `base_version` met, so it may replace no other version.
     #[prost(bool, tag = "14")]
     pub is_conditional: bool,
-    /// The headers of its first request that policies can test. `None` if it was created before generation 8.
+    /// The headers of the upload's first request that policies can test. `None` if the upload was
+    /// created before generation 8.
     #[prost(message, optional, tag = "15")]
     pub policy_headers: Option<PolicyHeaders>,
 }
@@ -75,23 +76,23 @@ impl Record for UploadRecord {
 /// One part of an upload in progress.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct PartRecord {
-    /// Its number, 1–10,000.
+    /// The part's number, 1–10,000.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its blob.
+    /// The part's blob.
     #[prost(message, required, tag = "2")]
     pub blob: BlobRecord,
-    /// Its size, bytes.
+    /// The part's size, bytes.
     #[prost(uint64, tag = "3")]
     pub size: u64,
-    /// Its MD5, which is its ETag.
+    /// The part's MD5, which is its ETag.
     #[prost(message, required, tag = "4")]
     pub md5: Bytes16,
-    /// When it was written, milliseconds since 1970.
+    /// When the part was written, milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub modified_ms: u64,
-    /// Its checksum by the upload's algorithm. If the upload requested none, it uses the default algorithm and may be
-    /// empty.
+    /// The part's checksum, by the upload's algorithm. If the upload requested no checksum, this
+    /// uses the default algorithm and may be empty.
     #[prost(bytes = "vec", tag = "6")]
     pub checksum: Vec<u8>,
 }

@@ -193,8 +193,8 @@ impl<R: Reader> Session<'_, R> {
                 }
                 version.lock.get_or_insert_default().retention = retention;
             }
-            VersionChange::LegalHold(on) => {
-                version.lock.get_or_insert_default().legal_hold = Some(on)
+            VersionChange::LegalHold(is_held) => {
+                version.lock.get_or_insert_default().legal_hold = Some(is_held)
             }
         }
         if version.check().is_err() {

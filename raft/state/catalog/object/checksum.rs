@@ -18,7 +18,7 @@ pub struct ChecksumSpec {
     /// The algorithm's number; read it with `algorithm()`.
     #[prost(int32, tag = "1")]
     pub algorithm: i32,
-    /// Read it with `kind()`.
+    /// The stored [`ChecksumType`]; read it with `kind()`.
     #[prost(enumeration = "ChecksumType", tag = "2")]
     pub kind: i32,
 }
@@ -29,7 +29,7 @@ pub struct Checksum {
     /// The algorithm's number; read it with `algorithm()`.
     #[prost(int32, tag = "1")]
     pub algorithm: i32,
-    /// Read it with `kind()`.
+    /// The stored [`ChecksumType`]; read it with `kind()`.
     #[prost(enumeration = "ChecksumType", tag = "2")]
     pub kind: i32,
     /// The value, big-endian as S3 writes it (before base64).
@@ -63,7 +63,7 @@ impl Checksum {
         }
     }
 
-    /// Its algorithm and kind.
+    /// The checksum's algorithm and kind.
     pub fn spec(&self) -> ChecksumSpec {
         ChecksumSpec {
             algorithm: self.algorithm,

@@ -247,13 +247,13 @@ impl CommandSpec for ChangeVersion {
 /// A change of a version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
 pub enum VersionChange {
-    /// Its retention.
+    /// The version's retention.
     #[prost(message, tag = "6")]
     Retention(ChangeRetention),
     /// Whether there is a legal hold.
     #[prost(bool, tag = "7")]
     LegalHold(bool),
-    /// Its tags.
+    /// The version's tags.
     #[prost(message, tag = "8")]
     Tags(Tags),
     /// The grants of its ACL.

@@ -3,10 +3,10 @@
 /// A tag.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Tag {
-    /// Its key, unique among those of an object or a bucket.
+    /// The tag's key, unique among the tags of an object or a bucket.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Its value.
+    /// The tag's value.
     #[prost(string, tag = "2")]
     pub value: String,
 }

@@ -10,17 +10,25 @@ use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{Quota, Record, Usage, UsageRecord, VersionRecord};
 
-/// The usage records of the buckets that commands have named. It is empty until the cluster tracks usage.
+/// A usage record in memory.
+struct CachedUsage {
+    record: UsageRecord,
+    /// Whether the record differs from its row.
+    is_changed: bool,
+}
+
+/// The cached usage records of the buckets that commands have used. The cache is empty until the
+/// cluster tracks usage.
 #[derive(Default)]
 pub(crate) struct Usages {
-    /// Each record, and whether it differs from its row.
-    known: BTreeMap<String, (UsageRecord, bool)>,
+    by_bucket: BTreeMap<String, CachedUsage>,
+    /// The buckets whose records must be written.
     changed: Vec<String>,
 }
 
 impl Usages {
     fn change(&mut self, bucket: &str, change: impl FnOnce(&mut UsageRecord)) {
-        if let Some((record, is_changed)) = self.known.get_mut(bucket) {
+        if let Some(CachedUsage { record, is_changed }) = self.by_bucket.get_mut(bucket) {
             change(record);
             if !*is_changed {
                 *is_changed = true;
@@ -31,16 +39,20 @@ impl Usages {
 }
 
 impl<R: Reader> Session<'_, R> {
-    /// Loads the record of a bucket that exists. The other methods need it.
+    /// Loads the usage record of an existing bucket. Call this before counting usage or checking
+    /// the quota.
     pub(crate) fn load_usage(&mut self, bucket: &str) -> Result<()> {
         if self.applier.derived.generation >= TENANCY_GENERATION
-            && !self.applier.usages.known.contains_key(bucket)
+            && !self.applier.usages.by_bucket.contains_key(bucket)
         {
             let record = self.record(&key::usage(bucket))?.unwrap_or_default();
-            self.applier
-                .usages
-                .known
-                .insert(bucket.to_owned(), (record, false));
+            self.applier.usages.by_bucket.insert(
+                bucket.to_owned(),
+                CachedUsage {
+                    record,
+                    is_changed: false,
+                },
+            );
         }
         Ok(())
     }
@@ -54,12 +66,13 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Deletes the usage of a deleted bucket, and its lifecycle progress. The quota stays for the next bucket of that name:
-    /// otherwise a tenant could shed it by deleting and creating its bucket.
+    /// Deletes the usage and the lifecycle progress of a deleted bucket. The quota stays for the
+    /// next bucket of that name, so that a tenant cannot escape it by recreating the bucket.
     pub(crate) fn end_usage(&mut self, bucket: &str) {
-        let Some((UsageRecord { quota, .. }, _)) = self.applier.usages.known.remove(bucket) else {
+        let Some(cached) = self.applier.usages.by_bucket.remove(bucket) else {
             return;
         };
+        let quota = cached.record.quota;
         self.rows.delete(key::lifecycle(bucket));
         if quota != Quota::default() && self.applier.derived.generation >= SAFEGUARD_GENERATION {
             self.rows.put(
@@ -104,9 +117,9 @@ impl<R: Reader> Session<'_, R> {
         let fits = self
             .applier
             .usages
-            .known
+            .by_bucket
             .get(bucket)
-            .is_none_or(|(record, _)| record.allows(objects, bytes));
+            .is_none_or(|cached| cached.record.allows(objects, bytes));
         engine::reach!("quota-exceeded", !fits);
         fits
     }
@@ -152,10 +165,10 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::NoSuchBucket);
         }
         let row = key::usage(&command.bucket);
-        let old = self.record::<UsageRecord>(&row)?.unwrap_or_default().quota;
+        let old_quota = self.record::<UsageRecord>(&row)?.unwrap_or_default().quota;
         let quota = Quota {
-            bytes: command.quota_bytes.unwrap_or(old.bytes),
-            objects: command.quota_objects.unwrap_or(old.objects),
+            bytes: command.quota_bytes.unwrap_or(old_quota.bytes),
+            objects: command.quota_objects.unwrap_or(old_quota.objects),
         };
         if quota != Quota::default() {
             self.rows.put(
@@ -166,7 +179,7 @@ impl<R: Reader> Session<'_, R> {
                 }
                 .to_row(),
             );
-        } else if old != Quota::default() {
+        } else if old_quota != Quota::default() {
             self.rows.delete(row);
         }
         Ok(Outcome::Done)
@@ -174,15 +187,15 @@ impl<R: Reader> Session<'_, R> {
 
     /// Writes the records that this session changed.
     pub(crate) fn write_usages(&mut self) {
-        let Usages { known, changed } = &mut self.applier.usages;
+        let Usages { by_bucket, changed } = &mut self.applier.usages;
         for bucket in changed.drain(..) {
-            if let Some((record, is_changed)) = known.get_mut(&bucket) {
+            if let Some(CachedUsage { record, is_changed }) = by_bucket.get_mut(&bucket) {
                 self.rows.put(key::usage(&bucket), record.to_row());
                 *is_changed = false;
             }
         }
-        if known.len() > CACHED_BUCKETS {
-            known.clear();
+        if by_bucket.len() > CACHED_BUCKETS {
+            by_bucket.clear();
         }
     }
 }

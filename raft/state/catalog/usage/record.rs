@@ -17,7 +17,7 @@ pub struct Usage {
 }
 
 impl Usage {
-    /// Combines each count with that of `other`.
+    /// Combines each count with the corresponding count of `other`.
     pub fn combine(self, other: Usage, operation: fn(u64, u64) -> u64) -> Usage {
         Usage {
             objects: operation(self.objects, other.objects),

@@ -57,9 +57,9 @@ impl<R: Reader> Session<'_, R> {
     /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
     pub(crate) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
         let newest = read::newest_row(&self.rows, name)?;
-        let covered = newest.as_ref().is_some_and(|newest| !newest.null_version);
+        let may_have_older_null = newest.as_ref().is_some_and(|newest| !newest.null_version);
         let older_null = match versioning {
-            Versioning::Suspended if covered => read::older_null_row(&self.rows, name)?,
+            Versioning::Suspended if may_have_older_null => read::older_null_row(&self.rows, name)?,
             _ => None,
         };
         Ok(KeyState {
@@ -153,12 +153,12 @@ impl<R: Reader> Session<'_, R> {
                 self.link_older(name, newest, version.version_id)?;
             } else {
                 version.older = Some(newest.version_id);
-                let covered = VersionRecord {
+                let superseded_version = VersionRecord {
                     newer: Some(version.version_id),
                     ..newest.clone()
                 };
                 self.rows
-                    .put(name.version(newest.version_id), covered.to_row());
+                    .put(name.version(newest.version_id), superseded_version.to_row());
                 if newest.null_version {
                     self.rows.put(
                         name.null(),
@@ -383,14 +383,14 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.count_object(name, version, u64::wrapping_sub);
-        let listed;
+        let blob_list;
         let blobs = if version.has_blob_list {
-            listed = read::with_blobs(&self.rows, name, version.clone())?.blobs;
-            for (position, _) in (0..).zip(&listed) {
+            blob_list = read::with_blobs(&self.rows, name, version.clone())?.blobs;
+            for (position, _) in (0..).zip(&blob_list) {
                 self.rows
                     .delete(name.version_part(version.version_id, position));
             }
-            &listed
+            &blob_list
         } else {
             &version.blobs
         };
@@ -430,8 +430,9 @@ fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
     newest.next().max(later.to_be_bytes().into())
 }
 
-/// Adds a key's new current object to the change feed. If its blob list is not loaded, the key is only invalidated: loading
-/// up to 10,000 rows would let a small command cost every node that much, again and again.
+/// Adds a key's new current object to the change feed. If the object's blob list is not loaded, the
+/// key is only invalidated. Otherwise each small command could make every node read up to 10,000
+/// rows.
 pub(crate) fn announce(
     name: Name<'_>,
     newest: Option<Arc<VersionRecord>>,

@@ -18,16 +18,18 @@ pub enum VersionKind {
 /// One version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionRecord {
-    /// Its id (UUIDv7), as in the row's key. The null version has one too, which clients see only as a list marker.
+    /// The version's id (UUIDv7), as in the row's key. The null version has an id too, which
+    /// clients see only as a list marker.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
-    /// Clients know it as `null`: it was written while the bucket did not keep versions. Apply decides this.
+    /// Whether clients know this version as `null`, because it was written while the bucket did not
+    /// keep versions. Set by apply.
     #[prost(bool, tag = "2")]
     pub null_version: bool,
-    /// Read it with `kind()`.
+    /// The stored [`VersionKind`]; read it with `kind()`.
     #[prost(enumeration = "VersionKind", tag = "3")]
     pub kind: i32,
-    /// When it became visible, milliseconds since 1970. Apply decides this.
+    /// When the version became visible, milliseconds since 1970. Set by apply.
     #[prost(uint64, tag = "4")]
     pub modified_ms: u64,
     /// Bytes of the object: the sum of its blobs' sizes.
@@ -36,16 +38,17 @@ pub struct VersionRecord {
     /// The body's MD5; for a multipart object the MD5 of its parts' MD5s. With SSE-C, a keyed hash replaces each MD5.
     #[prost(message, required, tag = "6")]
     pub md5: Bytes16,
-    /// How many parts it was uploaded in; 0 for a PUT.
+    /// The number of parts in which the object was uploaded; 0 for a PUT.
     #[prost(uint32, tag = "7")]
     pub part_count: u32,
-    /// The headers stored with it.
+    /// The headers stored with the object.
     #[prost(message, optional, tag = "8")]
     pub headers: Option<ObjectHeaders>,
-    /// Its additional checksum.
+    /// The version's additional checksum.
     #[prost(message, optional, tag = "9")]
     pub checksum: Option<Checksum>,
-    /// Its blobs, in order. Empty for an empty object that was stored without a blob, and if `has_blob_list` is set.
+    /// The version's blobs, in order. Empty for an empty object that was stored without a blob, and
+    /// if `has_blob_list` is set.
     #[prost(message, repeated, tag = "10")]
     pub blobs: Vec<BlobRecord>,
     /// The storage class, if it is not STANDARD.
@@ -53,18 +56,18 @@ pub struct VersionRecord {
     pub storage_class: Option<String>,
     // Tag 12 is reserved: it was the owner's id, always empty.
     // Tag 13 is reserved: it was the id that was proposed, if apply had to take a later one.
-    /// The upload that it was completed from, so that a repeated Complete is recognised. `None` for a PUT, and for
-    /// versions completed before this field existed.
+    /// The upload that created this version, so that a repeated Complete is recognised. `None` for
+    /// a PUT, and for versions completed before this field existed.
     #[prost(message, optional, tag = "14")]
     pub upload_id: Option<Bytes16>,
     /// Set in the stored row if the version has several blobs. Each is then in a `w/` row, so that listings do not
     /// read them.
     #[prost(bool, tag = "15")]
     pub has_blob_list: bool,
-    /// Its retention and legal hold.
+    /// The version's retention and legal hold.
     #[prost(message, optional, tag = "16")]
     pub lock: Option<ObjectLock>,
-    /// Its tags.
+    /// The version's tags.
     #[prost(message, optional, tag = "17")]
     pub tags: Option<Tags>,
     /// The id of the key's next older version, or all zeros if there is none, so that apply finds it without stepping over
@@ -90,12 +93,12 @@ impl VersionRecord {
         }
     }
 
-    /// The id by which clients know it, in a bucket that keeps or kept versions.
+    /// The id by which clients know the version, in a bucket that keeps or kept versions.
     pub fn public_id(&self) -> String {
         public_id(self.version_id, self.null_version)
     }
 
-    /// Whether it is a delete marker.
+    /// Whether the version is a delete marker.
     pub fn is_delete_marker(&self) -> bool {
         self.kind() == VersionKind::DeleteMarker
     }
@@ -104,7 +107,7 @@ impl VersionRecord {
 /// The `n/` row: where the null version of a key is, if it is not the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct NullRecord {
-    /// Its id, which gives the key of the `v/` row.
+    /// The version's id, which gives the key of the `v/` row.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
 }

@@ -10,7 +10,7 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, PartRecord, Record, VersionRecord};
 
-/// Edits a blob record in place. Returns whether it changed.
+/// Edits a blob record in place. Returns whether the record changed.
 type Edit<'a> = dyn FnMut(&mut BlobRecord) -> bool + 'a;
 
 impl<R: Reader> Session<'_, R> {
@@ -101,21 +101,24 @@ impl<R: Reader> Session<'_, R> {
         edit: &mut Edit<'_>,
         changes: &mut Vec<Change>,
     ) -> Result<Option<Vec<u8>>> {
-        let (Ok(name), Ok(found)) = (Name::new(bucket, key), key::decode(row)) else {
+        let Ok(name) = Name::new(bucket, key) else {
             return Ok(None);
         };
-        let owner = match found {
-            RowKey::Newest(of) | RowKey::Version(of, _) if of == name => {
-                let edited = self.edit_in(row, |version: &mut VersionRecord| {
+        let Ok(row_key) = key::decode(row) else {
+            return Ok(None);
+        };
+        let owner = match row_key {
+            RowKey::Newest(row_name) | RowKey::Version(row_name, _) if row_name == name => {
+                let edited = self.edit_row(row, |version: &mut VersionRecord| {
                     version.blobs.first_mut().is_some_and(edit)
                 })?;
                 edited.map(|version| name.version(version.version_id))
             }
-            RowKey::VersionPart(of, ..) if of == name => {
-                self.edit_in(row, edit)?.map(|_| row.to_vec())
+            RowKey::VersionPart(row_name, ..) if row_name == name => {
+                self.edit_row(row, edit)?.map(|_| row.to_vec())
             }
-            RowKey::Part(of, ..) if of == name => self
-                .edit_in(row, |part: &mut PartRecord| edit(&mut part.blob))?
+            RowKey::Part(row_name, ..) if row_name == name => self
+                .edit_row(row, |part: &mut PartRecord| edit(&mut part.blob))?
                 .map(|_| row.to_vec()),
             _ => None,
         };
@@ -129,7 +132,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Edits a row. Returns its new record if it changed.
-    fn edit_in<T: Record>(
+    fn edit_row<T: Record>(
         &mut self,
         row: &[u8],
         edit: impl FnOnce(&mut T) -> bool,

@@ -108,7 +108,7 @@ pub struct RewrappedKey {
     /// The blob.
     #[prost(message, required, tag = "1")]
     pub data_id: Bytes16,
-    /// Its key.
+    /// The blob's key.
     #[prost(message, required, tag = "2")]
     pub key: WrappedKey,
 }

@@ -42,7 +42,7 @@ pub struct BlobRecord {
     /// [`DriveId::FIRST`]. Read it with `shards()`.
     #[prost(uint32, repeated, tag = "10")]
     pub drives: Vec<u32>,
-    /// Its wrapped data key, if it is encrypted.
+    /// The blob's wrapped data key, if it is encrypted.
     #[prost(message, optional, boxed, tag = "11")]
     pub key: Option<Box<WrappedKey>>,
     /// The id under which each shard is stored. Empty while all are stored under `data_id`, until one is moved or rebuilt.
@@ -51,7 +51,8 @@ pub struct BlobRecord {
     /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
     #[prost(uint64, tag = "13")]
     pub damaged: u64,
-    /// Its profile was not the cluster's when it was committed, so repair re-encodes it. Apply decides this.
+    /// Whether the blob's profile differed from the cluster's at commit, so that repair must
+    /// re-encode it. Set by apply.
     #[prost(bool, tag = "14")]
     pub is_provisional: bool,
 }
@@ -116,8 +117,8 @@ impl BlobRecord {
     pub fn with_shard(&self, index: usize, drive: DriveId, stored_as: DataId) -> BlobRecord {
         let mut drives = DriveIds::new();
         let mut ids: Vec<DataId> = Vec::new();
-        for (at, shard) in self.shards().enumerate() {
-            if at == index {
+        for (position, shard) in self.shards().enumerate() {
+            if position == index {
                 drives.push(drive);
                 ids.push(stored_as);
             } else {
@@ -134,7 +135,7 @@ impl BlobRecord {
         }
     }
 
-    /// Its placement group; `None` if it is empty, and so has no shards, or if a field is out of range.
+    /// Returns the blob's placement group; `None` if the blob is empty or a field is out of range.
     pub fn group(&self) -> Option<Group> {
         let BlobRef {
             partition,
@@ -172,7 +173,7 @@ impl BlobRecord {
         })
     }
 
-    /// Whether a node holds a shard of it.
+    /// Whether a node holds a shard of the blob.
     pub fn is_held_by(&self, node: u16) -> bool {
         drive_ids(&self.drives).any(|drive| drive.node() == node)
     }

@@ -36,7 +36,7 @@ impl<R: Reader> Session<'_, R> {
                 };
             }
             CaStep::Complete(phase)
-                if (round, phase) == (ca.round, ca.phase) && ca.phase() != CaPhase::Idle =>
+                if round == ca.round && phase == ca.phase && ca.phase() != CaPhase::Idle =>
             {
                 ca.done.retain(|other| *other != node);
                 ca.done.push(node);
@@ -60,7 +60,7 @@ impl<R: Reader> Session<'_, R> {
         self.put_ca(ca)
     }
 
-    /// Makes a member repeat the current phase, because it gets its certificates anew.
+    /// Makes a member repeat the current phase, because it receives new certificates.
     pub(crate) fn repeat_ca_phase(&mut self, node: u16) -> Result<()> {
         let mut ca = read::ca(&self.rows)?;
         ca.done.retain(|other| *other != u32::from(node));

@@ -22,7 +22,7 @@ pub struct CaRecord {
     /// The number of CAs that rotations have introduced.
     #[prost(uint32, tag = "1")]
     pub round: u32,
-    /// Read it with `phase()`.
+    /// The stored [`CaPhase`]; read it with `phase()`.
     #[prost(enumeration = "CaPhase", tag = "2")]
     pub phase: i32,
     /// The certificate of the CA that this round introduces, PEM.
@@ -59,7 +59,7 @@ impl Record for CaRecord {
 }
 
 impl CaPhase {
-    /// Returns its name in the log.
+    /// Returns the phase's name for log messages.
     pub fn name(self) -> &'static str {
         match self {
             CaPhase::Idle => "idle",

@@ -53,7 +53,8 @@ impl<R: Reader> Session<'_, R> {
         let Ok(node) = u16::try_from(command.node) else {
             return Ok(Outcome::InvalidRecord);
         };
-        // The node was rolled back while the last other member was upgraded. It stops at the entry that raised the generation.
+        // Refuse a node that was downgraded while the last other member was upgraded. That node
+        // stops at the entry that raised the generation.
         let generation = crate::state::read::settings(&self.rows)?.raised_generation;
         if command
             .member

@@ -1,4 +1,4 @@
-//! The starts of each node, and the commands that each has had executed.
+//! Each node's incarnations, and which of their commands have been executed.
 
 pub(crate) mod apply;
 pub(crate) mod command;

@@ -94,18 +94,18 @@ impl ExecutedCommands {
             }
             self.next = number + 1;
         } else {
-            let after = self.gaps.partition_point(|bound| *bound <= number);
-            if after.is_multiple_of(2) {
+            let end_index = self.gaps.partition_point(|bound| *bound <= number);
+            if end_index.is_multiple_of(2) {
                 return false;
             }
-            let start = self.gaps[after - 1];
-            let end = self.gaps[after];
-            let rest = [(start, number), (number + 1, end)]
+            let start = self.gaps[end_index - 1];
+            let end = self.gaps[end_index];
+            let remaining_gaps = [(start, number), (number + 1, end)]
                 .into_iter()
                 .filter(|(start, end)| start < end);
             self.gaps.splice(
-                after - 1..=after,
-                rest.flat_map(|(start, end)| [start, end]),
+                end_index - 1..=end_index,
+                remaining_gaps.flat_map(|(start, end)| [start, end]),
             );
         }
         if self.gaps.len() > 2 * MAX_GAPS {

@@ -22,8 +22,10 @@ pub(crate) struct Derived {
     pub(crate) generation: u32,
     /// The counts that the current batch has changed, in order.
     changed: Vec<(Group, BlobCount)>,
-    /// How many of them are in a `c/` row, and the totals in the last such row.
-    written: (usize, Totals),
+    /// How many of the `changed` counts have been written to a `c/` row.
+    written_counts: usize,
+    /// The totals in the last `c/` row.
+    written_totals: Totals,
     /// The blobs that got new shards since [`Applier::take_moves`].
     pub(crate) moves: u64,
 }
@@ -31,7 +33,7 @@ pub(crate) struct Derived {
 impl Derived {
     pub(crate) fn begin_batch(&mut self) {
         self.changed.clear();
-        self.written.0 = 0;
+        self.written_counts = 0;
     }
 }
 
@@ -61,7 +63,7 @@ impl<R: Reader> Session<'_, R> {
             let census = Census::load(&self.rows)?;
             self.applier.derived = Derived {
                 is_loaded: true,
-                written: (0, census.totals),
+                written_totals: census.totals,
                 census,
                 ..Derived::default()
             };
@@ -70,7 +72,8 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Call it after a member record or the settings have changed.
+    /// Derives the layout and the generation again. Call this after a member record or the settings
+    /// have changed.
     pub(crate) fn reload_layout(&mut self) -> Result<()> {
         let settings = read::settings(&self.rows)?;
         self.applier.derived.layout = layout(&read::members(&self.rows)?, &settings);
@@ -88,9 +91,9 @@ impl<R: Reader> Session<'_, R> {
         layout.drives().is_empty() || layout.position(drive).is_some()
     }
 
-    /// Checks new blobs against the layout, and marks as provisional those whose profile differs
-    /// from the cluster's. Returns false if a blob is on a drive that has been removed, or if the
-    /// cluster now has several nodes and a blob would not survive the loss of one.
+    /// Checks new blobs against the layout, and marks a blob as provisional if its profile differs
+    /// from the cluster's. Returns false if a blob is on a removed drive, or if the cluster now has
+    /// several nodes and a blob would not survive the loss of a node.
     pub(crate) fn accept_blobs(&self, blobs: &mut [BlobRecord]) -> bool {
         let layout = &self.applier.derived.layout;
         for blob in blobs.iter_mut().filter(|blob| blob.size > 0) {
@@ -105,9 +108,10 @@ impl<R: Reader> Session<'_, R> {
                 engine::reach!("blob-on-one-of-several-nodes");
                 return false;
             }
-            let wanted = layout.profile().for_size(blob.size);
-            blob.is_provisional = !layout.drives().is_empty()
-                && (blob.k, blob.m) != (wanted.k.into(), wanted.m.into());
+            let profile = layout.profile().for_size(blob.size);
+            let has_cluster_profile =
+                blob.k == u32::from(profile.k) && blob.m == u32::from(profile.m);
+            blob.is_provisional = !layout.drives().is_empty() && !has_cluster_profile;
         }
         true
     }
@@ -143,12 +147,14 @@ impl<R: Reader> Session<'_, R> {
         let Derived {
             census,
             changed,
-            written,
+            written_counts,
+            written_totals,
             ..
         } = &mut self.applier.derived;
-        let (from, totals) = std::mem::replace(written, (changed.len(), census.totals));
-        if from < changed.len() || totals != census.totals {
-            for (row, value) in census.rows_for(&changed[from..]) {
+        let first_unwritten = std::mem::replace(written_counts, changed.len());
+        let old_totals = std::mem::replace(written_totals, census.totals);
+        if first_unwritten < changed.len() || old_totals != census.totals {
+            for (row, value) in census.rows_for(&changed[first_unwritten..]) {
                 self.rows.put(row, value);
             }
         }

@@ -73,10 +73,10 @@ impl IndexEntry {
     /// The store fails, or the record is missing.
     pub fn resolve(&self, reader: &impl Reader) -> Result<ReferencedBlob> {
         let owner = &self.record.owner;
-        let found = match key::decode(owner)? {
+        let referenced_blob = match key::decode(owner)? {
             RowKey::Version(name, _) => match self.find_in_version(reader, name.newest())? {
                 None => self.find_in_version(reader, owner.clone())?,
-                found => found,
+                referenced_blob => referenced_blob,
             },
             RowKey::VersionPart(..) => {
                 read::record(reader, owner)?.map(|blob| (owner.clone(), blob))
@@ -86,7 +86,7 @@ impl IndexEntry {
             }
             _ => None,
         };
-        found
+        referenced_blob
             .filter(|(_, blob)| blob.data_id == self.data_id)
             .ok_or(corrupt(IndexRecord::NAME, "its blob's record is missing"))
     }
@@ -108,8 +108,8 @@ impl IndexEntry {
     }
 }
 
-/// Reads the entries of the `wanted` groups from the row `start` (inclusive) to `end` (exclusive), until `budget` is used up.
-/// Also returns the next `start`, unless the range has ended.
+/// Reads the entries of the included groups from the row `start` (inclusive) to `end` (exclusive),
+/// until `budget` is used up. Also returns the next `start`, unless the range has ended.
 ///
 /// # Errors
 /// The store fails, or a row is corrupt.
@@ -117,35 +117,35 @@ pub fn entries(
     reader: &impl Reader,
     (start, end): (&[u8], &[u8]),
     mut budget: ScanBudget,
-    wanted: impl Fn(&Group) -> bool,
+    includes_group: impl Fn(&Group) -> bool,
 ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
     /// After this many unwanted rows, a seek past the rest of their group is cheaper than reading on.
     const ROWS_PER_SEEK: usize = 16;
-    let mut found = Vec::new();
+    let mut entries = Vec::new();
     let mut start = start.to_vec();
     loop {
-        let mut unwanted = 0;
+        let mut skipped_rows = 0;
         let mut seek = None;
         let next = budget.scan(reader, &start, end, &mut |row, value| {
             let (group, data_id) = key::decode_index(row)?;
-            if wanted(&group) {
-                found.push(IndexEntry {
+            if includes_group(&group) {
+                entries.push(IndexEntry {
                     group,
                     data_id,
                     record: IndexRecord::from_row(value)?,
                 });
-                unwanted = 0;
-            } else if unwanted == ROWS_PER_SEEK {
+                skipped_rows = 0;
+            } else if skipped_rows == ROWS_PER_SEEK {
                 seek = Some(key::prefix_end(&key::index_of_group(&group)));
                 return Ok(ControlFlow::Break(()));
             } else {
-                unwanted += 1;
+                skipped_rows += 1;
             }
             Ok(ControlFlow::Continue(()))
         })?;
         match seek.filter(|seek| &seek[..] < end) {
             Some(seek) => start = seek,
-            None => return Ok((found, next)),
+            None => return Ok((entries, next)),
         }
     }
 }
@@ -164,7 +164,8 @@ pub fn find(
     loop {
         let mut next = None;
         reader.scan_with_tombstones(&start, &end, &mut |row, _| {
-            next = Some(key::decode_index(row)?.0);
+            let (group, _) = key::decode_index(row)?;
+            next = Some(group);
             Ok(ControlFlow::Break(()))
         })?;
         let Some(group) = next else { return Ok(None) };

@@ -28,12 +28,13 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::InvalidRecord);
         };
         let members = read::members(&self.rows)?;
-        let known = members
+        let existing_member = members
             .iter()
             .find(|member| member.record.node_id == record.node_id);
-        let retrying = known.filter(|known| known.record.public_key == record.public_key);
+        let retrying_member =
+            existing_member.filter(|member| member.record.public_key == record.public_key);
         if let Some(token) = self.record::<TokenRecord>(&key::token(command.token_id))?
-            && retrying.is_none_or(|member| token.member != u32::from(member.number))
+            && retrying_member.is_none_or(|member| token.member != u32::from(member.number))
         {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenUsed));
         }
@@ -41,18 +42,18 @@ impl<R: Reader> Session<'_, R> {
         if record.generation < generation {
             return Ok(Outcome::JoinRefused(JoinRefusal::TooOld(generation)));
         }
-        if known.is_some_and(|known| !is_present(known)) {
+        if existing_member.is_some_and(|member| !is_present(member)) {
             return Ok(Outcome::JoinRefused(JoinRefusal::Removed));
         }
         if !command.readmit
-            && let Some(known) = known
+            && let Some(existing_member) = existing_member
         {
-            if retrying.is_none() {
+            if retrying_member.is_none() {
                 return Ok(Outcome::JoinRefused(JoinRefusal::IdTaken));
             }
-            self.use_token(&command, known.number);
+            self.use_token(&command, existing_member.number);
             return Ok(Outcome::Joined {
-                number: known.number,
+                number: existing_member.number,
             });
         }
         let issuer_is_present = members
@@ -65,7 +66,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::JoinRefused(JoinRefusal::TokenExpired));
         }
         if command.readmit {
-            return self.readmit(&command, known, record, changes);
+            return self.readmit(&command, existing_member, record, changes);
         }
         self.add_member(&command, record, &members, generation, changes)
     }
@@ -86,10 +87,10 @@ impl<R: Reader> Session<'_, R> {
         if command.replaces.is_some() && replaced.is_none() {
             return Ok(Outcome::JoinRefused(JoinRefusal::ReplacesNonMember));
         }
-        let mut others = members
+        let mut other_members = members
             .iter()
             .filter(|member| is_present(member) && Some(member.record.node_id) != command.replaces);
-        if others.any(|member| member.record.name == record.name) {
+        if other_members.any(|member| member.record.name == record.name) {
             return Ok(Outcome::JoinRefused(JoinRefusal::NameTaken));
         }
         let last_number = members.last().map_or(0, |last| last.number);
@@ -99,12 +100,12 @@ impl<R: Reader> Session<'_, R> {
         if !command.force
             && let Some(replaced) = replaced
         {
-            let lost = self.dependents(
+            let lost_blobs = self.dependents(
                 |drive| drive.node() == replaced.number,
                 &command.unavailable_drives,
             );
-            if lost.blobs > 0 {
-                return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost)));
+            if lost_blobs.blobs > 0 {
+                return Ok(Outcome::JoinRefused(JoinRefusal::WouldLoseData(lost_blobs)));
             }
         }
         self.use_token(command, number);
@@ -116,10 +117,10 @@ impl<R: Reader> Session<'_, R> {
         });
         record.drives = Vec::new();
         record.state = MemberState::Joining.into();
-        let before = self.applier.derived.layout.clone();
+        let old_layout = self.applier.derived.layout.clone();
         if generation >= SAFEGUARD_GENERATION {
             let replaced_number = replaced.map(|old| old.number);
-            let drives = before.drives().iter().filter(|drive| {
+            let drives = old_layout.drives().iter().filter(|drive| {
                 drive.role != Role::Draining && Some(drive.id.node()) == replaced_number
             });
             record.expected_drives = drives.count() as u32;
@@ -134,7 +135,7 @@ impl<R: Reader> Session<'_, R> {
             };
             self.put_member(replaced.number, &record, changes)?;
         }
-        self.update_kept_profile(&before, Consent::NotAsked, changes)?;
+        self.update_kept_profile(&old_layout, Consent::NotAsked, changes)?;
         Ok(Outcome::Joined { number })
     }
 
@@ -214,8 +215,8 @@ impl<R: Reader> Session<'_, R> {
         mut reported: MemberRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        let known = self.record::<MemberRecord>(&key::member(number))?;
-        let generation = if known.is_some() {
+        let old_record = self.record::<MemberRecord>(&key::member(number))?;
+        let generation = if old_record.is_some() {
             self.applier.derived.generation
         } else {
             reported.generation
@@ -226,7 +227,7 @@ impl<R: Reader> Session<'_, R> {
                 drive.file_system = 0;
             }
         }
-        let drives = if known.is_none() {
+        let drives = if old_record.is_none() {
             merge_drives(&[], reported.drives.clone())
         } else {
             reported.drives.clone()
@@ -240,22 +241,22 @@ impl<R: Reader> Session<'_, R> {
             expected_drives: 0,
             ..reported
         };
-        if let Some(known) = &known {
-            record.node_id = known.node_id;
-            record.joined_ms = known.joined_ms;
-            record.zone = known.zone.clone();
-            record.host = known.host.clone();
-            record.capacity_bytes = known.capacity_bytes;
-            record.outage_ms = known.outage_ms;
-            record.drives = merge_drives(&known.drives, record.drives);
-            if known.state() != MemberState::Joining {
-                record.state = known.state;
+        if let Some(old_record) = &old_record {
+            record.node_id = old_record.node_id;
+            record.joined_ms = old_record.joined_ms;
+            record.zone = old_record.zone.clone();
+            record.host = old_record.host.clone();
+            record.capacity_bytes = old_record.capacity_bytes;
+            record.outage_ms = old_record.outage_ms;
+            record.drives = merge_drives(&old_record.drives, record.drives);
+            if old_record.state() != MemberState::Joining {
+                record.state = old_record.state;
             }
-            if !known.public_key.is_empty() {
-                record.public_key.clone_from(&known.public_key);
+            if !old_record.public_key.is_empty() {
+                record.public_key.clone_from(&old_record.public_key);
             }
         }
-        if known.as_ref() != Some(&record) {
+        if old_record.as_ref() != Some(&record) {
             self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
         Ok(())
@@ -270,8 +271,9 @@ impl<R: Reader> Session<'_, R> {
         let Ok(number) = u16::try_from(command.node) else {
             return Ok(Outcome::InvalidRecord);
         };
-        let known = self.record::<MemberRecord>(&key::member(number))?;
-        let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
+        let old_record = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(old_record) = old_record.filter(|record| record.state() != MemberState::Removed)
+        else {
             return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
         };
         if command
@@ -282,10 +284,10 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::InvalidRecord);
         }
         let record = MemberRecord {
-            drives: merge_drives(&known.drives, command.drives),
-            ..known.clone()
+            drives: merge_drives(&old_record.drives, command.drives),
+            ..old_record.clone()
         };
-        if record != known {
+        if record != old_record {
             self.change_record(number, &record, Consent::NotAsked, changes)?;
         }
         Ok(Outcome::Done)
@@ -301,8 +303,8 @@ impl<R: Reader> Session<'_, R> {
         let Ok(number) = u16::try_from(number) else {
             return Ok(Outcome::InvalidRecord);
         };
-        let known = self.record::<MemberRecord>(&key::member(number))?;
-        let Some(record) = known else {
+        let old_record = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(record) = old_record else {
             return Ok(Outcome::RecordChanged);
         };
         let is_as_expected = record.state == from && record.state() != MemberState::Removed;
@@ -328,21 +330,20 @@ impl<R: Reader> Session<'_, R> {
         consent: Consent,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        let before = self.applier.derived.layout.clone();
+        let old_layout = self.applier.derived.layout.clone();
         self.put_member(number, record, changes)?;
-        self.update_kept_profile(&before, consent, changes)
+        self.update_kept_profile(&old_layout, consent, changes)
     }
 
-    /// Updates the settings after the members have changed from the layout `before`; see
-    /// [`settings_after`].
+    /// Updates the settings after a change of the members; see [`settings_after`].
     fn update_kept_profile(
         &mut self,
-        before: &Layout,
+        old_layout: &Layout,
         consent: Consent,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let old = read::settings(&self.rows)?;
-        let new = settings_after(before, &read::members(&self.rows)?, old, consent);
+        let new = settings_after(old_layout, &read::members(&self.rows)?, old, consent);
         if new != old {
             engine::reach!("earlier-profile-kept", new.kept_profile.is_some());
             self.rows.put(key::SETTINGS.to_vec(), new.to_row());
@@ -427,54 +428,55 @@ fn is_present(member: &Member) -> bool {
     member.record.state() != MemberState::Removed
 }
 
-/// Adds the drives that a node reports to those on record. A drive that the node does not report stays.
-fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
-    let mut drives = known.to_vec();
-    let missing: Vec<usize> = (0..known.len())
-        .filter(|at| is_missing_sharer(&known[*at], &reported))
+/// Merges the drives that a node reports into the recorded drives. A drive that the node does not
+/// report is kept.
+fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveRecord> {
+    let mut drives = recorded_drives.to_vec();
+    let missing_sharers: Vec<usize> = (0..recorded_drives.len())
+        .filter(|index| is_missing_sharer(&recorded_drives[*index], &reported))
         .collect();
-    for new in reported {
-        let at = drives
+    for reported_drive in reported {
+        let index = drives
             .iter()
-            .position(|drive| drive.number == new.number)
+            .position(|drive| drive.number == reported_drive.number)
             .unwrap_or_else(|| {
                 drives.push(DriveRecord {
-                    number: new.number,
+                    number: reported_drive.number,
                     ..DriveRecord::default()
                 });
                 drives.len() - 1
             });
-        let drive = &mut drives[at];
+        let drive = &mut drives[index];
         if drive.state() == DriveState::Removed {
             continue;
         }
-        drive.path = new.path;
-        if new.is_retired != drive.is_retired {
-            drive.is_retired = new.is_retired;
-            drive.set_state(if new.is_retired {
+        drive.path = reported_drive.path;
+        if reported_drive.is_retired != drive.is_retired {
+            drive.is_retired = reported_drive.is_retired;
+            drive.set_state(if reported_drive.is_retired {
                 DriveState::Draining
             } else {
                 DriveState::Active
             });
         }
-        if new.capacity_bytes == 0 {
+        if reported_drive.capacity_bytes == 0 {
             continue;
         }
-        drive.capacity_bytes = new.capacity_bytes;
+        drive.capacity_bytes = reported_drive.capacity_bytes;
         // The node cannot report the file system of a missing drive, so keep that drive grouped
         // with the drives that it shared a file system with.
-        let before = std::mem::replace(&mut drive.file_system, new.file_system);
-        for sharer in missing
+        let old_file_system = std::mem::replace(&mut drive.file_system, reported_drive.file_system);
+        for sharer in missing_sharers
             .iter()
-            .filter(|at| known[**at].file_system == before)
+            .filter(|index| recorded_drives[**index].file_system == old_file_system)
         {
-            let id = if new.file_system == 0 {
-                before
+            let id = if reported_drive.file_system == 0 {
+                old_file_system
             } else {
-                new.file_system
+                reported_drive.file_system
             };
             drives[*sharer].file_system = id;
-            drives[at].file_system = id;
+            drives[index].file_system = id;
         }
     }
     drives
@@ -483,8 +485,8 @@ fn merge_drives(known: &[DriveRecord], reported: Vec<DriveRecord>) -> Vec<DriveR
 /// Whether a drive on record shares its file system, and the node now reports it as missing or
 /// not at all.
 fn is_missing_sharer(drive: &DriveRecord, reported: &[DriveRecord]) -> bool {
-    let is_reported = reported
-        .iter()
-        .any(|new| new.number == drive.number && new.capacity_bytes > 0);
+    let is_reported = reported.iter().any(|reported_drive| {
+        reported_drive.number == drive.number && reported_drive.capacity_bytes > 0
+    });
     drive.file_system != 0 && drive.state() != DriveState::Removed && !is_reported
 }

@@ -62,7 +62,7 @@ impl CommandSpec for Join {
 /// Changes a member's state if it still has the expected state.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeMember {
-    /// Its number.
+    /// The member's number.
     #[prost(uint32, tag = "1")]
     pub number: u32,
     /// The expected state.
@@ -101,7 +101,7 @@ pub struct ReportDrives {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Its drives. Their states are ignored, and a drive that is not listed stays.
+    /// The node's drives. Their states are ignored, and a drive that is not listed stays.
     #[prost(message, repeated, tag = "2")]
     pub drives: Vec<DriveRecord>,
 }

@@ -7,17 +7,19 @@ use crate::state::record::{Bytes16, Record};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum MemberState {
-    /// It holds shards and gets new ones.
+    /// The member holds shards and receives new ones.
     Active = 0,
-    /// It has been down for so long that its shards are rebuilt elsewhere.
+    /// The member has been down for so long that its shards are rebuilt elsewhere.
     Out = 1,
-    /// Its shards move elsewhere.
+    /// The member's shards are being moved elsewhere.
     Draining = 2,
-    /// It has left the cluster, and its number is never reused.
+    /// The member has left the cluster. Its number is never reused.
     Removed = 3,
-    /// It was admitted and has never served. It follows the log, and counts for neither quorum nor profile.
+    /// The member was admitted but has never served. It follows the log, and counts for neither
+    /// quorum nor profile.
     Joining = 4,
-    /// An operator has removed it. It holds no shards, and is removed once it has given up its vote.
+    /// An operator has removed the member. It holds no shards, and becomes `Removed` once it has
+    /// given up its vote.
     Leaving = 5,
 }
 
@@ -25,35 +27,37 @@ pub enum MemberState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum DriveState {
-    /// It holds shards and gets new ones.
+    /// The drive holds shards and receives new ones.
     Active = 0,
-    /// It has been missing or faulty for so long that its shards are rebuilt elsewhere.
+    /// The drive has been missing or faulty for so long that its shards are rebuilt elsewhere.
     Out = 1,
-    /// Its shards move elsewhere.
+    /// The drive's shards are being moved elsewhere.
     Draining = 2,
-    /// It has left the cluster, and its number is never reused.
+    /// The drive has left the cluster. Its number is never reused.
     Removed = 3,
 }
 
 /// A drive of a member.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DriveRecord {
-    /// Its number on its node.
+    /// The drive's number on its node.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its directory at the node's last start.
+    /// The drive's directory at the node's last start.
     #[prost(string, tag = "2")]
     pub path: String,
     /// The size of its file system, bytes. It sets the drive's share of its node's shards.
     #[prost(uint64, tag = "3")]
     pub capacity_bytes: u64,
-    /// Read it with `state()`.
+    /// The stored [`DriveState`]; read it with `state()`.
     #[prost(enumeration = "DriveState", tag = "4")]
     pub state: i32,
-    /// Its node has given it up for other drives: it is drained, and then removed without a command.
+    /// Whether the node has retired this drive in favour of other drives. A retired drive is
+    /// drained and then removed automatically.
     #[prost(bool, tag = "5")]
     pub is_retired: bool,
-    /// Equal for the drives of one node that share a file system; 0 if it shares none. Since generation 8.
+    /// An id that is equal for the drives of one node that share a file system; 0 for a drive with
+    /// its own file system. Since generation 8.
     #[prost(uint32, tag = "6")]
     pub file_system: u32,
     /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
@@ -64,10 +68,10 @@ pub struct DriveRecord {
 /// A node of the cluster. Its number is in the row's key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct MemberRecord {
-    /// Its id, which its certificate names.
+    /// The member's id, which its certificate names.
     #[prost(message, required, tag = "1")]
     pub node_id: Bytes16,
-    /// Its human-readable name, unique among the members that are not removed.
+    /// The member's human-readable name, unique among the members that are not removed.
     #[prost(string, tag = "2")]
     pub name: String,
     /// The address of its cluster port.
@@ -79,22 +83,22 @@ pub struct MemberRecord {
     /// Label: the zone.
     #[prost(string, tag = "5")]
     pub zone: String,
-    /// Its weight in placement, bytes; 0 for the size of its drives.
+    /// The member's weight in placement, bytes; 0 for the size of its drives.
     #[prost(uint64, tag = "6")]
     pub capacity_bytes: u64,
-    /// Number of its cores.
+    /// The number of cores.
     #[prost(uint32, tag = "7")]
     pub cores: u32,
-    /// Its software version.
+    /// The member's software version.
     #[prost(string, tag = "8")]
     pub version: String,
     /// The latest format generation that its software supports.
     #[prost(uint32, tag = "9")]
     pub generation: u32,
-    /// Read it with `state()`.
+    /// The stored [`MemberState`]; read it with `state()`.
     #[prost(enumeration = "MemberState", tag = "10")]
     pub state: i32,
-    /// When it joined, milliseconds since 1970. Apply decides this.
+    /// When the member joined, milliseconds since 1970. Set by apply.
     #[prost(uint64, tag = "11")]
     pub joined_ms: u64,
     /// The public key (Ed25519, 32 bytes) that its certificate must carry. Empty in records of earlier releases, until the
@@ -104,17 +108,18 @@ pub struct MemberRecord {
     /// The root credential and region of its last start; `None` if it does not serve S3.
     #[prost(message, optional, tag = "13")]
     pub signing: Option<SigningRecord>,
-    /// Its drives, including removed ones. Empty until its first start.
+    /// The member's drives, including removed ones. Empty until its first start.
     #[prost(message, repeated, tag = "14")]
     pub drives: Vec<DriveRecord>,
-    /// It has replaced a member, and has not served yet. Apply decides this.
+    /// Whether the member replaces another member and has not served yet. Set by apply.
     #[prost(bool, tag = "15")]
     pub is_replacement: bool,
-    /// The cluster was recovered without it. It is draining, and cannot connect until an operator readmits it.
+    /// Whether the cluster was recovered without this member. A detached member is draining, and
+    /// cannot connect until an operator readmits it.
     #[prost(bool, tag = "16")]
     pub is_detached: bool,
-    /// While `is_replacement` is set, the number of drives that it is expected to bring: as many as the replaced member had.
-    /// Apply decides this. Since generation 8.
+    /// While `is_replacement` is set, the number of drives that the replaced member had, which this
+    /// member is expected to bring. Set by apply. Since generation 8.
     #[prost(uint32, tag = "17")]
     pub expected_drives: u32,
     /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
@@ -179,7 +184,8 @@ pub struct TokenRecord {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub member: u32,
-    /// When it expires, milliseconds since 1970. The row stays, so that a wrong clock cannot make the token usable again.
+    /// When the token expires, milliseconds since 1970. The row is never deleted, so that a wrong
+    /// clock cannot make the token usable again.
     #[prost(uint64, tag = "2")]
     pub expires_ms: u64,
 }
@@ -191,8 +197,8 @@ impl Record for TokenRecord {
 /// A member and its number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Small, and never reused.
+    /// The member's number, which is never reused.
     pub number: u16,
-    /// Its record.
+    /// The member's record.
     pub record: MemberRecord,
 }

@@ -31,7 +31,7 @@ impl<R: Reader> Session<'_, R> {
         shards: impl Iterator<Item = ShardAddress>,
         changes: &mut Vec<Change>,
     ) {
-        for blob in self.by_id(blob, shards) {
+        for blob in self.group_by_stored_id(blob, shards) {
             if self.released.len() == MAX_BLOBS_PER_ROW {
                 self.write_released();
             }
@@ -54,7 +54,9 @@ impl<R: Reader> Session<'_, R> {
     ) {
         let row = Bytes16::from(successor.0).complement();
         let record = ReclaimRecord {
-            blobs: self.by_id(old, old.shards_not_in(new)).into_vec(),
+            blobs: self
+                .group_by_stored_id(old, old.shards_not_in(new))
+                .into_vec(),
         };
         if !record.blobs.is_empty() {
             self.rows.put(key::reclaim(row), record.to_row());
@@ -68,7 +70,7 @@ impl<R: Reader> Session<'_, R> {
     }
 
     /// Groups shards by the id under which they are stored. Leaves out removed drives, which will never confirm a delete.
-    fn by_id(
+    fn group_by_stored_id(
         &self,
         blob: &BlobRecord,
         shards: impl Iterator<Item = ShardAddress>,
@@ -79,9 +81,13 @@ impl<R: Reader> Session<'_, R> {
         shards.sort_by_key(|shard| shard.stored_as);
         shards
             .chunk_by(|a, b| a.stored_as == b.stored_as)
-            .map(|same| {
-                let drives: DriveIds = same.iter().map(|shard| shard.drive).collect();
-                ReleasedBlob::new(same[0].stored_as.0.into(), blob.partition, &drives)
+            .map(|same_id_shards| {
+                let drives: DriveIds = same_id_shards.iter().map(|shard| shard.drive).collect();
+                ReleasedBlob::new(
+                    same_id_shards[0].stored_as.0.into(),
+                    blob.partition,
+                    &drives,
+                )
             })
             .collect()
     }

@@ -1,4 +1,5 @@
-//! The changes to the rows with which one member founds the cluster anew, after its quorum was lost. Pure.
+//! Computes the row changes with which one surviving member founds the cluster again after its
+//! quorum was lost. Pure.
 
 pub(crate) mod backup;
 pub(crate) mod record;
@@ -73,11 +74,8 @@ pub fn refound(
     // An older binary would recover without adding to the list, which would then mislead.
     if old.generation() >= SAFEGUARD_GENERATION {
         let mut recoveries = read::recoveries(rows)?;
-        recoveries.push(RecoveryRecord {
-            term: end.0,
-            index: end.1,
-            nonce,
-        });
+        let (term, index) = end;
+        recoveries.push(RecoveryRecord { term, index, nonce });
         let excess = recoveries
             .len()
             .saturating_sub(RecoveriesRecord::LENGTH_MAX);

@@ -5,14 +5,14 @@ use crate::state::record::Record;
 /// One recovery.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct RecoveryRecord {
-    /// The term of the last log entry that it has kept.
+    /// The term of the last log entry that the recovery kept.
     #[prost(uint64, tag = "1")]
     pub term: u64,
     /// The index of that entry.
     #[prost(uint64, tag = "2")]
     pub index: u64,
-    /// A random number that distinguishes it from a recovery of another copy with the same last
-    /// entry.
+    /// A random number that distinguishes this recovery from a recovery of another copy with the
+    /// same last entry.
     #[prost(fixed64, tag = "3")]
     pub nonce: u64,
 }

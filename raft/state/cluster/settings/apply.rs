@@ -14,7 +14,7 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let old = read::settings(&self.rows)?;
-        let current = &self.applier.derived.layout;
+        let layout = &self.applier.derived.layout;
         let mut new = SettingsRecord {
             repair_rate: command.repair_rate.unwrap_or(old.repair_rate),
             out_delay_ms: command.out_delay_ms.unwrap_or(old.out_delay_ms),
@@ -31,13 +31,13 @@ impl<R: Reader> Session<'_, R> {
             if new.profile.is_some()
                 && !profile
                     .profile()
-                    .is_some_and(|profile| current.allows(profile))
+                    .is_some_and(|profile| layout.allows(profile))
             {
                 return Ok(Outcome::TopologyRefused(TopologyRefusal::ProfileDoesNotFit));
             }
         }
         if let Some(optimize) = command.optimize {
-            new.optimize_to = optimize.then(|| current.profile().into());
+            new.optimize_to = optimize.then(|| layout.profile().into());
         }
         if command.end_optimize.is_some() && command.end_optimize == new.optimize_to {
             new.optimize_to = None;

@@ -28,7 +28,7 @@ pub struct ChangeSettings {
     /// Starts (`true`) or cancels re-encoding all blobs to the cluster's current profile.
     #[prost(bool, optional, tag = "6")]
     pub optimize: Option<bool>,
-    /// Ends the re-encoding, if it is still the one to this profile.
+    /// Ends the re-encoding, if its target is still this profile.
     #[prost(message, optional, tag = "7")]
     pub end_optimize: Option<ProfileRecord>,
     /// Starts (`true`) or cancels a scrub of all drives at full rate.
@@ -81,7 +81,7 @@ pub struct SaveScrub {
     /// The node's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Its progress.
+    /// The scrub's progress.
     #[prost(message, required, tag = "2")]
     pub progress: ScrubRecord,
 }

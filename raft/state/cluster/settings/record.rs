@@ -51,16 +51,17 @@ impl ProfileRecord {
 /// The settings that concern the whole cluster. A value of 0 stands for the default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct SettingsRecord {
-    /// The bytes per second that each node writes for repair, drain and rebalancing. By default each node has its own.
+    /// The bytes per second that each node writes for repair, drain and rebalancing. By default
+    /// each node uses its own rate.
     #[prost(uint64, tag = "1")]
     pub repair_rate: u64,
-    /// Read it with [`SettingsRecord::out_delay`].
+    /// The stored value of [`SettingsRecord::out_delay`].
     #[prost(uint64, tag = "2")]
     pub out_delay_ms: u64,
-    /// Read it with [`SettingsRecord::scrub_interval`].
+    /// The stored value of [`SettingsRecord::scrub_interval`].
     #[prost(uint64, tag = "3")]
     pub scrub_interval_ms: u64,
-    /// Read it with [`SettingsRecord::scrub_rate`].
+    /// The stored value of [`SettingsRecord::scrub_rate`].
     #[prost(uint64, tag = "4")]
     pub scrub_bytes_per_second: u64,
     /// The profile that an operator has pinned.
@@ -75,13 +76,13 @@ pub struct SettingsRecord {
     /// Whether that scrub was cancelled.
     #[prost(bool, tag = "8")]
     pub is_scrub_cancelled: bool,
-    /// Read it with [`SettingsRecord::generation`]. Apply decides this.
+    /// The stored value of [`SettingsRecord::generation`]. Set by apply.
     #[prost(uint32, tag = "9")]
     pub raised_generation: u32,
     /// Set from a recovery until the operator confirms it. No shard is deleted meanwhile.
     #[prost(bool, tag = "10")]
     pub is_recovering: bool,
-    /// Read it with [`SettingsRecord::backup_interval`].
+    /// The stored value of [`SettingsRecord::backup_interval`].
     #[prost(uint64, tag = "11")]
     pub backup_interval_ms: u64,
     /// The term of the last log entry that the latest recovery kept. After several recoveries
@@ -94,8 +95,8 @@ pub struct SettingsRecord {
     /// A new bucket has ACLs enabled unless its request says otherwise.
     #[prost(bool, tag = "14")]
     pub acls_by_default: bool,
-    /// An earlier profile that applies in place of the default, which would tolerate fewer failures. Apply decides this. Since
-    /// generation 8.
+    /// An earlier profile that is used instead of the default profile, because the default would
+    /// tolerate fewer failures. Set by apply. Since generation 8.
     #[prost(message, optional, tag = "15")]
     pub kept_profile: Option<ProfileRecord>,
 }
@@ -158,7 +159,8 @@ pub struct ScrubRecord {
     /// The last [`SettingsRecord::scrub_request`] for which a pass was started.
     #[prost(uint64, tag = "3")]
     pub started_request: u64,
-    /// The last request that was completed or cancelled. While it is lower, the pass runs at full rate.
+    /// The last request that was completed or cancelled. While this is below `started_request`, the
+    /// pass runs at full rate.
     #[prost(uint64, tag = "4")]
     pub finished_request: u64,
     /// The findings of the current pass so far.
@@ -170,7 +172,8 @@ pub struct ScrubRecord {
     /// When that pass ended, milliseconds since 1970; 0 if none has.
     #[prost(uint64, tag = "7")]
     pub last_finished_ms: u64,
-    /// The keys at which it continues on the drives that are ahead of `cursor`, by their numbers. Since generation 8.
+    /// The keys at which the pass continues on the drives that are ahead of `cursor`, by drive
+    /// number. Since generation 8.
     #[prost(btree_map = "uint32, bytes", tag = "8")]
     pub drive_cursors: std::collections::BTreeMap<u32, Vec<u8>>,
 }
@@ -181,7 +184,7 @@ pub struct ScrubFindings {
     /// Shards that were read.
     #[prost(uint64, tag = "1")]
     pub shards: u64,
-    /// Bytes of the intact ones.
+    /// The total size of the intact shards, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
     /// Shards that are missing or corrupt.

@@ -32,7 +32,7 @@ impl ChangeTopology {
                 (Undrain, MemberState::Draining | MemberState::Leaving) if !member.is_detached => {
                     MemberState::Active
                 }
-                // It has no vote to give up.
+                // A joining member has no vote to give up.
                 (Remove, MemberState::Joining) => MemberState::Removed,
                 (Remove, _) => MemberState::Leaving,
                 (_, state) => state,
@@ -90,19 +90,19 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let mut members = read::members(&self.rows)?;
-        let Some(at) = members
+        let Some(index) = members
             .iter()
             .position(|member| u32::from(member.number) == command.node)
         else {
             return refused(TopologyRefusal::NotFound);
         };
-        let Some(record) = command.applied_to(&members[at].record) else {
+        let Some(record) = command.applied_to(&members[index].record) else {
             return refused(TopologyRefusal::NotFound);
         };
-        if members[at].record == record {
+        if members[index].record == record {
             return Ok(Outcome::Done);
         }
-        members[at].record = record.clone();
+        members[index].record = record.clone();
         // Two changes that are harmless alone can together give up a failure domain.
         if !command.expected_drives.is_empty()
             && command.expected_drives != staying_drives(&self.applier.derived.layout)
@@ -113,15 +113,15 @@ impl<R: Reader> Session<'_, R> {
             command.change(),
             TopologyChange::Drain | TopologyChange::Remove
         ) {
-            let before = &self.applier.derived.layout;
+            let old_layout = &self.applier.derived.layout;
             let settings = settings_after(
-                before,
+                old_layout,
                 &members,
                 read::settings(&self.rows)?,
                 Consent::Asked,
             );
-            let after = layout(&members, &settings);
-            let has_drive_left = after.drives().iter().any(|drive| {
+            let new_layout = layout(&members, &settings);
+            let has_drive_left = new_layout.drives().iter().any(|drive| {
                 drive.role != Role::Draining && is_on_counted_member(drive.id, &members)
             });
             if !has_drive_left {
@@ -131,29 +131,31 @@ impl<R: Reader> Session<'_, R> {
                 group
                     .drives
                     .iter()
-                    .any(|drive| command.concerns(*drive) && before.position(*drive).is_some())
+                    .any(|drive| command.concerns(*drive) && old_layout.position(*drive).is_some())
             });
             if command.change() == TopologyChange::Remove && held.blobs > 0 && !command.force {
                 return refused(TopologyRefusal::HoldsShards(held));
             }
             if command.change() == TopologyChange::Remove {
-                let lost =
+                let lost_blobs =
                     self.dependents(|drive| command.concerns(drive), &command.unavailable_drives);
-                if lost.blobs > command.accepted_loss {
-                    return refused(TopologyRefusal::WouldLoseData(lost));
+                if lost_blobs.blobs > command.accepted_loss {
+                    return refused(TopologyRefusal::WouldLoseData(lost_blobs));
                 }
             }
             let is_as_stated = command
                 .accepted_profile
-                .is_none_or(|stated| stated == (&after).into());
-            if lowers_profile(before, &after) && !(command.may_lower_profile && is_as_stated) {
+                .is_none_or(|stated| stated == (&new_layout).into());
+            if lowers_profile(old_layout, &new_layout)
+                && !(command.may_lower_profile && is_as_stated)
+            {
                 return refused(TopologyRefusal::LowersProfile {
-                    from: before.profile(),
-                    to: after.profile(),
+                    from: old_layout.profile(),
+                    to: new_layout.profile(),
                 });
             }
         }
-        self.change_record(members[at].number, &record, Consent::Asked, changes)?;
+        self.change_record(members[index].number, &record, Consent::Asked, changes)?;
         Ok(Outcome::Done)
     }
 
@@ -163,15 +165,16 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let number = u16::try_from(command.node).unwrap_or_default();
-        let known = self.record::<MemberRecord>(&key::member(number))?;
-        let Some(known) = known.filter(|known| known.state() != MemberState::Removed) else {
+        let old_record = self.record::<MemberRecord>(&key::member(number))?;
+        let Some(old_record) = old_record.filter(|record| record.state() != MemberState::Removed)
+        else {
             return Ok(Outcome::TopologyRefused(TopologyRefusal::NotFound));
         };
         let record = MemberRecord {
-            zone: command.zone.unwrap_or(known.zone.clone()),
-            host: command.host.unwrap_or(known.host.clone()),
-            capacity_bytes: command.capacity_bytes.unwrap_or(known.capacity_bytes),
-            ..known
+            zone: command.zone.unwrap_or(old_record.zone.clone()),
+            host: command.host.unwrap_or(old_record.host.clone()),
+            capacity_bytes: command.capacity_bytes.unwrap_or(old_record.capacity_bytes),
+            ..old_record
         };
         self.change_record(number, &record, Consent::NotAsked, changes)?;
         Ok(Outcome::Done)

@@ -13,17 +13,17 @@ use crate::state::record::ProfileRecord;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum TopologyChange {
-    /// Move its shards elsewhere.
+    /// Move the shards of the node or drive elsewhere.
     Drain = 0,
     /// Undo a drain, or a node's removal that is not complete.
     Undrain = 1,
-    /// Take it out of the cluster for good. A node first gives up its vote.
+    /// Remove the node or drive from the cluster permanently. A node first gives up its vote.
     Remove = 2,
     /// Rebuild a drive's shards elsewhere, because it has been down for the out delay.
     MarkOut = 3,
-    /// Use a drive that was out again.
+    /// Return a drive that was out to service.
     MarkIn = 4,
-    /// Save the time for which it has been down. Since generation 8.
+    /// Save the accumulated downtime of the node or drive. Since generation 8.
     SaveOutage = 5,
 }
 
@@ -36,13 +36,13 @@ pub struct ChangeTopology {
     /// The drive's number on that node; `None` for the node itself.
     #[prost(uint32, optional, tag = "2")]
     pub drive: Option<u32>,
-    /// Read it with `change()`.
+    /// The stored [`TopologyChange`]; read it with `change()`.
     #[prost(enumeration = "TopologyChange", tag = "3")]
     pub change: i32,
-    /// Remove it although it holds shards.
+    /// Remove the node or drive even if it holds shards.
     #[prost(bool, tag = "4")]
     pub force: bool,
-    /// Drain or remove it although that lowers the profile.
+    /// Drain or remove the node or drive even if that lowers the profile.
     #[prost(bool, tag = "5")]
     pub may_lower_profile: bool,
     /// The number of blobs that a forced removal may lose.
@@ -140,13 +140,13 @@ pub struct ChangeLabels {
     /// The member's number.
     #[prost(uint32, tag = "1")]
     pub node: u32,
-    /// Its zone.
+    /// The member's zone.
     #[prost(string, optional, tag = "2")]
     pub zone: Option<String>,
-    /// Its host.
+    /// The member's host.
     #[prost(string, optional, tag = "3")]
     pub host: Option<String>,
-    /// Its weight in placement, bytes; 0 for the size of its drives.
+    /// The member's weight in placement, bytes; 0 for the size of its drives.
     #[prost(uint64, optional, tag = "4")]
     pub capacity_bytes: Option<u64>,
 }

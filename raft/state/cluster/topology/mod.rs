@@ -35,8 +35,9 @@ pub enum Consent {
     NotAsked,
 }
 
-/// Returns the settings after a change from the layout `before` to these `members`. Unless the operator was asked, they keep the
-/// profile from falling to one that tolerates fewer failures.
+/// Returns the settings after a change from the layout `before` to these `members`. Unless the
+/// operator was asked, the earlier profile is kept if the new default profile would tolerate fewer
+/// failures.
 pub fn settings_after(
     before: &Layout,
     members: &[Member],
@@ -50,17 +51,17 @@ pub fn settings_after(
     if before.policy().is_legacy || settings.profile.is_some() {
         return without_kept;
     }
-    let default = layout(members, &without_kept);
+    let default_layout = layout(members, &without_kept);
     if consent == Consent::Asked {
         // Drop the kept profile only if this change alters the default profile.
-        let default_before = Layout::new(
+        let old_default_layout = Layout::new(
             before.drives().to_vec(),
             Policy {
                 kept: None,
                 ..before.policy()
             },
         );
-        return if default.profile() == default_before.profile() {
+        return if default_layout.profile() == old_default_layout.profile() {
             settings
         } else {
             without_kept
@@ -68,7 +69,9 @@ pub fn settings_after(
     }
     let earlier = before.policy().kept.unwrap_or(before.profile());
     SettingsRecord {
-        kept_profile: default.must_keep(earlier, before).then_some(earlier.into()),
+        kept_profile: default_layout
+            .must_keep(earlier, before)
+            .then_some(earlier.into()),
         ..settings
     }
 }
@@ -91,26 +94,27 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
         MemberState::Draining => Role::Draining,
         MemberState::Joining | MemberState::Leaving | MemberState::Removed => return Vec::new(),
     };
-    // A member that has not reported its drives has only its data directory, or as many as the member that it replaces.
-    let unreported: Vec<DriveRecord> = (0..record.expected_drives.max(1))
+    // A member that has not reported its drives is assumed to have one drive, or as many drives as
+    // the member that it replaces.
+    let assumed_drives: Vec<DriveRecord> = (0..record.expected_drives.max(1))
         .map(|number| DriveRecord {
             number,
             ..DriveRecord::default()
         })
         .collect();
-    let all = if record.drives.is_empty() {
-        &unreported
+    let all_drives = if record.drives.is_empty() {
+        &assumed_drives
     } else {
         &record.drives
     };
-    let staying = all
+    let staying = all_drives
         .iter()
         .filter(|drive| matches!(drive.state(), DriveState::Active | DriveState::Out));
-    let total = staying
+    let total_size = staying
         .map(|drive| drive_size(record, drive))
         .sum::<u128>()
         .max(1);
-    let drives = all.iter().filter_map(|drive| {
+    let drives = all_drives.iter().filter_map(|drive| {
         let role = match (drive.state(), node_role) {
             (DriveState::Removed, _) => return None,
             (DriveState::Draining, _) | (_, Role::Draining) => Role::Draining,
@@ -119,7 +123,7 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
         };
         let weight = match record.capacity_bytes {
             0 => drive_size(record, drive),
-            capacity => u128::from(capacity) * drive_size(record, drive) / total,
+            capacity => u128::from(capacity) * drive_size(record, drive) / total_size,
         };
         Some(LayoutDrive {
             id: DriveId::new(*number, u16::try_from(drive.number).ok()?),
