@@ -67,8 +67,8 @@ impl fmt::Display for Error {
             Self::OutcomeLost => {
                 write!(
                     f,
-                    "the command's outcome was lost while this node caught up: read the current \
-                     state"
+                    "the command's outcome was lost while this node caught up: check whether the \
+                     command took effect"
                 )
             }
             Self::OutcomeUnknown => write!(f, "the command's outcome is not known yet: try again"),
@@ -80,13 +80,13 @@ impl fmt::Display for Error {
             Self::Refused(why) => f.write_str(why),
             Self::TooOld { needed, supported } => write!(
                 f,
-                "the cluster has reached generation {needed}, and this binary supports only up to \
-                 {supported}: start a later version of Hamster"
+                "the cluster has reached generation {needed}, but this binary supports only up to \
+                 generation {supported}: start a later version of Hamster"
             ),
             Self::UpgradeIncomplete(needed) => write!(
                 f,
                 "this operation needs generation {needed}, which some members do not support: \
-                 finish the upgrade, which `hamster status` shows"
+                 finish the upgrade (see `hamster status`)"
             ),
             Self::StoreDamaged(why) => write!(f, "the metadata store is damaged ({why})"),
             Self::Poisoned => write!(
@@ -102,16 +102,16 @@ impl std::error::Error for Error {}
 
 /// The operator's next step when part of a node's data is lost. Restoring only that part would leave it older than the
 /// rest.
-pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a token of the cluster, or if \
-    no quorum of other members is left, `hamster recover`";
+pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a join token, or `hamster \
+    recover` if the other members no longer form a quorum";
 
 impl Error {
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Refused(format!(
-            "this data directory is stale: {cause}. Put this node's current directory back, or \
-             keep this one and its shards with `hamster join --readmit`, or start a new node on an \
-             empty directory with --token and --replaces"
+            "this data directory is stale: {cause}. Put this node's current directory back, or run \
+             `hamster join --readmit` to keep this directory and its shards. To replace the node \
+             instead, start it on an empty directory with --token and --replaces"
         ))
     }
 

@@ -38,8 +38,8 @@ const STALL_US: u64 = 10_000;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
 /// object versions, and version 2 had no placement index.
 const APPLIED_VERSION: u8 = 3;
-const OLD_LAYOUT: &str = "the metadata store was written by an earlier version, which this version \
-    cannot read: copy the objects from a node of that version to a new node";
+const OLD_LAYOUT: &str = "cannot read a metadata store that was written by an earlier version: \
+    run that version, and copy the objects to a new cluster";
 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
@@ -258,7 +258,7 @@ pub fn start<K: Kv>(
         generation,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
-        .map_err(|error| crate::Error::Store(format!("can't start the apply thread: {error}")))?;
+        .map_err(|error| crate::Error::Store(format!("cannot start the apply thread: {error}")))?;
     Ok((ApplierHandle { jobs, stats }, contents))
 }
 
@@ -351,7 +351,7 @@ impl<K: Kv> ApplyThread<K> {
         });
         started
             .err()
-            .map(|error| crate::Error::Store(format!("can't start the persist thread: {error}")))
+            .map(|error| crate::Error::Store(format!("cannot start the persist thread: {error}")))
     }
 
     /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.
@@ -592,7 +592,7 @@ fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error>
 }
 
 fn thread_ended() -> io::Error {
-    io::Error::other("the apply thread has ended")
+    io::Error::other("the apply thread has stopped")
 }
 
 #[cfg(test)]

@@ -164,8 +164,12 @@ pub(crate) fn start_threads<K: Kv>(
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
-    let node = u16::try_from(config.node_id)
-        .map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
+    let node = u16::try_from(config.node_id).map_err(|_| {
+        Error::Refused(format!(
+            "node id {} exceeds the limit of 65535",
+            config.node_id
+        ))
+    })?;
     let process = Arc::new(LocalIncarnation {
         node,
         nonce: random_u64().max(1),
@@ -352,7 +356,7 @@ impl NodeInit {
             machine,
         )
         .await
-        .map_err(|error| Error::Store(format!("raft: {error}")))?;
+        .map_err(|error| raft_error(&error))?;
         let raft = RaftHandle {
             id,
             group,
@@ -445,7 +449,7 @@ fn open_failed(error: std::io::Error) -> Error {
 }
 
 fn raft_error(error: &dyn std::fmt::Display) -> Error {
-    Error::Store(format!("raft: {error}"))
+    Error::Store(format!("Raft error: {error}"))
 }
 
 /// Founds a group whose only voter is this node.

@@ -109,7 +109,7 @@ pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<Start
     let Some(applied) = store.applied.last else {
         return match log.purged {
             Some(purged) => Err(refused(format!(
-                "the metadata store is empty or half replaced, but the log begins after entry {}",
+                "the metadata store is empty or incomplete, but the log begins after entry {}",
                 purged.index
             ))),
             None if log_is_missing && store.stray_rows => Err(refused(

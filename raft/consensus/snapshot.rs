@@ -51,7 +51,7 @@ fn corrupt(why: &'static str) -> Error {
 }
 
 fn io_error(error: &std::io::Error) -> Error {
-    Error::Store(format!("snapshot: {error}"))
+    Error::Store(format!("cannot read or write a snapshot: {error}"))
 }
 
 struct Writer {

@@ -230,14 +230,14 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Cause::FounderWithoutLog => f.write_str(
-                "it has the founder's identity but no Raft log, and a cluster is founded only \
-                 once, in the directory where `hamster init` ran (if that node never served, run \
-                 `hamster init` on an empty directory)",
+                "it belongs to the cluster's founder but has no Raft log. A cluster is founded \
+                 only once, in the directory where `hamster init` ran. If this node has never \
+                 served, run `hamster init` on an empty directory",
             ),
             Cause::Recorded(text) => f.write_str(text),
             Cause::RanElsewhere(incarnation) => write!(
                 f,
-                "incarnation {incarnation} of this node did not run on it, so it was emptied or \
+                "it has no record of this node's incarnation {incarnation}, so it was emptied or \
                  is an older copy"
             ),
             Cause::ShortLog {
@@ -261,9 +261,9 @@ impl fmt::Display for Dispute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Dispute::UnknownPeer => {
-                "the caller is not a known member, but reports a later state of this node: either \
-                 this node's directory is stale, or the cluster was restored from a backup, in \
-                 which case empty the caller's data directory"
+                "the caller reports a later state of this node, but is not a known member. If the \
+                 cluster was restored from a backup, empty the caller's data directory. Otherwise \
+                 this node's directory is stale"
             }
             Dispute::QuorumDisagrees => {
                 "the peer reports this node as stale, but the quorum confirms that it is current"

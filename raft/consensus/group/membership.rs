@@ -49,7 +49,7 @@ pub async fn maintain_membership(raft: RaftHandle, readers: Readers) {
         }
         let round = timeout(ROUND_TIMEOUT, reconcile(&raft, &readers, &mut outages)).await;
         if let Err(error) = round.unwrap_or(Err(Error::OutcomeUnknown)) {
-            tracing::warn!("cannot update the Raft membership, and will retry: {error}");
+            tracing::warn!("a Raft membership update failed and will be retried: {error}");
         }
     }
 }

@@ -50,12 +50,12 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unconfirmed => {
-                "a quorum of the other voters to confirm this new or copied data directory, or one \
-                 that has lost its log (start the other members)"
+                "a quorum of the other voters to confirm this new or copied data directory (start \
+                 the other members; a directory that has lost its log counts as new)"
             }
             Self::NoQuorum => {
-                "a quorum (no leader with a majority of the voters answers: start the members \
-                 that are down)"
+                "a quorum (no leader with a majority of the voters responds, so start the \
+                 members that are down)"
             }
             Self::Behind => "the Raft log (this node is behind the leader)",
         })
@@ -163,7 +163,7 @@ impl Monitor {
             match fence.invalidate_copies().await {
                 Ok(()) => recorded = state,
                 Err(error) => {
-                    tracing::warn!("cannot renew the data directory's copy detection: {error}")
+                    tracing::warn!("cannot update the file that detects stale copies: {error}")
                 }
             }
             sleep(COPY_INTERVAL).await;
@@ -296,7 +296,7 @@ impl Monitor {
         let skew_ms = self.raft.time().skew_ms.unsigned_abs();
         if skew_ms > LEADER_SKEW_MS {
             return Some(format!(
-                "its clock is {} s off the cluster's time",
+                "its clock differs from the cluster's time by {} s",
                 skew_ms / 1000
             ));
         }

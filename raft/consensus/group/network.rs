@@ -350,7 +350,7 @@ impl PeerClient {
             if has_advanced {
                 tracing::warn!(
                     %error,
-                    "the transfer of a snapshot to member {} was interrupted, and will resume",
+                    "the snapshot transfer to member {} was interrupted and will resume",
                     self.number
                 );
             }
@@ -358,7 +358,7 @@ impl PeerClient {
             if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
                 tracing::warn!(
                     %error,
-                    "cannot send a snapshot to member {}: see its log",
+                    "cannot send a snapshot to member {}: see that member's log",
                     self.number
                 );
                 return Err(error);
@@ -422,7 +422,7 @@ impl PeerClient {
             ack = response.await?;
             if ack.bytes != end && ack.vote.is_none() {
                 return Err(io::Error::other(
-                    "the member expects another chunk of the snapshot",
+                    "the member expects a different chunk of the snapshot",
                 ));
             }
             *failing_since = None;

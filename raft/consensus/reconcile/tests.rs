@@ -124,7 +124,7 @@ fn each_row_with_a_missing_log_or_an_empty_store_is_decided_as_the_table_says() 
             "T9: purged, stray rows",
             log(Some(5), Some(20), None),
             stray_rows,
-            Err(&["half", "after entry 5"]),
+            Err(&["incomplete", "after entry 5"]),
         ),
     ];
     check_decisions(cases);

@@ -139,10 +139,10 @@ impl LogRecord {
             return Err(RecordError::Absent);
         }
         if bytes[4] != VERSION {
-            return Err(RecordError::Unknown("its version is unknown"));
+            return Err(RecordError::Unknown("an unknown version"));
         }
         let record = decode_payload(bytes[5], &bytes[HEADER_BYTES..len])
-            .ok_or(RecordError::Unknown("its kind or its payload is unknown"))?;
+            .ok_or(RecordError::Unknown("an unknown kind or payload"))?;
         let flags = u16::from_le_bytes([bytes[6], bytes[7]]);
         Ok(DecodedRecord {
             record,

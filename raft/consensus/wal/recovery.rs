@@ -182,8 +182,8 @@ async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) -> io::Re
         }
         _ if recovered.sequence > 1 => tracing::warn!(
             directory = %directory.display(),
-            "the Raft log has no intact sync marker, so damage to its last write cannot be \
-             detected at this start; this is expected once after an upgrade to generation 8"
+            "the Raft log has no intact sync marker, so its last write cannot be checked for \
+             damage (expected once after an upgrade to generation 8)"
         ),
         _ => {}
     }
@@ -276,7 +276,7 @@ fn decode_batch(
             Err(RecordError::Unknown(why)) => {
                 return Err(refused(
                     path,
-                    format!("record at byte {record_start}: {why}"),
+                    format!("the record at byte {record_start} has {why}"),
                 ));
             }
         };

@@ -116,7 +116,7 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
         return Ok(None);
     }
     if version > VERSION {
-        return Err("was written by a later version of this program");
+        return Err("this segment was written by a later version of Hamster");
     }
     Ok(Some(Header {
         first_sequence: u64_at(fields, 16),

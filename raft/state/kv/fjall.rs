@@ -213,7 +213,7 @@ impl FjallKv {
         {
             tracing::warn!(
                 %error,
-                "cannot start a thread to free a write buffer, so the apply thread has freed it"
+                "cannot start a thread to free a write buffer; the apply thread freed it instead"
             );
         }
         Ok(())

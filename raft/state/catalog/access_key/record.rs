@@ -92,7 +92,7 @@ impl Record for KeyRecord {
             return Err("the name is empty or too long");
         }
         if !(1..=crate::limits::KEY_PAIRS_MAX).contains(&self.pairs.len()) {
-            return Err("it has no pair, or too many");
+            return Err("the number of key pairs is out of range");
         }
         Ok(())
     }
