@@ -53,7 +53,8 @@ use crate::{Error, Result};
 const SUBMIT_MAILBOX: usize = 8192;
 /// Interval between checks of whether openraft has failed.
 const FAILURE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that starts asks for a new read index if it has not applied the log up to the last one after this long.
+/// How long a starting node waits to apply the log up to a read index before it requests a new
+/// index.
 const READ_INDEX_RENEWAL: Duration = Duration::from_secs(5);
 /// A copy of the only voter's directory waits this long before it serves, so that members that joined after the copy
 /// can connect.
@@ -163,8 +164,12 @@ pub(crate) fn start_threads<K: Kv>(
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
-    let node = u16::try_from(config.node_id)
-        .map_err(|_| Error::Refused("the node id exceeds 65535".to_owned()))?;
+    let node = u16::try_from(config.node_id).map_err(|_| {
+        Error::Refused(format!(
+            "node id {} exceeds the limit of 65535",
+            config.node_id
+        ))
+    })?;
     let process = Arc::new(LocalIncarnation {
         node,
         nonce: random_u64().max(1),
@@ -351,7 +356,7 @@ impl NodeInit {
             machine,
         )
         .await
-        .map_err(|error| Error::Store(format!("raft: {error}")))?;
+        .map_err(|error| raft_error(&error))?;
         let raft = RaftHandle {
             id,
             group,
@@ -368,13 +373,14 @@ impl NodeInit {
             .await
             .map_err(|error| raft_error(&error))?;
         if self.config.founds && !is_initialized {
-            found_group(&raft, &self.config.member.address).await?;
+            bootstrap_group(&raft, &self.config.member.address).await?;
         }
         // The only voter need not wait for an election timeout.
         if is_initialized && raft.is_only_voter() {
+            let with_pre_vote = false;
             raft.group
                 .trigger()
-                .elect(false)
+                .elect(with_pre_vote)
                 .await
                 .map_err(|error| raft_error(&error))?;
         }
@@ -405,14 +411,14 @@ impl NodeInit {
             .await
             .map_err(open_failed)?;
         let contents = log_contents(&wal, &self.store);
-        let start = reconcile::decide(&contents, &self.store, self.config.node_id)?;
-        match start {
+        let action = reconcile::decide(&contents, &self.store, self.config.node_id)?;
+        match action {
             StartAction::New if self.config.resyncs => {}
             StartAction::New => may_found.await?,
             StartAction::ClearStore => self.applier.clear().await.map_err(open_failed)?,
             StartAction::Apply => {}
         }
-        if start == StartAction::New {
+        if action == StartAction::New {
             let evidence = Evidence::NoLog {
                 is_founder: self.config.node_id == FOUNDER,
                 founds: self.config.founds,
@@ -443,11 +449,11 @@ fn open_failed(error: std::io::Error) -> Error {
 }
 
 fn raft_error(error: &dyn std::fmt::Display) -> Error {
-    Error::Store(format!("raft: {error}"))
+    Error::Store(format!("Raft error: {error}"))
 }
 
 /// Founds a group whose only voter is this node.
-async fn found_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
+async fn bootstrap_group(RaftHandle { id, group, .. }: &RaftHandle, address: &str) -> Result<()> {
     let members = BTreeMap::from([(
         *id,
         BasicNode {
@@ -567,7 +573,7 @@ impl Node {
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.
     pub(super) async fn read_barrier(&self) -> Result<()> {
         let RunningNode { raft, monitor, .. } = &*self.0;
-        let mut lowest = u64::MAX;
+        let mut lowest_index = u64::MAX;
         loop {
             raft.group
                 .metrics()
@@ -580,10 +586,13 @@ impl Node {
             if may_read && let Some(index) = monitor.test_quorum().await {
                 // Every index obtained during this call is valid. Wait for the lowest, because a
                 // new leader's log may never reach its predecessor's index.
-                lowest = lowest.min(index);
-                if timeout(READ_INDEX_RENEWAL, raft.shared.progress.wait_for(lowest))
-                    .await
-                    .is_ok()
+                lowest_index = lowest_index.min(index);
+                if timeout(
+                    READ_INDEX_RENEWAL,
+                    raft.shared.progress.wait_for(lowest_index),
+                )
+                .await
+                .is_ok()
                 {
                     return Ok(());
                 }

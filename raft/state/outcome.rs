@@ -42,7 +42,7 @@ pub enum Outcome {
     NoSuchBucket,
     /// Refused: the bucket exists.
     BucketAlreadyExists {
-        /// It belongs to the requester.
+        /// Whether the bucket belongs to the requester.
         same_owner: bool,
     },
     /// Refused: the bucket holds versions.
@@ -79,16 +79,16 @@ pub enum Outcome {
     NoSuchUpload,
     /// Refused: this part was not uploaded, or its ETag or checksum differs. 0: the list is empty.
     InvalidPart {
-        /// Its number.
+        /// The part's number.
         number: u32,
     },
     /// Refused: the part numbers are not in ascending order.
     InvalidPartOrder,
     /// Refused: a part other than the last is below 5 MiB.
     EntityTooSmall {
-        /// Its number.
+        /// The part's number.
         number: u32,
-        /// Its size, bytes.
+        /// The part's size, bytes.
         size: u64,
     },
     /// Refused: the parts add up to more than the maximum object size.
@@ -99,7 +99,7 @@ pub enum Outcome {
     SizeMismatch,
     /// The node is a member.
     Joined {
-        /// Its number.
+        /// The member's number.
         number: u16,
     },
     /// Refused: the node may not join.
@@ -124,11 +124,11 @@ pub enum Outcome {
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Outcome::Done => "it was executed",
-            Outcome::Cancelled => "it was withdrawn",
+            Outcome::Done => "the command was executed",
+            Outcome::Cancelled => "the command was withdrawn",
             Outcome::Written { .. } => "the version was written",
             Outcome::Deleted { .. } => "the version was deleted",
-            Outcome::Stale(_) => "the permissions changed before it was executed",
+            Outcome::Stale(_) => "the permissions changed before the write was executed",
             Outcome::CredentialsExpired => "the credentials have expired",
             Outcome::NoSuchBucket => "the bucket does not exist",
             Outcome::BucketAlreadyExists { .. } => "the bucket exists",
@@ -140,20 +140,20 @@ impl fmt::Display for Outcome {
             Outcome::NoSuchKey => "the object does not exist",
             Outcome::PreconditionFailed => "a precondition does not hold",
             Outcome::Conflict => "another request has changed the object",
-            Outcome::RecordChanged => "the record has changed meanwhile",
-            Outcome::FenceCleared => "the bucket was written to meanwhile",
+            Outcome::RecordChanged => "the record was changed concurrently",
+            Outcome::FenceCleared => "the bucket received a write while it was being deleted",
             Outcome::VersionIdUnusable => "the version cannot have the announced id",
-            Outcome::VersionReplaced => "the version was replaced meanwhile",
+            Outcome::VersionReplaced => "the version was replaced concurrently",
             Outcome::NotExpired => "nothing has expired",
             Outcome::ExpiryUnconfirmed => "too few clocks have passed the expiry",
             Outcome::StartRefused => "the node may not start",
             Outcome::NoSuchUpload => "the upload does not exist",
-            Outcome::InvalidPart { .. } => "a part is missing or differs",
+            Outcome::InvalidPart { .. } => "a part is missing or does not match",
             Outcome::InvalidPartOrder => "the parts are not in order",
             Outcome::EntityTooSmall { .. } => "a part is too small",
             Outcome::EntityTooLarge => "the object is too large",
-            Outcome::BadChecksum => "the checksum differs",
-            Outcome::SizeMismatch => "the size differs",
+            Outcome::BadChecksum => "the checksum does not match",
+            Outcome::SizeMismatch => "the size does not match",
             Outcome::Joined { .. } => "the node has joined",
             Outcome::JoinRefused(_) => "the node may not join",
             Outcome::LayoutChanged => "the drives changed during the write",
@@ -161,14 +161,14 @@ impl fmt::Display for Outcome {
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
             Outcome::KeyRefused(_) => "the change of the access key was refused",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
-            Outcome::InvalidRecord => "its record is inconsistent",
+            Outcome::InvalidRecord => "the command's record is inconsistent",
             Outcome::TopologyRefused(refusal) => match refusal {
                 TopologyRefusal::NotFound => "the node or drive does not exist",
                 TopologyRefusal::LastDrive => "no drive would be left",
                 TopologyRefusal::HoldsShards(_) => "the drive still holds shards",
                 TopologyRefusal::WouldLoseData(_) => "data would be lost",
                 TopologyRefusal::LowersProfile { .. } => "the profile would be lowered",
-                TopologyRefusal::DrivesChanged => "the drives have changed meanwhile",
+                TopologyRefusal::DrivesChanged => "the drives were changed concurrently",
                 TopologyRefusal::ProfileDoesNotFit => "the profile does not fit the drives",
             },
         })

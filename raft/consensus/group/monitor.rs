@@ -50,12 +50,12 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unconfirmed => {
-                "a quorum of the other voters to confirm this new or copied data directory, or one \
-                 that has lost its log (start the other members)"
+                "a quorum of the other voters to confirm this new or copied data directory (start \
+                 the other members; a directory that has lost its log counts as new)"
             }
             Self::NoQuorum => {
-                "a quorum (no leader with a majority of the voters answers: start the members \
-                 that are down)"
+                "a quorum (no leader with a majority of the voters responds, so start the \
+                 members that are down)"
             }
             Self::Behind => "the Raft log (this node is behind the leader)",
         })
@@ -108,7 +108,7 @@ impl Monitor {
         } else if self
             .quorum_at
             .get()
-            .is_none_or(|at| at.elapsed() > QUORUM_TIMEOUT)
+            .is_none_or(|answered_at| answered_at.elapsed() > QUORUM_TIMEOUT)
         {
             Some(Unavailable::NoQuorum)
         } else {
@@ -163,7 +163,7 @@ impl Monitor {
             match fence.invalidate_copies().await {
                 Ok(()) => recorded = state,
                 Err(error) => {
-                    tracing::warn!("cannot renew the data directory's copy detection: {error}")
+                    tracing::warn!("cannot update the file that detects stale copies: {error}")
                 }
             }
             sleep(COPY_INTERVAL).await;
@@ -220,16 +220,16 @@ impl Monitor {
     }
 
     fn note_acknowledged(&self, state: &PeerState) {
-        let mut known = self.acknowledged.borrow_mut();
-        let last = self.last_log().map_or(0, |id| id.index);
+        let mut acknowledged = self.acknowledged.borrow_mut();
+        let last_index = self.last_log().map_or(0, |id| id.index);
         // An index beyond this node's log can't be checked, and is not passed on.
-        let plausible = state
+        let plausible_indexes = state
             .acknowledged
             .range(..=u64::from(u16::MAX))
-            .filter(|(_, index)| **index <= last);
-        for (member, index) in plausible {
-            let known = known.entry(*member).or_default();
-            *known = (*known).max(*index);
+            .filter(|(_, index)| **index <= last_index);
+        for (member, index) in plausible_indexes {
+            let highest_index = acknowledged.entry(*member).or_default();
+            *highest_index = (*highest_index).max(*index);
         }
     }
 
@@ -296,7 +296,7 @@ impl Monitor {
         let skew_ms = self.raft.time().skew_ms.unsigned_abs();
         if skew_ms > LEADER_SKEW_MS {
             return Some(format!(
-                "its clock is {} s off the cluster's time",
+                "its clock differs from the cluster's time by {} s",
                 skew_ms / 1000
             ));
         }
@@ -400,8 +400,11 @@ impl Monitor {
             None => "its links to the other voters keep failing".to_owned(),
         };
         // A node whose disk hangs cannot record that it was deposed.
-        let own = group.metrics().borrow_watched().vote;
-        if states.values().any(|state| Vote::from(state.vote) > own) {
+        let own_vote = group.metrics().borrow_watched().vote;
+        if states
+            .values()
+            .any(|state| Vote::from(state.vote) > own_vote)
+        {
             return false;
         }
         // Give a new leader time: the stall may have been its predecessor's fault.
