@@ -93,7 +93,7 @@ impl Metadata {
                 home,
                 CoreRequest::StoreAndCommit(Box::new((drive.id(), blob, kind, cancellation))),
             )
-            .await
+            .await?
         {
             Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
@@ -155,7 +155,7 @@ impl Metadata {
             key: key.to_owned(),
             selector,
         };
-        match self.call(home, request).await {
+        match self.call(home, request).await? {
             Some(CoreReply::Resolved(resolved)) => resolved,
             _ => Err(Error::Unavailable(crate::error::STOPPING)),
         }

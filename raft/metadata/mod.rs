@@ -230,8 +230,11 @@ impl Metadata {
         home_core(partition_of_key(bucket, key.as_bytes()), self.0.cores)
     }
 
-    /// Sends a request to another core. Returns `None` if that core has stopped, or is too busy to accept a read.
-    async fn call(&self, core: usize, request: CoreRequest) -> Option<CoreReply> {
+    /// Sends a request to another core. Returns `None` if that core has stopped.
+    ///
+    /// # Errors
+    /// [`Error::Unavailable`] if the core is too busy to accept the request.
+    async fn call(&self, core: usize, request: CoreRequest) -> Result<Option<CoreReply>> {
         let lane = match request {
             CoreRequest::Resolve { .. }
             | CoreRequest::ResolveLocated { .. }
@@ -241,10 +244,8 @@ impl Metadata {
             | CoreRequest::StoreAndCommit(_) => Lane::Write,
         };
         match self.0.bytes.request(core, lane, request).await {
-            Err(engine::Error::Busy(why)) if lane == Lane::Write => {
-                Some(CoreReply::Outcome(Err(Error::Unavailable(why))))
-            }
-            reply => reply.ok(),
+            Err(engine::Error::Busy(why)) => Err(Error::Unavailable(why)),
+            reply => Ok(reply.ok()),
         }
     }
 
@@ -388,7 +389,7 @@ impl Metadata {
         }
         match self
             .call(home, CoreRequest::Commit(Box::new((kind, lifetime))))
-            .await
+            .await?
         {
             Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
@@ -414,7 +415,7 @@ impl Metadata {
                 home,
                 CoreRequest::ProposeUntilResolved(Box::new((kind, lifetime))),
             )
-            .await
+            .await?
         {
             Some(CoreReply::Outcome(outcome)) => outcome,
             _ => Err(Error::OutcomeUnknown),
@@ -557,7 +558,7 @@ impl Metadata {
             key: key.to_owned(),
             selector,
         };
-        match self.call(home, request).await {
+        match self.call(home, request).await? {
             Some(CoreReply::Version(version)) => version,
             _ => Err(Error::Unavailable(crate::error::STOPPING)),
         }

@@ -109,8 +109,9 @@ impl Metadata {
             let index = match queue.raft.get() {
                 Some(raft) => raft.read_index().await,
                 None => match self.call(0, CoreRequest::ReadIndex).await {
-                    Some(CoreReply::Index(index)) => index,
-                    _ => Err(Error::Unavailable(crate::error::STOPPING)),
+                    Ok(Some(CoreReply::Index(index))) => index,
+                    Err(error) => Err(error),
+                    Ok(_) => Err(Error::Unavailable(crate::error::STOPPING)),
                 },
             };
             for read in reads {
