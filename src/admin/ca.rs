@@ -25,10 +25,10 @@ fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
     }
     let names = names.join(", ");
     match ca.phase() {
-        CaPhase::Idle => "it waits for the leader to generate a CA".to_owned(),
-        CaPhase::Trust => format!("it waits for {names} to trust the new CA"),
-        CaPhase::Reissue => format!("it waits for {names} to use a new certificate"),
-        CaPhase::Drop => format!("it waits for {names} to drop the old CA"),
+        CaPhase::Idle => "waiting for the leader to generate a CA".to_owned(),
+        CaPhase::Trust => format!("waiting for {names} to trust the new CA"),
+        CaPhase::Reissue => format!("waiting for {names} to use a new certificate"),
+        CaPhase::Drop => format!("waiting for {names} to drop the old CA"),
     }
 }
 

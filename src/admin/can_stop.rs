@@ -67,7 +67,7 @@ async fn data_objection(
     let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
     if found.count.blobs > 0 {
         let next_step = if topology.conditions.contains(&Condition::Skipped) {
-            "mend the failing link first"
+            "fix the failing link first"
         } else if topology.conditions.contains(&Condition::Corrupting) {
             "replace the drive that keeps corrupting shards first"
         } else {
@@ -191,7 +191,8 @@ fn member_objection(status: &Status, member: &Member, counted: &[DriveId]) -> Op
         }
         if is_needed && report.lacks_metadata_space {
             return Some(format!(
-                "{name} may have to stop: free space on the disk of its data directory"
+                "{name} may have to stop because the disk of its data directory is almost full; \
+                 free some space"
             ));
         }
         if report.suspect_shards > 0 {

@@ -218,7 +218,9 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
             (name, Some(public_id(id, is_null)), None)
         }
         _ => {
-            return Err(ErrorCode::Internal.with("an entry of the placement index names no object"));
+            return Err(ErrorCode::Internal.with(
+                "cannot list damaged objects: a placement index entry does not refer to an object",
+            ));
         }
     };
     let bucket = name.bucket().to_owned();

@@ -68,7 +68,7 @@ fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
             "this node has no drive {text}: `hamster drive list` shows its drives"
         ))),
         Some(drive) if drive.is_retired => Err(ErrorCode::FailedPrecondition.with(format!(
-            "drive {} is replaced already: to add another, run `hamster drive add`",
+            "drive {} has already been replaced: to add another drive, run `hamster drive add`",
             drive.number
         ))),
         Some(drive) => Ok(drive.number as u16),
@@ -97,7 +97,7 @@ fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     }
     Some(format!(
         "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to \
-         {is:.2}x; the smallest drive's size may then limit what can be stored. "
+         {is:.2}x. The smallest drive's size may then limit what can be stored. "
     ))
 }
 
@@ -163,15 +163,15 @@ async fn question(
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
-                "{path} is on the file system of {sharer}, so its disk may not be mounted; one \
-                 failure would destroy both. "
+                "{path} is on the file system of {sharer}, so its disk may not be mounted. One \
+                 disk failure would destroy both. "
             )
         }
         None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
     };
     if moves_out {
-        facts +=
-            "Unless a --drive names the data directory, all its shards move to the new drive. ";
+        facts += "All shards in the data directory will move to the new drive, unless that directory \
+             is also given as a --drive. ";
     }
     let room = free_bytes.saturating_sub(RESERVE_BYTES);
     let needed = match leaving {
@@ -180,12 +180,12 @@ async fn question(
     };
     if room == 0 {
         facts += &format!(
-            "It has no room for shards: only {} are free. ",
+            "The new drive has no room for shards: only {} are free. ",
             bytes(free_bytes)
         );
     } else if room < needed {
         facts += &format!(
-            "It has room for {}, but the old drive holds {}. ",
+            "The new drive has room for {}, but the old drive holds {}. ",
             bytes(room),
             bytes(needed)
         );
@@ -207,7 +207,7 @@ async fn reinstate(
     let is_corrupting = drive.disk().is_corrupting();
     if !record.is_retired && !is_corrupting {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{} is in use already, as drive {number}",
+            "{} is already in use as drive {number}",
             record.path
         )));
     }
@@ -293,8 +293,8 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     admin.metadata.read_barrier().await?;
     if admin.metadata.generation() < SAFEGUARD_GENERATION {
         return Err(ErrorCode::FailedPrecondition.with(
-            "a running node can add a drive once all members are upgraded; until then, \
-             restart it with --drive",
+            "cannot add a drive to a running node until all members are upgraded: finish the \
+             upgrade, or restart the node with --drive",
         ));
     }
     let before = own_drives(admin)?;

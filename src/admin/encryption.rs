@@ -57,7 +57,7 @@ fn enabled(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<Encrypt
 fn rotated(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<EncryptionRecord> {
     let Some(current) = current else {
         return Err(refuse(
-            "the cluster does not encrypt: run `hamster encrypt` first",
+            "cannot rotate the master key because encryption is off: run `hamster encrypt` first",
         ));
     };
     // A rotation is running already.

@@ -173,20 +173,20 @@ async fn check_readmission(
     let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
-            "this node's metadata reaches {}, but the cluster was recovered from {kept}, and \
-             lacks the writes in between: stop the cluster and run `hamster recover` on this \
-             node, or accept the loss with --force",
+            "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
+             was recovered from {kept}. To keep them, stop the cluster and run `hamster recover` \
+             on this node. To discard them, pass --force",
             position.end
         ),
         Lack::BetterRecovery(own) => format!(
-            "this node holds a recovery from {own}, but the cluster was recovered from {kept}, \
-             and lacks the writes in between: stop the cluster, start this node and readmit the \
-             others through it, or accept the loss with --force"
+            "readmitting this node would lose writes: it was recovered from {own}, but the \
+             cluster was recovered from {kept}. To keep them, stop the cluster, start this node \
+             and readmit the others through it. To discard them, pass --force"
         ),
         Lack::WritesSinceRecovery(own) => format!(
-            "this node holds a recovery from {own}; the cluster was recovered from {kept}, so it \
-             has every write from before that recovery, but may lack what clients wrote to this \
-             node after it: keep the cluster, and give those writes up with --force"
+            "readmitting this node may lose what clients wrote to it after its own recovery from \
+             {own}. The cluster was recovered from {kept}, so it has all earlier writes. Keep the \
+             cluster, and pass --force to discard the later writes"
         ),
     };
     Err(ErrorCode::DataLoss.with(message))
@@ -226,8 +226,9 @@ fn name_taken(admin: &Admin, name: &str) -> RpcError {
 /// another value of `flag` resolves the conflict.
 fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError {
     ErrorCode::NameTaken.with(format!(
-        "{conflict}: if this is that member, mount its volume and start it again; if its data is \
-         lost for good, add --replaces {}; otherwise give this node another {flag}",
+        "{conflict}. If this node is that member, mount its volume and start it again. If its \
+         data is permanently lost, add --replaces {}. If this is a new node, give it another \
+         {flag}",
         NodeId(member.node_id.to_bytes())
     ))
 }
@@ -241,24 +242,26 @@ fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
             Denied.with("the token has expired: make another with `hamster token`")
         }
         JoinRefusal::IssuerRemoved => Denied.with(
-            "the node that made this token is not a member: make another with `hamster token` at \
-             a member",
+            "the node that issued this token is not a member: run `hamster token` on a member to \
+             get a new token",
         ),
-        JoinRefusal::IdTaken => Denied
-            .with("a member with another key has this node's id: join with a new data directory"),
+        JoinRefusal::IdTaken => Denied.with(
+            "this node's id belongs to a member with another key: join with a new data \
+                 directory",
+        ),
         JoinRefusal::Removed => {
             Denied.with("this node was removed from the cluster: join with a new data directory")
         }
         JoinRefusal::NameTaken => name_taken(admin, name),
         JoinRefusal::ReplacesNonMember => NotFound
-            .with("the member that --replaces names has just been removed: see `hamster status`"),
+            .with("the member given in --replaces has just been removed: see `hamster status`"),
         JoinRefusal::WouldLoseData(lost) => ErrorCode::DataLoss.with(format!(
             "the replacement leaves {} blobs with too few intact shards, and may lose them",
             lost.blobs
         )),
         JoinRefusal::NotAMember => NotFound.with(
-            "the cluster's metadata does not know this node, so its shards cannot be used: \
-             join with a new data directory",
+            "this node is not in the cluster's metadata, so its shards cannot be used: join with \
+             a new data directory",
         ),
         JoinRefusal::TooOld(generation) => FailedPrecondition.with(format!(
             "the cluster has reached generation {generation}, which this binary does not \

@@ -42,7 +42,9 @@ impl StartGate {
     pub(super) async fn wait(&self, health: &NodeHealth) -> RpcResult<()> {
         if timeout(START_TIMEOUT, self.finished.wait()).await.is_err() {
             let needs = health.waits_for().join(", ");
-            return Err(ErrorCode::Unavailable.with(format!("the node still waits for {needs}")));
+            return Err(
+                ErrorCode::Unavailable.with(format!("the node is still waiting for {needs}"))
+            );
         }
         if self.cancelled.load(Ordering::Acquire) {
             return Err(ErrorCode::Unavailable.with("the node is shutting down"));

@@ -216,8 +216,8 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
     let mut progress = Progress::new(state, BlobCount::default());
     if state == ProgressState::Running {
         progress.obstacle =
-            "the node has not given up its vote, which needs a quorum of the other voters: start \
-             those that are down"
+            "the node needs a quorum of the other voters to give up its vote: start the voters \
+             that are down"
                 .to_owned();
     }
     Ok(progress)
@@ -297,8 +297,8 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
         .iter()
         .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
     let obstacle = if !is_readable {
-        "they cannot be read: bring back the nodes or drives that are down, or see `hamster \
-         damaged`"
+        "the remaining blobs cannot be read: bring back the nodes or drives that are down, or see \
+         `hamster damaged`"
             .to_owned()
     } else if !has_step {
         let obstacle = health::why_stuck(&status);

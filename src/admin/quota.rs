@@ -163,7 +163,7 @@ pub(super) async fn list(
 ) -> RpcResult<UsagePage> {
     if !after.is_empty() && key::check_bucket(&after).is_err() {
         return Err(ErrorCode::InvalidRequest
-            .with("`after` is not a bucket's name: give the last one of the previous page"));
+            .with("`after` is not a bucket name: give the last bucket of the previous page"));
     }
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;

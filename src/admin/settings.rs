@@ -336,9 +336,8 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
         }
     }
     if request.host.as_deref() == Some("default") {
-        return Err(ErrorCode::InvalidRequest.with(
-            "--host has no default that the cluster knows: give the name of the node's machine",
-        ));
+        return Err(ErrorCode::InvalidRequest
+            .with("--host cannot be reset to a default: give the name of the node's machine"));
     }
     let has_label =
         request.zone.is_some() || request.host.is_some() || request.capacity_bytes.is_some();

@@ -42,7 +42,8 @@ pub(super) async fn create(
     let ttl = Duration::from_millis(ttl_ms);
     if ttl.is_zero() || ttl > Token::TTL_MAX {
         return Err(ErrorCode::InvalidRequest.with(format!(
-            "ttl_ms is {ttl_ms}: give 1 millisecond to 720 hours"
+            "ttl_ms {ttl_ms} is out of range: a token's lifetime must be 1 millisecond to 720 \
+             hours"
         )));
     }
     admin.wait_for_start().await?;

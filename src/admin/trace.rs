@@ -80,7 +80,8 @@ fn read_local(admin: &Admin, request: &TraceRequest) -> RpcResult<TracePage> {
     }
     let Some((mut requests, dropped)) = tracer.poll(request.id, &request.filter) else {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "{TRACES_MAX} traces are running: end one, and wait 5 s"
+            "cannot start a trace while {TRACES_MAX} traces are running: stop one, and try again \
+             after 5 s"
         )));
     };
     for request in &mut requests {

@@ -98,8 +98,8 @@ fn add(
     };
     for number in &added.retired {
         text.push_str(&format!(
-            "drive {number} is being drained, and disappears from `hamster drive list` once it is \
-             empty; then remove its --drive flag\n"
+            "drive {number} is being drained: remove its --drive flag once it disappears from \
+             `hamster drive list`\n"
         ));
     }
     remote.print(out, &added, &text)

@@ -13,7 +13,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
         out,
         format_args!(
             "the cluster encrypts new objects with the master key {}: keep a copy of that key, \
-             because they cannot be read without it",
+             because the objects cannot be read without it",
             state.master_key
         ),
     )

@@ -71,7 +71,7 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
     }
     let source_key = credentials::read_pair(&environment, NAMES)?.ok_or_else(|| {
         Error::usage(format!(
-            "import needs a key of the source: set {}",
+            "import needs an access key for the source: set {}",
             NAMES.join(" and ")
         ))
     })?;

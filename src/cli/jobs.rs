@@ -159,7 +159,7 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
         let name = &node.name;
         if !node.finished {
             problems.push(format!(
-                "{name} is down, and scrubs its drives when it returns"
+                "{name} is down and will scrub its drives when it returns"
             ));
         } else if node.skipped > 0 {
             problems.push(format!(

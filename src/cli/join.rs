@@ -93,8 +93,8 @@ impl JoinFlags {
         };
         let Ok(id) = text.parse() else {
             return Err(Error::usage(format!(
-                "--replaces {text}: with --peer, give the member's id, which the waiting node \
-                 logs; a name or a number could later match a member that is intact"
+                "--replaces {text} is not a node id. With --peer, a name or number could later \
+                 match a healthy member, so give the member's id from the waiting node's log"
             )));
         };
         Ok(Replaces::FormerSelf {
@@ -200,8 +200,8 @@ fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<
         print_line(
             out,
             format_args!(
-                "drive {number} ({path}) was not named, and counts as missing: if it has \
-                 survived, repeat this command with a new token and --drive {path}"
+                "drive {number} ({path}) was not given with --drive, so it counts as missing: if \
+                 it has survived, repeat this command with a new token and --drive {path}"
             ),
         )?;
     }
@@ -214,8 +214,9 @@ fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
     if !identity::exists(&flags.data_dir) {
         let node = drives::owner(&flags.drive)?.ok_or_else(|| {
             Error::refused(format!(
-                "{} holds no identity: name the node's surviving drives with --drive; if it ran \
-                 without any, give an empty --data-dir and --replaces instead of --readmit",
+                "{} holds no identity: pass the node's surviving drives with --drive. If the node \
+                 had no separate drives, use an empty --data-dir and --replaces instead of \
+                 --readmit",
                 flags.data_dir.display()
             ))
         })?;

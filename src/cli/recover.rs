@@ -66,15 +66,15 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let running = recovery.running();
     if !running.is_empty() {
         return Err(Error::refused(format!(
-            "nothing was changed, because other members are running ({}): if they serve, as after \
-             a recovery on one of them, run `hamster join --readmit` here; if they cannot form a \
-             quorum with this node, stop them first",
+            "nothing was changed, because other members are running ({}). If they serve requests \
+             (for example after a recovery), run `hamster join --readmit` here. If they cannot \
+             form a quorum with this node, stop them first",
             running.join(", ")
         )));
     }
     if !flags.force {
         return Err(Error::usage(
-            "nothing was changed: to do this, give --force",
+            "nothing was changed: to run this recovery, pass --force",
         ));
     }
     let result = recovery.run()?;
@@ -123,7 +123,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
                 .unwrap_or_default();
             lines.push(format!(
-                "- The metadata returns to {time}, when {} was taken.",
+                "- The metadata is rolled back to {time}, when {} was taken.",
                 file.path.display()
             ));
             lines.push(format!(
@@ -180,7 +180,11 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 .to_owned(),
         );
     }
-    lines.push("- Keys, policies and lifecycle rules return to that state too: repeat every later revocation and change.".to_owned());
+    lines.push(
+        "- Keys, policies and lifecycle rules are rolled back too: repeat every later revocation \
+         and change."
+            .to_owned(),
+    );
     lines.push("- The node needs the root credential of that time.".to_owned());
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
     lines
@@ -193,7 +197,8 @@ fn explain_position(position: &Position) -> Vec<String> {
             "- The metadata is this node's, up to {}.",
             position.shared_end()
         ),
-        "  Any later write is lost, so use the survivor with the highest term, and then entry."
+        "  Any later write is lost, so use the survivor with the highest term, then the highest \
+         entry."
             .to_owned(),
     ];
     let Some(fork) = position.fork else {
@@ -276,7 +281,7 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     let result = if confirmed.was_recovering {
         "the recovery is confirmed: garbage collection, repair and automatic backups resume"
     } else {
-        "no recovery waits for a confirmation"
+        "no recovery is waiting for confirmation"
     };
     print_line(out, format_args!("{result}"))?;
     if confirmed.detached.is_empty() {

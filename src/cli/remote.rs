@@ -207,7 +207,7 @@ impl Remote {
                 "{what} was cancelled by another command{left}"
             ))),
             ProgressState::Running => Err(Error::failed(format!(
-                "{what} is stuck{left}, and will continue when it can: {}",
+                "{what} is stuck{left}, and will continue when it can. Cause: {}",
                 progress.obstacle
             ))),
         }

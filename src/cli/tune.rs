@@ -117,7 +117,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     }
     if flags.trust_clock {
         lines.push(
-            "The clock is trusted: lifecycle resumes, and its warning ends, within a minute."
+            "The clock is trusted: within a minute, lifecycle resumes and its warning clears."
                 .to_owned(),
         );
     }

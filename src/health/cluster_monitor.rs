@@ -183,11 +183,9 @@ fn log_drive_faults(cluster: &ClusterView, logged: &mut BTreeMap<DriveId, Option
         let node = id.node();
         let drive = id.number();
         match status.fault {
-            Some(fault) => tracing::warn!(
-                node,
-                drive,
-                "a peer is down for writes on one drive: {fault}"
-            ),
+            Some(fault) => {
+                tracing::warn!(node, drive, "a peer's drive is down for writes: {fault}")
+            }
             None => tracing::info!(node, drive, "a peer's disk works again"),
         }
     }

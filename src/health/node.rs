@@ -112,7 +112,8 @@ impl fmt::Display for Need {
             Need::MasterKey(_) => write!(out, "{subject} (restart this node with that key)"),
             Need::CorrectClock => write!(
                 out,
-                "{subject} (it is over 15 minutes off the cluster's time: set it by NTP)"
+                "{subject} (this node is over 15 minutes off the cluster's time: synchronise it \
+                 with NTP)"
             ),
         }
     }
@@ -191,15 +192,15 @@ impl Warning {
 
     fn next_step(&self) -> &str {
         match self {
-            Warning::ClockSkew { .. } => "set all clocks by NTP",
+            Warning::ClockSkew { .. } => "synchronise all clocks with NTP",
             Warning::EncryptionOff => "run `hamster encrypt`",
             Warning::OldCredentialAccepted => {
-                "restart without HAMSTER_OLD_* once all clients have the new one"
+                "restart without HAMSTER_OLD_* once all clients use the new credential"
             }
             Warning::CredentialDiffers(_) => {
                 "restart all nodes with the same pair before clients use it"
             }
-            Warning::DataDirFull => "delete objects or other files, or enlarge it",
+            Warning::DataDirFull => "delete objects or other files, or enlarge the disk",
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
             Warning::Fallback { advice, .. } => advice,
         }

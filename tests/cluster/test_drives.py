@@ -443,7 +443,7 @@ def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     node = lab.add(drives=0)
     objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
     question = node.refuses("drive", "add", paths[0])
-    assert "file system of the data directory" in question and "all its shards move" in question and not list(paths[0].iterdir())
+    assert "file system of the data directory" in question and "will move to the new" in question and not list(paths[0].iterdir())
     with Load(lab).running(objects):
         assert "drive 0 is being drained" in node.does("drive", "add", paths[0], "--yes")
         for number, path in enumerate(paths[1:], 2):

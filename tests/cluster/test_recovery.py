@@ -115,7 +115,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     assert "own metadata is newer" in recover(first, "--from", file)
     assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
-    assert "lacks the writes in between" in second.refuses("join", "--readmit", "--token", token)
+    assert "would lose writes" in second.refuses("join", "--readmit", "--token", token)
     second.readmit(first, "--force")
     first.does("remove", "--node", lost.name, "--force", "--yes")
     # Both repair and the delete release shards.
@@ -160,7 +160,7 @@ def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_o
     assert "own metadata is newer" not in worse.verb("recover", "--from", file)[1]
     recover(better)
     said = refusal(worse, better)
-    assert "keep the cluster" in said and "hamster recover" not in said, said
+    assert "Keep the cluster" in said and "hamster recover" not in said, said
     assert "`hamster join --readmit` here" in worse.verb("recover", "--force")[1]
 
     better.stop()
@@ -490,7 +490,7 @@ def test_after_a_recovery_of_an_unconfirmed_recovery_all_advice_leads_to_the_bet
     worse.stop()
     assert ranking(worse) < ranking(better)
     recover(better)
-    assert "keep the cluster" in refusal(worse, better)
+    assert "Keep the cluster" in refusal(worse, better)
     better.stop()
     assert ranking(worse) < ranking(better)
     better.start()

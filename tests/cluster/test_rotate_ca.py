@@ -72,7 +72,7 @@ def test_data_survives_the_rotation_of_the_master_key_and_of_the_ca(lab):
 
     before, down = trusted(nodes[1]), lab.leader()
     with lab.without(down) as asked:
-        assert f"waits for {down.name} (down" in asked.refuses("rotate-ca")
+        assert f"waiting for {down.name} (down" in asked.refuses("rotate-ca")
         assert down.name in asked.checks()["ca_rotation"]
         kept.check(asked)
     until(lambda: not asked.status()["ca"]["rotation"])

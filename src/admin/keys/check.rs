@@ -46,15 +46,15 @@ impl Context for GivenContext {
 fn check_size(request: &CheckRequest) -> RpcResult<()> {
     if request.resource.len() > RESOURCE_BYTES_MAX {
         return Err(invalid(format!(
-            "the resource has {} bytes, more than any object's: a key has at most {KEY_BYTES_MAX}",
+            "the resource is too long ({} bytes): an object key has at most {KEY_BYTES_MAX} bytes",
             request.resource.len()
         )));
     }
     let bytes: usize = request.context.iter().map(String::len).sum();
     if request.context.len() > CONTEXT_KEYS_MAX || bytes > CONTEXT_BYTES_MAX {
         return Err(invalid(format!(
-            "--context has {} values in {bytes} bytes: give at most {CONTEXT_KEYS_MAX}, in \
-             {CONTEXT_BYTES_MAX} bytes",
+            "--context is too large ({} values, {bytes} bytes): give at most {CONTEXT_KEYS_MAX} \
+             values and {CONTEXT_BYTES_MAX} bytes",
             request.context.len()
         )));
     }
@@ -68,7 +68,7 @@ fn parse_pair(pair: &str) -> RpcResult<(Key, String)> {
     };
     match Key::parse(name).map_err(|error| invalid(error.to_string()))? {
         Key::Caller(_) | Key::Account | Key::ExistingTag(_) => Err(invalid(format!(
-            "{name} comes from the key or from the stored object"
+            "--context cannot set {name}: its value comes from the access key or the stored object"
         ))),
         key => Ok((key, value.to_owned())),
     }
@@ -101,7 +101,7 @@ pub(in crate::admin) async fn check(
     check_size(&request)?;
     let action = Action::named(&request.action).ok_or_else(|| {
         invalid(format!(
-            "{} is not an action: give one such as s3:GetObject",
+            "{} is not an action: expected a name such as s3:GetObject",
             quoted(&request.action)
         ))
     })?;

@@ -81,8 +81,8 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
         ms => Err(ErrorCode::FailedPrecondition.with(format!(
-            "this node's clock is {} s off the cluster's: correct it, or run the command at \
-             another node",
+            "cannot set an expiry time while this node's clock is {} s off the cluster's time: \
+             correct the clock, or run the command on another node",
             ms / 1000
         ))),
     }
@@ -176,13 +176,16 @@ async fn commit(
             )
         }
         Outcome::KeyRefused(KeyRefusal::Changed) => {
-            format!("the key {name} was changed meanwhile: try again")
+            format!("the key {name} was changed by another command: try again")
         }
         Outcome::KeyRefused(KeyRefusal::IdTaken) => {
             "another key has this access key id: see `hamster key list`".to_owned()
         }
         Outcome::KeyRefused(KeyRefusal::TooMany) => {
-            format!("the cluster has {KEYS_MAX} keys: revoke some, or use temporary credentials")
+            format!(
+                "the cluster has reached the limit of {KEYS_MAX} keys: revoke some, or use \
+                 temporary credentials"
+            )
         }
         other => return Err(unexpected(&other)),
     };
@@ -199,7 +202,7 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let roots = admin.secrets.roots.table();
     if roots.get(&pair.access_key_id).is_some() {
         return Err(invalid(
-            "this is the access key id of the root credential: change that first",
+            "this access key id belongs to the root credential: change the root credential first",
         ));
     }
     let encrypted_secret = secrets::encrypt(
@@ -232,7 +235,8 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
             .find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
             return Err(invalid(format!(
-                "{bucket} is not a bucket name: give one name, or '*'; for prefixes use --policy",
+                "{bucket} is not a bucket name: give a single bucket or '*' (prefixes need \
+                 --policy)",
                 bucket = quoted(bucket)
             )));
         }
@@ -313,8 +317,8 @@ fn is_valid_name(name: &str) -> bool {
 fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
-            "an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 \
-             visible ASCII characters",
+            "cannot import the pair: the access key id must have 3 to 128 characters (letters, \
+             digits or `_-.`), and the secret 8 to 128 visible ASCII characters",
         )
     })
 }
@@ -330,7 +334,9 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     }
     let imported = request.pair.take().map(import_pair).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
-        return Err(invalid("a role has no pair to import"));
+        return Err(invalid(
+            "cannot import a pair for a role: a role has no access key id or secret",
+        ));
     }
     let mut key = KeyRecord {
         name,
@@ -398,8 +404,8 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
-            "the key has {KEY_PAIRS_MAX} working pairs: wait until a grace period ends, or omit \
-             --grace"
+            "the key has reached the limit of {KEY_PAIRS_MAX} working pairs: wait until a grace \
+             period ends, or omit --grace"
         )));
     }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;

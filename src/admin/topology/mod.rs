@@ -235,8 +235,8 @@ impl Proposal {
             .is_some_and(|stated| self.tolerance.after.falls_short_of(stated));
         if is_worse && self.tolerance.is_reduction() {
             return Err(ErrorCode::FailedPrecondition.with(format!(
-                "after this change of {}, fewer failures would now be tolerated than was stated, \
-                 so nothing was changed: run the command again",
+                "{} was not changed, because the cluster would now tolerate fewer failures than \
+                 you confirmed: run the command again",
                 self.report.name
             )));
         }
@@ -329,14 +329,14 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         || forecast.weakened.blobs > 0;
     let report = &mut proposal.report;
     report.facts.push(format!(
-        "to move: {}, for which {} are written",
+        "to move: {}, which means writing {}",
         Count::from(forecast.moved),
         bytes(forecast.written_bytes)
     ));
     if forecast.without_room.blobs > 0 {
         let short = Count::from(forecast.without_room);
         report.facts.push(format!(
-            "space is short: the drives that may take the shards have no room for {short}"
+            "space is short: the eligible drives have no room for {short}"
         ));
     }
     if forecast.without_drive.blobs > 0 {
@@ -348,7 +348,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
     if forecast.weakened.blobs > 0 {
         report.facts.push(format!(
             "stored objects that will tolerate fewer failures once they have moved: {} (REDUCED); \
-             `hamster optimize` re-encodes those that keep an earlier profile",
+             `hamster optimize` re-encodes objects that still have an earlier profile",
             Count::from(forecast.weakened)
         ));
     }
@@ -444,8 +444,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         }
         report.facts.push(match lost.count.blobs {
             0 => format!(
-                "no object is lost; {} lose a shard, and tolerate fewer failures, or none, until \
-                 repair has rebuilt it",
+                "no object is lost, but {} lose a shard and have reduced or no redundancy until \
+                 repair rebuilds it",
                 Count::from(held)
             ),
             _ => format!(
@@ -500,7 +500,7 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
     // This holds for a node that is down too: it may only be paused, and a removal is final.
     if 2 * status.count_linked(&seats) <= all {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, the voters could form a quorum only over a faulty link: first mend \
+            "without {name}, the voters could form a quorum only over a faulty link: first fix \
              the link that `hamster status` names"
         )));
     }
@@ -569,13 +569,13 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
             )
         }
         TopologyRefusal::HoldsShards(held) => format!(
-            "{name} still holds shards of {}: run `hamster drain` first, or give them up with \
-             --force",
+            "{name} still holds shards of {}: run `hamster drain` first, or abandon the shards \
+             with --force",
             Count::from(held)
         ),
         TopologyRefusal::WouldLoseData(lost) => format!(
-            "removing {name} would now lose {}, which is more than was stated, so nothing was \
-             changed: run the command again",
+            "removing {name} would now lose {}, more than you confirmed, so nothing was changed: \
+             run the command again",
             Count::from(lost)
         ),
         TopologyRefusal::LowersProfile { from, to } => {
@@ -585,9 +585,9 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
             )
         }
         TopologyRefusal::ProfileDoesNotFit => format!(
-            "the profile {name} does not fit: it needs K+M drives that are not draining and, with \
-             several nodes, M of at least 1 and at most M shards on each node; on one node, at \
-             most M on each of several file systems"
+            "the profile {name} does not fit: it needs K+M drives that are not draining. With \
+             several nodes, M must be at least 1, and each node may hold at most M shards. On a \
+             single node with several file systems, each may hold at most M shards"
         ),
     })
 }

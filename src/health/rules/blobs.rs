@@ -26,20 +26,21 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
     let repair_can_help = data.pending.repair.blobs > 0 || data.awaiting_out_delay.blobs > 0;
     if data.critical.blobs > 0 {
         let next_step = if repair_can_help {
-            "stop no other node; bring back what is down, or wait for repair \
-             (`hamster tune --repair-rate`)"
+            "do not stop another node. Bring back the nodes or drives that are down, or wait for \
+             repair (`hamster tune --repair-rate`)"
         } else {
-            "stop no other node; bring back or replace what is down or full: repair cannot help \
-             until then"
+            "do not stop another node: repair cannot help until you bring back or replace the \
+             nodes or drives that are down or full"
         };
         let message = format!("critical: {} with no redundancy left", data.critical);
         findings.add(CheckKind::Critical, message, next_step);
     }
     if data.degraded.blobs > 0 {
         let next_step = if repair_can_help {
-            "bring back what is down, or wait for repair"
+            "bring back the nodes or drives that are down, or wait for repair"
         } else {
-            "bring back or replace what is down or full: repair cannot help until then"
+            "repair cannot help until you bring back or replace the nodes or drives that are down \
+             or full"
         };
         let message = format!("degraded: {} with less than full redundancy", data.degraded);
         findings.add(CheckKind::Degraded, message, next_step);
@@ -60,8 +61,8 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
 
 fn check_lost(findings: &mut Findings, status: &Status) {
     let next_step = if status.counted_members().any(is_partly_down) {
-        "first bring back what is down, because its shards may still repair them; \
-         `hamster damaged` lists the objects"
+        "first bring back the nodes or drives that are down, because repair may be able to use \
+         their shards; `hamster damaged` lists the objects"
     } else {
         "`hamster damaged` lists the objects that repair cannot rebuild: upload them again, or \
          delete them"
@@ -82,8 +83,8 @@ fn check_unavailable(findings: &mut Findings, status: &Status) {
             format!(
                 "unavailable: {count} that this node can read only over failing links, if at all"
             ),
-            "fix the network and bring back what is down; other nodes may still be able to read \
-             these objects",
+            "fix the network and bring back the nodes or drives that are down; other nodes may \
+             still be able to read these objects",
         );
         return;
     }
@@ -141,8 +142,8 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else {
         Obstacle {
             cause: "no drive is left that may take their shards".to_owned(),
-            next_step: "bring back or replace what is out, add a drive or a node, or run \
-                        `hamster drain` on what is out to lower the profile",
+            next_step: "bring back or replace the nodes or drives that are out, run `hamster drain` on \
+                 them to lower the profile, or add a drive or a node",
         }
     }
 }

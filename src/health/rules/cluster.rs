@@ -13,8 +13,8 @@ pub(super) fn check_service(findings: &mut Findings, status: &Status) {
             CheckKind::NoQuorum,
             "this node is starting or has no quorum, so it serves no requests and its counts may \
              be stale",
-            "start the voters that are down, and check the network; if most are lost for good, or \
-             another node was recovered, see `hamster help recover`",
+            "start the voters that are down and check the network. If most voters are permanently \
+             lost, or another node was recovered, see `hamster help recover`",
         );
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
         findings.add(
@@ -82,14 +82,14 @@ pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
         findings.add(
             CheckKind::Upgrade,
             format!("an upgrade is in progress: generation {latest} waits for {behind}"),
-            "upgrade them one by one, after `hamster can-stop`; any node can be rolled back until \
-             the last one is upgraded",
+            "upgrade the nodes one by one, running `hamster can-stop` before each; any node can \
+             be rolled back until the last one is upgraded",
         );
     } else if versions.len() > 1 {
         findings.add(
             CheckKind::Upgrade,
             "an upgrade is in progress: the nodes run different versions of the same generation",
-            "upgrade them one by one, after `hamster can-stop`",
+            "upgrade the nodes one by one, running `hamster can-stop` before each",
         );
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn check_size(findings: &mut Findings, status: &Status) {
     match staying[..] {
         [only] if only.drives.len() > 1 => findings.add(
             CheckKind::SingleNode,
-            "this is a single node: its metadata is in the data directory, and losing that loses \
+            "this is a single node: losing the data directory, which holds the metadata, loses \
              every object",
             "keep the data directory on mirrored storage, or grow to three nodes",
         ),
@@ -165,7 +165,7 @@ pub(super) fn check_profile(findings: &mut Findings, data: &Data) {
         findings.add(
             CheckKind::OtherProfile,
             format!("{} with a profile other than {profile}", data.other_profile),
-            "run `hamster optimize` to re-encode those that repair does not",
+            "run `hamster optimize` to re-encode the blobs that repair leaves unchanged",
         );
     }
     if data.pending.rebalance.blobs > 0 {

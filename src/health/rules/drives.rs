@@ -43,15 +43,15 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
                 "{name} keeps corrupting shards, so they move to other drives where there is room"
             ),
             format!(
-                "replace it, or run `hamster drain {flags}` and remove it; if the cause is fixed, \
-                 run `hamster scrub`, and then `hamster drive add` on its node"
+                "replace it, or run `hamster drain {flags}` and remove it. If you have fixed the \
+                 cause, run `hamster scrub` and then `hamster drive add` on its node"
             ),
         );
     } else if is_unverified(status, member, drive) {
         findings.add(
             CheckKind::DriveUnverified,
             format!("{name} has not checked its contents since the start"),
-            "wait: until then its shards do not count",
+            "wait: its shards do not count until the check is complete",
         );
     } else if drive.state() == DriveState::Draining {
         // A node that drains as a whole has one note for all of its drives.
@@ -91,7 +91,7 @@ fn report_fault(findings: &mut Findings, drive: &Drive, name: &str, flags: &str)
     let (fault, action) = match drive.fault() {
         DiskFault::Missing => (
             "missing",
-            "mount it, or fix the cause given above; if it has moved, pass its new path to \
+            "mount it, or fix the cause given above. If it has moved, pass its new path to \
              `hamster drive add` on its node",
         ),
         DiskFault::Hung => ("hung", "check dmesg"),
@@ -102,7 +102,7 @@ fn report_fault(findings: &mut Findings, drive: &Drive, name: &str, flags: &str)
         None => format!("{name} is {fault}"),
     };
     let next_step = format!(
-        "{action}; if it is lost, replace it, or run `hamster drain {flags}` and remove it"
+        "{action}. If the drive is lost, replace it, or run `hamster drain {flags}` and remove it"
     );
     findings.add(CheckKind::DriveFault, message, next_step);
 }

@@ -159,7 +159,7 @@ pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Sta
         findings.add(
             CheckKind::SuspectShards,
             format!("{name} is verifying {shards} that reads could not use"),
-            "wait: repair rebuilds those that are damaged",
+            "wait: repair rebuilds any damaged shards",
         );
     }
 }

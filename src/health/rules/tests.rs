@@ -137,8 +137,8 @@ fn parentheses_in_a_warning_stay_in_its_message() {
 
 #[test]
 fn earlier_versions_exchange_warnings_as_text() {
-    let full =
-        "the disk of the data directory is full (delete objects or other files, or enlarge it)";
+    let full = "the disk of the data directory is full (delete objects or other files, or \
+         enlarge the disk)";
     let unpinned = "the cores are not pinned to CPUs (allow it)";
     let mut status = cluster(3);
     let peer = report(&mut status, 1);
