@@ -40,7 +40,7 @@ use crate::health::report::{Encryption, Status};
 use crate::telemetry::event_log::AUDIT;
 use crate::telemetry::metrics::render;
 
-/// The time limit of an operation. None scans the metadata.
+/// The time limit of an operation. No operation scans the metadata.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time limit of opening a drive, which may have to spin up.
@@ -194,7 +194,8 @@ operations! {
         Local if TuneRequest::endangers_data
             => "it sets a zone, a host or the backup interval, or trusts the clock";
     /// Turns encryption on, or starts a rotation of the master key.
-    // It cannot be undone, and makes objects depend on a key that the operator may not have saved.
+    // Encryption cannot be turned off, and makes objects depend on a key that the operator may not
+    // have saved.
     ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
     /// Decides whether a node can be stopped without loss of availability.
     CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
@@ -256,7 +257,7 @@ operations! {
     ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
     /// Lists one page of the keys after a name.
     ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
-    /// Decides a described S3 request.
+    /// Reports whether an S3 request would be allowed.
     CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
     /// Changes the given limits of a bucket, and reports its usage.
     ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change,
@@ -285,8 +286,8 @@ async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
     })
 }
 
-/// Whether a request only asks for a state, as programs do every second. It is logged only at the
-/// level `debug`.
+/// Whether a request only asks for a state, as programs do every second. Such a request is logged
+/// only at the level `debug`.
 fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
         GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => {
@@ -304,18 +305,18 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
 
 /// Returns the error of an operation whose handler was dropped after its time limit.
 async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
-    let what = format!("{} timed out after {}s", O::NAME, O::TIMEOUT.as_secs());
+    let problem = format!("{} timed out after {}s", O::NAME, O::TIMEOUT.as_secs());
     if level == Level::Observe {
-        return ErrorCode::Unavailable.with(format!("{what}: try again"));
+        return ErrorCode::Unavailable.with(format!("{problem}: try again"));
     }
     // The error tells the operator to check the result, so no command may take effect after it.
     admin.metadata.abandon_commands().await;
-    let shows = match O::KIND {
+    let verb = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(
-        "{what}, and may have taken effect: check `hamster {shows}` and try again"
+        "{problem}, and may have taken effect: check `hamster {verb}` and try again"
     ))
 }
 

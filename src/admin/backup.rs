@@ -32,7 +32,7 @@ pub struct BackupRequest {
     /// The id in the first response; 0 starts a backup.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
-    /// The number of bytes that the caller has.
+    /// The number of bytes that the caller has already received.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
 }
@@ -48,7 +48,7 @@ pub struct BackupChunk {
     #[serde(with = "super::json::base64")]
     #[schemars(with = "String")]
     pub bytes: Vec<u8>,
-    /// The backup ends with these bytes, and the node has forgotten it.
+    /// The backup ends with these bytes, and the node has discarded its copy.
     #[prost(bool, tag = "3")]
     pub is_last: bool,
 }
@@ -66,7 +66,9 @@ pub struct Confirmed {
 
 /// The backups that are being exported or fetched, by id.
 #[derive(Default)]
-pub struct Exports(RefCell<BTreeMap<u64, Rc<Export>>>);
+pub struct Exports {
+    by_id: RefCell<BTreeMap<u64, Rc<Export>>>,
+}
 
 struct Export {
     /// Set when the export has ended.
@@ -74,7 +76,7 @@ struct Export {
     last_read: Cell<Instant>,
 }
 
-fn disk_failed(error: std::io::Error) -> RpcError {
+fn export_error(error: std::io::Error) -> RpcError {
     ErrorCode::Internal.with(format!(
         "cannot export the metadata to a temporary file in the data directory: {error}"
     ))
@@ -94,7 +96,7 @@ async fn export_to_file(admin: &Admin) -> std::io::Result<Spool> {
 async fn start(admin: &Admin) -> RpcResult<u64> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
-    if admin.backups.0.borrow().len() >= EXPORTS_MAX {
+    if admin.backups.by_id.borrow().len() >= EXPORTS_MAX {
         return Err(ErrorCode::Unavailable.with(format!(
             "{EXPORTS_MAX} backups are running at this node: try again later"
         )));
@@ -104,17 +106,17 @@ async fn start(admin: &Admin) -> RpcResult<u64> {
         file: OnceCell::new(),
         last_read: Cell::new(now()),
     });
-    admin.backups.0.borrow_mut().insert(id, export.clone());
+    admin.backups.by_id.borrow_mut().insert(id, export.clone());
     let admin = admin.clone();
     spawn(async move {
-        let file = export_to_file(&admin).await.map_err(disk_failed);
+        let file = export_to_file(&admin).await.map_err(export_error);
         export.file.get_or_init(|| file);
-        while admin.backups.0.borrow().contains_key(&id)
+        while admin.backups.by_id.borrow().contains_key(&id)
             && export.last_read.get().elapsed() < IDLE_TIMEOUT
         {
             sleep(Duration::from_secs(1)).await;
         }
-        admin.backups.0.borrow_mut().remove(&id);
+        admin.backups.by_id.borrow_mut().remove(&id);
     });
     Ok(id)
 }
@@ -129,7 +131,7 @@ pub(super) async fn read(
             ..BackupChunk::default()
         });
     }
-    let export = admin.backups.0.borrow().get(&id).cloned();
+    let export = admin.backups.by_id.borrow().get(&id).cloned();
     let export = export.ok_or_else(|| {
         ErrorCode::Unavailable
             .with("the node has restarted, or this backup has timed out: try again")
@@ -145,10 +147,10 @@ pub(super) async fn read(
         .clone()?
         .read_at(offset, CHUNK_BYTES)
         .await
-        .map_err(disk_failed)?;
+        .map_err(export_error)?;
     let is_last = bytes.len() < CHUNK_BYTES;
     if is_last {
-        admin.backups.0.borrow_mut().remove(&id);
+        admin.backups.by_id.borrow_mut().remove(&id);
     }
     Ok(BackupChunk { id, bytes, is_last })
 }

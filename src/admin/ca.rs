@@ -12,7 +12,7 @@ use crate::identity::fingerprint;
 use crate::net::tls::certificates;
 
 /// Says which members a rotation is waiting for.
-fn waits_for(admin: &Admin, ca: &CaRecord) -> String {
+fn describe_wait(admin: &Admin, ca: &CaRecord) -> String {
     let members = admin.metadata.members();
     let mut names = Vec::new();
     for member in ca.pending(&members) {
@@ -41,7 +41,7 @@ pub(super) fn status(admin: &Admin) -> CaStatus {
             .iter()
             .map(|certificate| hex::encode(fingerprint(certificate)))
             .collect(),
-        rotation: ca.is_requested.then(|| waits_for(admin, &ca)),
+        rotation: ca.is_requested.then(|| describe_wait(admin, &ca)),
         is_exposed: ca.is_exposed,
     }
 }
@@ -62,7 +62,7 @@ pub(super) async fn rotate(admin: &Admin, request: JobRequest) -> RpcResult<Prog
     let ca = admin.metadata.local_ca().await?;
     let mut progress = Progress::default();
     if ca.is_requested {
-        progress.obstacle = waits_for(admin, &ca);
+        progress.obstacle = describe_wait(admin, &ca);
     } else {
         progress.set_state(ProgressState::Done);
     }

@@ -28,7 +28,7 @@ pub struct StopVerdict {
     /// The node's name.
     #[prost(string, tag = "2")]
     pub node: String,
-    /// Why it cannot be stopped; empty if it can.
+    /// Why the node cannot be stopped; empty if it can.
     #[prost(string, tag = "3")]
     pub reason: String,
 }
@@ -36,7 +36,7 @@ pub struct StopVerdict {
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     admin.wait_for_start().await?;
     // Check the members first: that needs no quorum, so a NO does not wait for one.
-    let (node, mut reason) = judge_members(admin, &request, &[]).await?;
+    let (node, mut reason) = check_members(admin, &request, &[]).await?;
     if reason.is_none() {
         let topology = admin.current_topology().await?;
         reason = data_objection(admin, &topology, &node).await?;
@@ -44,10 +44,10 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
             // The barrier may have brought changes of the members, and a node may have failed
             // meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
-            let counted: Vec<DriveId> = drives
+            let verified_drives: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
                 .collect();
-            (_, reason) = judge_members(admin, &request, &counted).await?;
+            (_, reason) = check_members(admin, &request, &verified_drives).await?;
         }
     }
     Ok(StopVerdict {
@@ -57,15 +57,17 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
     })
 }
 
-/// Returns why objects could not be read or written without the drives of `node`, if that is so.
+/// Returns why objects could not be read or written without the drives of `node`; `None` if they
+/// could.
 async fn data_objection(
     admin: &Admin,
     topology: &Topology,
     node: &Member,
 ) -> RpcResult<Option<String>> {
     let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
-    let found = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
-    if found.count.blobs > 0 {
+    let dependent_blobs =
+        dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
+    if dependent_blobs.count.blobs > 0 {
         let next_step = if topology.conditions.contains(&Condition::Skipped) {
             "fix the failing link first"
         } else if topology.conditions.contains(&Condition::Corrupting) {
@@ -74,7 +76,7 @@ async fn data_objection(
             "wait for repair to finish"
         };
         return Ok(Some(format!(
-            "{found} can't be read without {}; {next_step}",
+            "{dependent_blobs} can't be read without {}; {next_step}",
             node.name
         )));
     }
@@ -88,25 +90,25 @@ async fn data_objection(
 }
 
 /// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
-async fn judge_members(
+async fn check_members(
     admin: &Admin,
     request: &CanStopRequest,
-    counted: &[DriveId],
+    verified_drives: &[DriveId],
 ) -> RpcResult<(Member, Option<String>)> {
     let status = status::with_peers(admin).await;
-    let text = request
+    let node_selector = request
         .node
         .clone()
         .unwrap_or_else(|| admin.record.node_id().to_string());
-    let node = find_member(&text, &status.members, |member| {
+    let node = find_member(&node_selector, &status.members, |member| {
         (&member.name, member.number, member.node_id.parse().ok())
     })?;
-    Ok((node.clone(), objection(&status, node, counted)))
+    Ok((node.clone(), objection(&status, node, verified_drives)))
 }
 
-/// Returns the reason why the state of the other members does not allow stopping `node`, if there
-/// is one. The answer so far relies on the shards of the `counted` drives.
-fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<String> {
+/// Returns why the state of the other members does not allow stopping `node`; `None` if it does.
+/// `verified_drives` are the drives whose shards [`data_objection`] counted as readable.
+fn objection(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Option<String> {
     let others: Vec<&Member> = status
         .members
         .iter()
@@ -119,29 +121,29 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
         return Some("it is the only node".to_owned());
     }
     // A node that is draining or out may be down. While it is up, the caller counts on its shards,
-    // so all must reach it.
-    let required: Vec<u32> = status
+    // so the other nodes must be able to reach it.
+    let required_nodes: Vec<u32> = status
         .shard_holders()
         .map(|holder| holder.number)
         .filter(|number| *number != node.number)
         .collect();
     for member in &others {
-        if required.contains(&member.number) && status.of(member).is_none() {
+        if required_nodes.contains(&member.number) && status.of(member).is_none() {
             return Some(format!("{} does not respond", member.name));
         }
-        if let Some(reason) = member_objection(status, member, counted) {
+        if let Some(reason) = member_objection(status, member, verified_drives) {
             return Some(reason);
         }
     }
     for member in others
         .iter()
-        .filter(|member| required.contains(&member.number))
+        .filter(|member| required_nodes.contains(&member.number))
     {
         if let Some(report) = status.of(member)
             && report
                 .members
                 .iter()
-                .any(|seen| !seen.reachable && required.contains(&seen.number))
+                .any(|peer| !peer.reachable && required_nodes.contains(&peer.number))
         {
             return Some(format!("{} cannot reach all other nodes", member.name));
         }
@@ -159,11 +161,11 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
             .ready_among(voters)
             .filter(|voter| voter.number != node.number)
             .collect();
-        let all = voters.len();
-        let left = status.count_linked(&ready);
-        if 2 * left <= all {
+        let voter_count = voters.len();
+        let remaining_voters = status.count_linked(&ready);
+        if 2 * remaining_voters <= voter_count {
             return Some(format!(
-                "{left} of {all} voters would be left, which is not a quorum"
+                "{remaining_voters} of {voter_count} voters would be left, which is not a quorum"
             ));
         }
     }
@@ -171,14 +173,18 @@ fn objection(status: &Status, node: &Member, counted: &[DriveId]) -> Option<Stri
 }
 
 /// Returns why the cluster cannot rely on `member`, one of the nodes that keep running.
-fn member_objection(status: &Status, member: &Member, counted: &[DriveId]) -> Option<String> {
+fn member_objection(
+    status: &Status,
+    member: &Member,
+    verified_drives: &[DriveId],
+) -> Option<String> {
     let name = &member.name;
-    let counted_drives: Vec<u32> = counted
+    let needed_drives: Vec<u32> = verified_drives
         .iter()
         .filter(|drive| u32::from(drive.node()) == member.number)
         .map(|drive| drive.number().into())
         .collect();
-    let is_needed = member.state() == MemberState::Active || !counted_drives.is_empty();
+    let is_needed = member.state() == MemberState::Active || !needed_drives.is_empty();
     if is_needed && !member.reachable {
         return Some(format!("{name} is down"));
     }
@@ -202,7 +208,7 @@ fn member_objection(status: &Status, member: &Member, counted: &[DriveId]) -> Op
         }
     }
     for drive in &member.drives {
-        if !drive.verified && counted_drives.contains(&drive.number) {
+        if !drive.verified && needed_drives.contains(&drive.number) {
             return Some(format!(
                 "drive {} of {name} has just failed or restarted; try again",
                 drive.number

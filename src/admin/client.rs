@@ -45,13 +45,19 @@ pub fn is_stopped(data_dir: &Path) -> bool {
         .is_ok_and(|addresses| addresses.is_none_or(|addresses| is_closed(addresses.listen)))
 }
 
+fn no_response(endpoint: &Endpoint, error: &ureq::Error) -> Error {
+    Error::refused(format!(
+        "no response from {endpoint} ({error}): check --endpoint and --ca"
+    ))
+}
+
 /// A client of one node's admin API.
 pub struct HttpClient {
     /// The URL of the admin port.
     pub endpoint: Endpoint,
     /// Sends the requests.
     pub agent: ureq::Agent,
-    /// Signs them.
+    /// Signs the requests.
     pub signer: Signer,
 }
 
@@ -85,11 +91,7 @@ impl HttpClient {
             .configure_request(request)
             .timeout_global(Some(HTTP_TIMEOUT))
             .build();
-        let unreachable = |error| {
-            Error::refused(format!(
-                "no response from {endpoint} ({error}): check --endpoint and --ca"
-            ))
-        };
+        let unreachable = |error| no_response(endpoint, &error);
         let mut response = self.agent.run(request).map_err(unreachable)?;
         let body = response
             .body_mut()
@@ -98,8 +100,8 @@ impl HttpClient {
             .read_to_vec()
             .map_err(unreachable)?;
         let status = response.status().as_u16();
-        let kind = response.headers().get("content-type");
-        if status == 200 && kind.is_some_and(|kind| kind == PROTOBUF) {
+        let content_type = response.headers().get("content-type");
+        if status == 200 && content_type.is_some_and(|content_type| content_type == PROTOBUF) {
             return Ok(body);
         }
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();

@@ -36,7 +36,7 @@ pub struct DamagedRequest {
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum Damage {
-    /// It can be read again when drives return.
+    /// The object can be read again when drives return.
     Unavailable = 0,
     /// Too few intact blocks exist.
     Lost = 1,
@@ -45,19 +45,19 @@ pub enum Damage {
 /// An object version or an open upload that cannot be read. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct DamagedObject {
-    /// Its bucket.
+    /// The object's bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// Its key.
+    /// The object's key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The version id as clients know it, which may be `null`; absent for an upload.
+    /// The version id that clients see, which may be `null`; absent for an upload.
     #[prost(string, optional, tag = "3")]
     pub version: Option<String>,
     /// The upload id; absent for a version.
     #[prost(string, optional, tag = "4")]
     pub upload_id: Option<String>,
-    /// The state of its worst blob.
+    /// The state of the object's worst blob.
     #[prost(enumeration = "Damage", tag = "5")]
     #[serde(serialize_with = "by_name::<Damage, _, _>")]
     #[schemars(with = "Option<Damage>")]
@@ -91,7 +91,7 @@ struct ObjectId {
 }
 
 impl DamagedSet {
-    /// Adds an object, or worsens its state.
+    /// Adds an object. If the set already contains it, keeps the worse of the two states.
     pub fn add(&mut self, object: DamagedObject) {
         let DamagedObject {
             bucket,
@@ -106,8 +106,8 @@ impl DamagedSet {
             version,
             upload_id,
         };
-        let known = self.0.entry(id).or_insert(object);
-        known.state = known.state.max(state);
+        let entry = self.0.entry(id).or_insert(object);
+        entry.state = entry.state.max(state);
     }
 
     /// The number of objects.
@@ -135,26 +135,26 @@ pub(super) async fn list(
             Some(State::Lost) => Damage::Lost,
             _ => return,
         };
-        let first = key::index_of_group(&group);
-        if first >= cursor || cursor.starts_with(&first) {
-            groups.insert(first, (group, damage));
+        let first_key = key::index_of_group(&group);
+        if first_key >= cursor || cursor.starts_with(&first_key) {
+            groups.insert(first_key, (group, damage));
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut lookups = Vec::new();
-    let mut next = None;
+    let mut next_cursor = None;
     let deadline = now() + EXAMINATION_TIME;
 
-    for (first, (group, damage)) in groups {
-        next = Some(first.max(cursor.clone()));
+    for (first_key, (group, damage)) in groups {
+        next_cursor = Some(first_key.max(cursor.clone()));
         while let Some(start) =
-            next.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
+            next_cursor.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
         {
-            let (blobs, rest) = admin.metadata.blobs_of(&group, Some(start)).await?;
-            next = rest;
+            let (blobs, next_key) = admin.metadata.blobs_of(&group, Some(start)).await?;
+            next_cursor = next_key;
             for (entry, (_, blob)) in blobs {
                 if now() >= deadline {
-                    next = Some(key::index(&group, entry.data_id));
+                    next_cursor = Some(key::index(&group, entry.data_id));
                     break;
                 }
                 let mut damage = damage;
@@ -172,20 +172,20 @@ pub(super) async fn list(
                 )));
             }
         }
-        if next.is_some() {
+        if next_cursor.is_some() {
             break;
         }
     }
-    let mut found = DamagedSet::default();
+    let mut damaged_objects = DamagedSet::default();
     for lookup in lookups {
         let Some(object) = lookup.await else {
             return Err(ErrorCode::Unavailable.with("the node is stopping"));
         };
-        found.add(object?);
+        damaged_objects.add(object?);
     }
     Ok(DamagedPage {
-        objects: found.into_objects(),
-        cursor: next.unwrap_or_default(),
+        objects: damaged_objects.into_objects(),
+        cursor: next_cursor.unwrap_or_default(),
     })
 }
 
@@ -199,7 +199,7 @@ async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Optio
     if dependents::survives(admin, blob, is_available, is_available, deadline).await == Some(true) {
         return None;
     }
-    // An operator may delete what is called lost, so that needs proof.
+    // An operator may delete lost objects, so report a blob as lost only if that is certain.
     match dependents::survives(admin, blob, exists, is_available, deadline).await {
         Some(false) => Some(Damage::Lost),
         Some(true) | None => Some(Damage::Unavailable),

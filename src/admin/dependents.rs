@@ -29,13 +29,14 @@ pub const EXAMINATION_TIME: Duration = Duration::from_secs(5);
 /// The blobs that need some drives.
 #[derive(Default)]
 pub struct Dependents {
-    /// Their number and size.
+    /// The number and size of the blobs.
     pub count: BlobCount,
-    /// Those of them that may survive, because there was no time to read their damaged shards.
+    /// The blobs in `count` that may survive, because there was no time to read their damaged
+    /// shards.
     pub unexamined: BlobCount,
-    /// The blobs that need the drives by the count of their intact shards alone.
+    /// The blobs that need the drives if damaged shards are treated as missing.
     pub at_risk: BlobCount,
-    /// Some of their objects, as `bucket/key`.
+    /// Some of the affected objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
 }
 
@@ -65,7 +66,7 @@ pub fn is_dependable(topology: &Topology, id: DriveId) -> bool {
             .is_some_and(|drive| drive.role != Role::Out)
 }
 
-/// Returns the drives that are down or not verified, as commands name them.
+/// Returns the drives that are down or not verified, as the raw ids that Raft commands use.
 pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
     let drives = topology.layout.drives().iter().map(|drive| drive.id);
     drives
@@ -74,14 +75,14 @@ pub fn unverified_drives(topology: &Topology) -> Vec<u32> {
         .collect()
 }
 
-/// Whether every stripe of a blob has enough intact blocks on the drives that `count`. Damaged
-/// shards are read if their drives are `readable`, and are otherwise given the benefit of the
-/// doubt. `None` if that is not known by the `deadline`.
+/// Whether every stripe of a blob has enough intact blocks on the drives that `is_counted` selects.
+/// A damaged shard is read if `is_readable` selects its drive, and is otherwise assumed to be
+/// intact. Returns `None` if the check fails or misses the `deadline`.
 pub async fn survives(
     admin: &Admin,
     blob: &BlobRecord,
-    counts: impl Fn(DriveId) -> bool,
-    readable: impl Fn(DriveId) -> bool,
+    is_counted: impl Fn(DriveId) -> bool,
+    is_readable: impl Fn(DriveId) -> bool,
     deadline: Instant,
 ) -> Option<bool> {
     if now() >= deadline {
@@ -90,9 +91,9 @@ pub async fn survives(
     let cluster = &admin.peers.cluster;
     let mut sources = Vec::new();
     for (shard, holder) in blob.shards().zip(cluster.holders(blob.shards())) {
-        sources.push(if !counts(shard.drive) {
+        sources.push(if !is_counted(shard.drive) {
             Source::Absent
-        } else if shard.is_damaged && readable(shard.drive) {
+        } else if shard.is_damaged && is_readable(shard.drive) {
             Source::Damaged(holder)
         } else {
             Source::Trusted
@@ -115,64 +116,65 @@ pub async fn find(
 ) -> RpcResult<Dependents> {
     // A drive that was added a moment ago exists, although it is not `available` yet.
     let exists = |drive| admin.peers.cluster.layout().position(drive).is_some();
-    let mut found = Dependents::default();
+    let mut dependents = Dependents::default();
     let mut groups = Vec::new();
     let visit = |group: Group, blobs| {
         if !depends_on(&group, &leaving, exists, &available) {
             return;
         }
-        found.at_risk += blobs;
+        dependents.at_risk += blobs;
         if group.damaged != 0 || groups.len() < MAX_EXAMPLES {
             groups.push((group, blobs));
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    found.count = found.at_risk;
+    dependents.count = dependents.at_risk;
     let deadline = now() + EXAMINATION_TIME;
     let remains = |drive| !leaving(drive) && exists(drive) && available(drive);
     for (group, count) in &groups {
         if group.damaged == 0 || now() >= deadline {
             if group.damaged != 0 {
-                found.unexamined += *count;
+                dependents.unexamined += *count;
             }
-            if found.examples.len() < MAX_EXAMPLES {
+            if dependents.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
                 if let Some((_, (row, _))) = blobs.first() {
-                    found.add_example(row);
+                    dependents.add_example(row);
                 }
             }
             continue;
         }
-        let mut left = *count;
+        let mut unvisited = *count;
         let mut start = None;
-        while left.blobs > 0 && now() < deadline {
+        while unvisited.blobs > 0 && now() < deadline {
             let (blobs, next) = admin.metadata.blobs_of(group, start).await?;
             // Blobs may have joined the group since it was counted.
-            for (_, (row, blob)) in blobs.iter().take(left.blobs as usize) {
-                let size = BlobCount::one(blob.size.min(left.bytes));
-                left -= size;
+            for (_, (row, blob)) in blobs.iter().take(unvisited.blobs as usize) {
+                let size = BlobCount::one(blob.size.min(unvisited.bytes));
+                unvisited -= size;
+                // A blob needs the drives if it is readable with them, but not without them.
                 let is_needed = match survives(admin, blob, remains, &available, deadline).await {
                     Some(true) => Some(false),
                     Some(false) => survives(admin, blob, exists, &available, deadline).await,
                     None => None,
                 };
                 if is_needed == Some(false) {
-                    found.count -= size;
+                    dependents.count -= size;
                     continue;
                 }
                 if is_needed.is_none() {
-                    found.unexamined += size;
+                    dependents.unexamined += size;
                 }
-                found.add_example(row);
+                dependents.add_example(row);
             }
             start = next;
             if start.is_none() {
                 break;
             }
         }
-        found.unexamined += left;
+        dependents.unexamined += unvisited;
     }
-    Ok(found)
+    Ok(dependents)
 }
 
 impl Dependents {

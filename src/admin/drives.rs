@@ -24,8 +24,8 @@ use crate::text::{bytes, quoted};
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct AddDriveRequest {
-    /// The absolute path of a directory on the node's machine. It is empty, or holds a drive of the
-    /// node that is missing, was replaced, or keeps corrupting shards.
+    /// The absolute path of a directory on the node's machine. The directory is empty, or holds a
+    /// drive of the node that is missing, was replaced, or keeps corrupting shards.
     #[prost(string, tag = "1")]
     pub path: String,
     /// The number or the path of the drive that the new one replaces.
@@ -42,13 +42,14 @@ pub struct AddedDrive {
     /// The drive's number on its node.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Whether it is new, rather than a drive that was taken back.
+    /// Whether the drive is new, rather than reattached.
     #[prost(bool, tag = "2")]
     pub is_new: bool,
     /// The drives whose shards now move elsewhere, and that are then removed.
     #[prost(uint32, repeated, tag = "3")]
     pub retired: Vec<u32>,
-    /// What the operator must agree to. Unless it is empty, a confirmed request is needed.
+    /// What the operator must agree to. If there is a question, repeat the request with
+    /// `confirmed`.
     #[prost(string, tag = "4")]
     pub question: String,
 }
@@ -61,7 +62,7 @@ fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
 }
 
 /// Finds the drive to replace by its number or path.
-fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
+fn find_drive_to_replace(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
     let is_named = |drive: &&DriveRecord| text.parse() == Ok(drive.number) || drive.path == text;
     match drives.iter().rfind(is_named) {
         None => Err(ErrorCode::NotFound.with(format!(
@@ -76,28 +77,29 @@ fn replaced(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
 }
 
 /// Returns a warning if objects would take more space after `change` to this node's drives.
-fn costlier_profile(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -> Option<String> {
+fn overhead_warning(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -> Option<String> {
     let before = admin.peers.cluster.layout();
     let node = admin.peers.number();
     let mut members = admin.metadata.members().to_vec();
-    let own = members.iter_mut().find(|member| member.number == node)?;
-    change(&mut own.record.drives);
+    let own_member = members.iter_mut().find(|member| member.number == node)?;
+    change(&mut own_member.record.drives);
     let settings = settings_after(
         &before,
         &members,
         admin.metadata.settings(),
         Consent::NotAsked,
     );
-    let old = before.profile();
-    let new = layout(&members, &settings).profile();
-    let was = storage_overhead(old);
-    let is = storage_overhead(new);
-    if is <= was {
+    let old_profile = before.profile();
+    let new_profile = layout(&members, &settings).profile();
+    let old_overhead = storage_overhead(old_profile);
+    let new_overhead = storage_overhead(new_profile);
+    if new_overhead <= old_overhead {
         return None;
     }
     Some(format!(
-        "The profile changes from {old} to {new}, and the storage overhead from {was:.2}x to \
-         {is:.2}x. The smallest drive's size may then limit what can be stored. "
+        "The profile changes from {old_profile} to {new_profile}, and the storage overhead from \
+         {old_overhead:.2}x to {new_overhead:.2}x. The smallest drive's size may then limit what \
+         can be stored. "
     ))
 }
 
@@ -124,7 +126,7 @@ fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
     });
 }
 
-/// Returns the size of the shards that the records name on a drive of this node, bytes.
+/// Returns the size of the shards that the metadata places on a drive of this node, bytes.
 async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
     let id = DriveId::new(admin.peers.number(), number);
     let mut sum = 0;
@@ -139,7 +141,7 @@ async fn shard_bytes_on(admin: &Admin, number: u16) -> u64 {
 
 /// Returns what the operator must agree to before a directory becomes a new drive; `None` if
 /// nothing.
-async fn question(
+async fn confirmation_question(
     admin: &Admin,
     path: &str,
     replaces: Option<u16>,
@@ -157,9 +159,9 @@ async fn question(
     if holds_a_drive {
         return Ok(None);
     }
-    let moves_out =
+    let leaves_data_dir =
         replaces.is_none() && matches!(drives, [only] if only.number == 0 && !only.is_retired);
-    let leaving = if moves_out { Some(0) } else { replaces };
+    let leaving_drive = if leaves_data_dir { Some(0) } else { replaces };
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
@@ -167,27 +169,29 @@ async fn question(
                  disk failure would destroy both. "
             )
         }
-        None => costlier_profile(admin, |drives| add_record(drives, leaving)).unwrap_or_default(),
+        None => {
+            overhead_warning(admin, |drives| add_record(drives, leaving_drive)).unwrap_or_default()
+        }
     };
-    if moves_out {
-        facts += "All shards in the data directory will move to the new drive, unless that directory \
-             is also given as a --drive. ";
+    if leaves_data_dir {
+        facts += "All shards in the data directory will move to the new drive, unless that \
+                  directory is also given as a --drive. ";
     }
-    let room = free_bytes.saturating_sub(RESERVE_BYTES);
-    let needed = match leaving {
+    let room_bytes = free_bytes.saturating_sub(RESERVE_BYTES);
+    let needed_bytes = match leaving_drive {
         Some(number) => shard_bytes_on(admin, number).await,
         None => 0,
     };
-    if room == 0 {
+    if room_bytes == 0 {
         facts += &format!(
             "The new drive has no room for shards: only {} are free. ",
             bytes(free_bytes)
         );
-    } else if room < needed {
+    } else if room_bytes < needed_bytes {
         facts += &format!(
             "The new drive has room for {}, but the old drive holds {}. ",
-            bytes(room),
-            bytes(needed)
+            bytes(room_bytes),
+            bytes(needed_bytes)
         );
     }
     if facts.is_empty() {
@@ -221,7 +225,7 @@ async fn reinstate(
     if record.is_retired {
         let activate =
             |drives: &mut Vec<DriveRecord>| set_state(drives, number, DriveState::Active);
-        if let Some(cost) = costlier_profile(admin, activate) {
+        if let Some(cost) = overhead_warning(admin, activate) {
             question = format!("{cost}Use drive {number} again?");
         }
     }
@@ -297,25 +301,26 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
              upgrade, or restart the node with --drive",
         ));
     }
-    let before = own_drives(admin)?;
+    let drives_before = own_drives(admin)?;
     let replaces = request
         .replaces
         .as_ref()
-        .map(|text| replaced(&before, text))
+        .map(|text| find_drive_to_replace(&drives_before, text))
         .transpose()?;
     // A drive that was replaced and its replacement may have had the same path.
-    let open_here = before
+    let open_drive_at_path = drives_before
         .iter()
         .rev()
         .filter(|record| Path::new(&record.path) == path)
         .find_map(|record| Some((record, open_drive(admin, record.number)?)));
     if replaces.is_none()
-        && let Some((record, drive)) = open_here
+        && let Some((record, drive)) = open_drive_at_path
     {
         return reinstate(admin, record, drive, request.confirmed).await;
     }
     if !request.confirmed
-        && let Some(question) = question(admin, &request.path, replaces, &before).await?
+        && let Some(question) =
+            confirmation_question(admin, &request.path, replaces, &drives_before).await?
     {
         return Ok(AddedDrive {
             question,
@@ -324,12 +329,12 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     }
     let added = admin.drive_keeper.add(path, replaces).await;
     let number = u32::from(added.map_err(refusal)?);
-    let after = own_drives(admin)?;
-    let Some(record) = after.iter().find(|drive| drive.number == number) else {
+    let drives_after = own_drives(admin)?;
+    let Some(record) = drives_after.iter().find(|drive| drive.number == number) else {
         return Err(removed_meanwhile(number));
     };
-    // A drive has turned up that was replaced while it was missing, or that had kept corrupting
-    // shards.
+    // The directory holds a known drive that was replaced while it was missing, or that had kept
+    // corrupting shards.
     if replaces.is_none()
         && let Some(drive) = open_drive(admin, number)
         && (record.is_retired || drive.disk().is_corrupting())
@@ -337,15 +342,15 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         return reinstate(admin, record, drive, request.confirmed).await;
     }
     let mut retired = Vec::new();
-    for old in before.iter().filter(|old| !old.is_retired) {
-        let new = after.iter().find(|new| new.number == old.number);
+    for old in drives_before.iter().filter(|old| !old.is_retired) {
+        let new = drives_after.iter().find(|new| new.number == old.number);
         if new.is_none_or(|new| new.is_retired) {
             retired.push(old.number);
         }
     }
     Ok(AddedDrive {
         number,
-        is_new: before.iter().all(|drive| drive.number != number),
+        is_new: drives_before.iter().all(|drive| drive.number != number),
         retired,
         question: String::new(),
     })

@@ -17,17 +17,17 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let from = admin.metadata.encryption();
-    let held: Vec<u64> = admin.secrets.master_keys.fingerprints().collect();
+    let own_keys: Vec<u64> = admin.secrets.master_keys.fingerprints().collect();
     let to = if request.rotate {
-        rotated(from, &held)?
+        settings_after_rotating(from, &own_keys)?
     } else {
-        enabled(from, &held)?
+        settings_after_enabling(from, &own_keys)?
     };
     if from == Some(to) {
         return Ok(Encryption::new(to, 0));
     }
-    let needed: Vec<u64> = to.retiring.into_iter().chain([to.master]).collect();
-    check_members(admin, &needed).await?;
+    let needed_keys: Vec<u64> = to.retiring.into_iter().chain([to.master]).collect();
+    check_members(admin, &needed_keys).await?;
     let change = ChangeEncryption { from, to };
     match admin.commit(CommandKind::ChangeEncryption(change)).await? {
         Outcome::Done => Ok(Encryption::new(to, 0)),
@@ -37,12 +37,16 @@ pub(super) async fn change(admin: &Admin, request: EncryptionRequest) -> RpcResu
     }
 }
 
-/// Returns the settings with encryption on. `held` has the fingerprints of this node's master keys.
-fn enabled(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<EncryptionRecord> {
+/// Returns the settings with encryption on. `own_keys` has the fingerprints of this node's master
+/// keys.
+fn settings_after_enabling(
+    current: Option<EncryptionRecord>,
+    own_keys: &[u64],
+) -> RpcResult<EncryptionRecord> {
     if let Some(current) = current {
         return Ok(current);
     }
-    let Some(&master) = held.first() else {
+    let Some(&master) = own_keys.first() else {
         return Err(refuse(
             "this node has no master key: start every node with --master-key-file",
         ));
@@ -53,8 +57,11 @@ fn enabled(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<Encrypt
     })
 }
 
-/// Returns the settings with which the cluster rotates to the second of the `held` master keys.
-fn rotated(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<EncryptionRecord> {
+/// Returns the settings with which the cluster rotates to the second of this node's master keys.
+fn settings_after_rotating(
+    current: Option<EncryptionRecord>,
+    own_keys: &[u64],
+) -> RpcResult<EncryptionRecord> {
     let Some(current) = current else {
         return Err(refuse(
             "cannot rotate the master key because encryption is off: run `hamster encrypt` first",
@@ -64,7 +71,7 @@ fn rotated(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<Encrypt
     if current.retiring.is_some() {
         return Ok(current);
     }
-    let &[_, next] = held else {
+    let &[_, next] = own_keys else {
         return Err(refuse(
             "this node has no next master key: start every node with --new-master-key-file",
         ));
@@ -80,8 +87,8 @@ fn rotated(current: Option<EncryptionRecord>, held: &[u64]) -> RpcResult<Encrypt
 }
 
 /// Checks that every member has these master keys. A member without them could not serve.
-async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
-    if let Some(missing) = needed
+async fn check_members(admin: &Admin, needed_keys: &[u64]) -> RpcResult<()> {
+    if let Some(missing) = needed_keys
         .iter()
         .find(|key| admin.secrets.master_keys.get(**key).is_none())
     {
@@ -90,11 +97,11 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
             format_fingerprint(*missing)
         )));
     }
-    let own = u32::from(admin.peers.number());
+    let own_number = u32::from(admin.peers.number());
     let members = status::with_peers(admin).await.members;
     for member in members
         .iter()
-        .filter(|member| member.number != own && member.is_counted())
+        .filter(|member| member.number != own_number && member.is_counted())
     {
         let name = &member.name;
         let Some(status) = &member.status else {
@@ -102,7 +109,7 @@ async fn check_members(admin: &Admin, needed: &[u64]) -> RpcResult<()> {
                 "cannot check the master keys of {name}, because it is down: start it and try again"
             )));
         };
-        if let Some(missing) = needed
+        if let Some(missing) = needed_keys
             .iter()
             .find(|key| !status.master_keys.contains(&format_fingerprint(**key)))
         {

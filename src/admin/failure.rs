@@ -17,8 +17,8 @@ use crate::health::report::{Count, Status};
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct FailureRequest {
-    /// The nodes and drives that fail together. Drive 0 is the data directory, and takes its node
-    /// with it.
+    /// The nodes and drives that fail together. Drive 0 is the data directory, whose failure stops
+    /// the whole node.
     #[prost(message, repeated, tag = "1")]
     pub targets: Vec<Target>,
 }
@@ -49,8 +49,8 @@ pub struct FailureReport {
     /// their start.
     #[prost(uint32, tag = "7")]
     pub unverified_drives: u32,
-    /// The links between the remaining nodes that are faulty or down. Their ends may be unable to
-    /// read more blobs than `unreadable`.
+    /// The links between the remaining nodes that are faulty or down. The nodes at their ends may
+    /// be unable to read more blobs than `unreadable`.
     #[prost(uint32, tag = "8")]
     pub faulty_links: u32,
 }
@@ -59,7 +59,8 @@ pub(super) async fn predict(
     admin: &Admin,
     FailureRequest { mut targets }: FailureRequest,
 ) -> RpcResult<FailureReport> {
-    // Each shard of each group is compared with every target, and the targets that exist are few.
+    // Every shard is compared with every target. Removing duplicates bounds that work, because only
+    // nodes and drives that exist are accepted.
     targets.sort_unstable_by_key(|target| (target.node, target.drive));
     targets.dedup();
     admin.wait_for_start().await?;
@@ -73,7 +74,7 @@ pub(super) async fn predict(
             .iter()
             .any(|target| target.node == node && target.drive.unwrap_or(0) == 0)
     };
-    let fails = |id: DriveId| {
+    let drive_fails = |id: DriveId| {
         node_fails(id.node().into())
             || targets.contains(&Target {
                 node: id.node().into(),
@@ -82,7 +83,7 @@ pub(super) async fn predict(
     };
     let mut after = before.clone();
     for (drive, condition) in before.layout.drives().iter().zip(&mut after.conditions) {
-        if fails(drive.id) || before.unverified.contains(&drive.id) {
+        if drive_fails(drive.id) || before.unverified.contains(&drive.id) {
             *condition = Condition::Down;
         }
     }
@@ -96,23 +97,23 @@ pub(super) async fn predict(
         None => {}
     };
     admin.metadata.census().for_each(|_| true, add).await;
-    let examples = dependents::find(admin, fails, |drive| before.is_verified(drive))
+    let examples = dependents::find(admin, drive_fails, |drive| before.is_verified(drive))
         .await?
         .examples;
     let keeps_quorum = |voters: &[u32]| {
-        let left: Vec<_> = status
+        let remaining_voters: Vec<_> = status
             .ready_among(voters)
             .filter(|member| !node_fails(member.number))
             .collect();
-        2 * status.count_linked(&left) > voters.len()
+        2 * status.count_linked(&remaining_voters) > voters.len()
     };
-    let remaining: Vec<_> = status
+    let remaining_holders: Vec<_> = status
         .shard_holders()
         .filter(|member| !node_fails(member.number))
         .collect();
     Ok(FailureReport {
         has_quorum: status.voter_sets().all(keeps_quorum),
-        accepts_writes: tolerance::accepts_writes(&before, fails),
+        accepts_writes: tolerance::accepts_writes(&before, drive_fails),
         unreadable: unreadable.into(),
         critical: critical.into(),
         degraded: degraded.into(),
@@ -120,9 +121,9 @@ pub(super) async fn predict(
         unverified_drives: before
             .unverified
             .iter()
-            .filter(|drive| !fails(**drive))
+            .filter(|drive| !drive_fails(**drive))
             .count() as u32,
-        faulty_links: crate::health::bad_links(&status, &remaining).len() as u32,
+        faulty_links: crate::health::bad_links(&status, &remaining_holders).len() as u32,
     })
 }
 

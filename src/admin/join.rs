@@ -13,7 +13,8 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
-    // An empty data directory may be a bare mount point, and a replacement cannot be undone.
+    // An empty data directory may only mean that the volume is not mounted, and a replacement
+    // cannot be undone.
     if candidate.is_unattended {
         return Err(name_taken(admin, &candidate.name));
     }
@@ -60,7 +61,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         if let Some(refusal) = preview_refusal(admin, &join).await?
             && refusal != JoinRefusal::ReplacesNonMember
         {
-            return Err(refused(admin, refusal, &candidate.name));
+            return Err(refusal_error(admin, refusal, &candidate.name));
         }
         // A retry after a lost response replaces nothing, although the name may now match the
         // candidate itself.
@@ -71,10 +72,13 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             .any(|member| member.record.node_id.to_bytes() == candidate.node.0);
         if !is_retry {
             let replaced = replaced?;
-            let (unavailable_drives, lost) = check_replacement(admin, &replaced).await?;
+            let (unavailable_drives, lost_blobs) = check_replacement(admin, &replaced).await?;
             join.unavailable_drives = unavailable_drives;
-            if lost.count.blobs > 0 {
-                loss = Some(format!("replacing {} loses {lost}", replaced.record.name));
+            if lost_blobs.count.blobs > 0 {
+                loss = Some(format!(
+                    "replacing {} loses {lost_blobs}",
+                    replaced.record.name
+                ));
             }
         }
     }
@@ -96,7 +100,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
         (Outcome::JoinRefused(JoinRefusal::WouldLoseData(_)), Some(loss)) => {
             Err(ErrorCode::DataLoss.with(loss))
         }
-        (Outcome::JoinRefused(refusal), _) => Err(refused(admin, refusal, &candidate.name)),
+        (Outcome::JoinRefused(refusal), _) => Err(refusal_error(admin, refusal, &candidate.name)),
         (other, _) => Err(unexpected(&other)),
     }
 }
@@ -113,10 +117,10 @@ async fn preview_refusal(admin: &Admin, join: &Join) -> RpcResult<Option<JoinRef
     }
 }
 
-/// Refuses a new node at the address of a member that it does not replace. It may be that member on
-/// a bare mount point, with another host name.
+/// Refuses a new node at the address of a member that it does not replace. The node may be that
+/// same member, started under another host name and without its volume mounted.
 async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
-    let Some(new) = &join.member else {
+    let Some(new_member) = &join.member else {
         return Ok(());
     };
     admin.metadata.read_barrier().await?;
@@ -124,19 +128,19 @@ async fn check_address(admin: &Admin, join: &Join) -> RpcResult<()> {
     // A retry after a lost response finds its own record.
     if members
         .iter()
-        .any(|member| member.record.node_id == new.node_id)
+        .any(|member| member.record.node_id == new_member.node_id)
     {
         return Ok(());
     }
     let holder = members.iter().map(|member| &member.record).find(|member| {
         member.state() != MemberState::Removed
             && Some(member.node_id) != join.replaces
-            && member.address.eq_ignore_ascii_case(&new.address)
+            && member.address.eq_ignore_ascii_case(&new_member.address)
     });
     let Some(holder) = holder else { return Ok(()) };
     // The error below names a member, so a used or revoked token must not get that far.
     if let Some(refusal) = preview_refusal(admin, join).await? {
-        return Err(refused(admin, refusal, &new.name));
+        return Err(refusal_error(admin, refusal, &new_member.name));
     }
     let conflict = format!(
         "the member {} has the address {}",
@@ -169,32 +173,34 @@ async fn check_readmission(
         term: settings.recovered_term,
         index: settings.recovered_index,
     };
-    let (lack, kept) = position.compare_with_cluster(fork, &recoveries);
+    let (lack, cluster_recovery_point) = position.compare_with_cluster(fork, &recoveries);
     let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
-             was recovered from {kept}. To keep them, stop the cluster and run `hamster recover` \
-             on this node. To discard them, pass --force",
+             was recovered from {cluster_recovery_point}. To keep them, stop the cluster and run \
+             `hamster recover` on this node. To discard them, pass --force",
             position.end
         ),
-        Lack::BetterRecovery(own) => format!(
-            "readmitting this node would lose writes: it was recovered from {own}, but the \
-             cluster was recovered from {kept}. To keep them, stop the cluster, start this node \
-             and readmit the others through it. To discard them, pass --force"
+        Lack::BetterRecovery(node_recovery_point) => format!(
+            "readmitting this node would lose writes: it was recovered from \
+             {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
+             To keep them, stop the cluster, start this node and readmit the others through it. To \
+             discard them, pass --force"
         ),
-        Lack::WritesSinceRecovery(own) => format!(
+        Lack::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \
-             {own}. The cluster was recovered from {kept}, so it has all earlier writes. Keep the \
-             cluster, and pass --force to discard the later writes"
+             {node_recovery_point}. The cluster was recovered from {cluster_recovery_point}, so it \
+             has all earlier writes. Keep the cluster, and pass --force to discard the later \
+             writes"
         ),
     };
     Err(ErrorCode::DataLoss.with(message))
 }
 
 /// Refuses to replace a member that is up. Returns the drives that repair cannot rely on, and the
-/// blobs that it could not rebuild from the others. The state machine counts those again, and makes
-/// the decision.
+/// blobs that it could not rebuild from the others. The state machine counts these blobs again, and
+/// makes the decision.
 async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32>, Dependents)> {
     if admin.peers.cluster.is_reachable(member.number) {
         return Err(ErrorCode::FailedPrecondition.with(format!(
@@ -203,13 +209,13 @@ async fn check_replacement(admin: &Admin, member: &Member) -> RpcResult<(Vec<u32
         )));
     }
     let topology = admin.current_topology().await?;
-    let lost = dependents::find(
+    let lost_blobs = dependents::find(
         admin,
         |id| id.node() == member.number,
         |id| is_dependable(&topology, id),
     )
     .await?;
-    Ok((dependents::unverified_drives(&topology), lost))
+    Ok((dependents::unverified_drives(&topology), lost_blobs))
 }
 
 /// Returns the error for a node without data that has the name of a member.
@@ -233,7 +239,7 @@ fn identity_taken(conflict: &str, member: &MemberRecord, flag: &str) -> RpcError
     ))
 }
 
-fn refused(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
+fn refusal_error(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
     use ErrorCode::{Denied, FailedPrecondition, NotFound};
     match refusal {
         JoinRefusal::TokenUsed => Denied

@@ -15,12 +15,12 @@ use crate::cluster::{ErrorCode, RpcResult};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
-    /// It changes nothing, and reveals neither a secret nor the contents of an object.
+    /// The operation changes nothing, and reveals neither a secret nor the contents of an object.
     Observe,
-    /// It changes the cluster, but can neither destroy data nor give up redundancy.
+    /// The operation changes the cluster, but can neither destroy data nor give up redundancy.
     Operate,
-    /// It can destroy data, give up redundancy or hand out the cluster's keys. Only a node's own
-    /// key has this level.
+    /// The operation can destroy data, give up redundancy or hand out the cluster's keys. Only a
+    /// node's own key has this level.
     Local,
 }
 
@@ -39,7 +39,8 @@ impl fmt::Display for Level {
 pub struct Requirement {
     /// The level.
     pub level: Level,
-    /// Describes those requests, as a clause that follows "if"; `None` for all requests.
+    /// Describes the requests that need the level, as a clause that follows "if"; `None` for all
+    /// requests.
     pub condition: Option<&'static str>,
 }
 
@@ -75,8 +76,8 @@ impl fmt::Display for Requirement {
 /// The authenticated caller of an operation.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
-    /// Who it is, for the audit log.
+    /// Who the caller is, for the audit log.
     pub description: &'a str,
-    /// The highest level that it may use.
+    /// The highest level that the caller may use.
     pub level: Level,
 }

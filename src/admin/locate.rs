@@ -46,17 +46,17 @@ pub struct Location {
 /// The shards of one blob. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct BlobLocation {
-    /// Its part number; 0 unless the object was uploaded in parts.
+    /// The blob's part number; 0 unless the object was uploaded in parts.
     #[prost(uint32, tag = "1")]
     pub part: u32,
-    /// Its size, bytes.
+    /// The blob's size, bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
     /// The number of shards that a read needs. That many shards come first and hold the data; the
     /// rest hold parity or copies.
     #[prost(uint32, tag = "3")]
     pub data_shards: u32,
-    /// Its shards.
+    /// The blob's shards.
     #[prost(message, repeated, tag = "4")]
     pub shards: Vec<ShardLocation>,
 }
@@ -67,11 +67,11 @@ pub struct ShardLocation {
     /// The name of its node; absent if the shard was never written.
     #[prost(string, optional, tag = "1")]
     pub node: Option<String>,
-    /// The number of its drive on that node.
+    /// The number of the shard's drive on that node.
     #[prost(uint32, tag = "2")]
     pub drive: u32,
-    /// `available`, `down` while its drive is, `damaged`, or `missing` if no drive of the cluster
-    /// has it.
+    /// `available`, `down` while the shard's drive is down, `damaged`, or `missing` if no drive of
+    /// the cluster has it.
     #[prost(string, tag = "3")]
     pub state: String,
 }
@@ -83,7 +83,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
         version_id,
         offset,
     } = request;
-    let missing = || {
+    let not_found = || {
         ErrorCode::NotFound.with(format!(
             "the bucket {bucket} has no such version of {key}",
             bucket = quoted(&bucket),
@@ -93,7 +93,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
     let selector = match version_id.as_deref() {
         None => Selector::Current(true),
         Some("null") => Selector::Null(true),
-        Some(id) => Selector::Id(Bytes16::from_hex(id).ok_or_else(missing)?),
+        Some(id) => Selector::Id(Bytes16::from_hex(id).ok_or_else(not_found)?),
     };
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
@@ -103,7 +103,7 @@ pub(super) async fn locate(admin: &Admin, request: LocateRequest) -> RpcResult<L
     };
     let version = version
         .filter(|version| !version.is_delete_marker())
-        .ok_or_else(missing)?;
+        .ok_or_else(not_found)?;
     let members = admin.metadata.members();
 
     let blobs = version

@@ -125,24 +125,24 @@ impl Admin {
         Ok(self.metadata.commit(command).await?)
     }
 
-    /// Finds the member, among those that were not removed, that `text` identifies.
+    /// Finds a member by name, number or id. Ignores removed members.
     fn member(&self, text: &str) -> RpcResult<Member> {
         let members = self.metadata.members();
-        let present = members
+        let current_members = members
             .iter()
             .filter(|member| member.record.state() != MemberState::Removed);
-        let found = find_member(text, present, |Member { number, record }| {
+        let member = find_member(text, current_members, |Member { number, record }| {
             (
                 &record.name,
                 (*number).into(),
                 Some(NodeId(record.node_id.to_bytes())),
             )
         });
-        found.cloned()
+        member.cloned()
     }
 }
 
-/// Returns the refusal of a request that would have these consequences, and is not confirmed.
+/// Returns the error that asks the operator to confirm these consequences.
 fn needs_consent(consequences: &str) -> RpcError {
     ErrorCode::FailedPrecondition.with(format!(
         "{consequences}. Nothing was changed: to confirm, pass --yes"
@@ -190,12 +190,12 @@ fn find_member<'a, M>(
     members: impl IntoIterator<Item = &'a M>,
     describe: impl Fn(&'a M) -> (&'a str, u32, Option<NodeId>),
 ) -> RpcResult<&'a M> {
-    let mut found = members.into_iter().filter(|member| {
+    let mut matches = members.into_iter().filter(|member| {
         let (name, number, id) = describe(member);
         let is_id = id.is_some() && text.parse().ok() == id;
         text == name || text.parse() == Ok(number) || is_id
     });
-    match (found.next(), found.next()) {
+    match (matches.next(), matches.next()) {
         (Some(member), None) => Ok(member),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
             "no member has the name, number or id {text}: `hamster status` lists the members",

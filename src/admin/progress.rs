@@ -28,16 +28,16 @@ use crate::limits::REPAIR_BACKOFF_MAX;
 pub enum ProgressState {
     /// Work is left.
     Running = 0,
-    /// It is complete.
+    /// The operation is complete.
     Done = 1,
-    /// It was cancelled or undone, or never began.
+    /// The operation was cancelled or undone, or never began.
     Cancelled = 2,
 }
 
 /// The progress of a long operation. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Progress {
-    /// Its state.
+    /// The operation's state.
     #[prost(enumeration = "ProgressState", tag = "1")]
     #[serde(serialize_with = "by_name::<ProgressState, _, _>")]
     #[schemars(with = "Option<ProgressState>")]
@@ -87,11 +87,11 @@ impl AsRef<Progress> for Progress {
 #[repr(i32)]
 #[serde(rename_all = "lowercase")]
 pub enum JobAction {
-    /// Only report its progress.
+    /// Only report the job's progress.
     Show = 0,
-    /// Start it.
+    /// Start the job.
     Start = 1,
-    /// Cancel it.
+    /// Cancel the job.
     Cancel = 2,
 }
 
@@ -137,25 +137,25 @@ pub struct NodeScrub {
     /// The node's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Whether it is up. A node that is down does its part when it returns.
+    /// Whether the node is up. A node that is down does its part when it returns.
     #[prost(bool, tag = "2")]
     pub reachable: bool,
-    /// Whether its pass is complete.
+    /// Whether the node's pass is complete.
     #[prost(bool, tag = "3")]
     pub finished: bool,
-    /// The completed part of its pass, from 0 to 1.
+    /// The completed part of the node's pass, from 0 to 1.
     #[prost(double, tag = "4")]
     pub fraction: f64,
-    /// The shards that it has read.
+    /// The shards that the node has read.
     #[prost(uint64, tag = "5")]
     pub shards: u64,
-    /// Bytes of the intact ones.
+    /// The size of the intact shards, bytes.
     #[prost(uint64, tag = "6")]
     pub bytes: u64,
     /// The shards that are missing or corrupt.
     #[prost(uint64, tag = "7")]
     pub damaged: u64,
-    /// The shards that it has not read, because their drive is missing or faulty.
+    /// The shards that the node has not read, because their drive is missing or faulty.
     #[prost(uint64, tag = "8")]
     pub skipped: u64,
 }
@@ -181,15 +181,16 @@ pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> 
     admin.wait_for_start().await?;
     let topology = admin.current_topology().await?;
     let command = target.command(TopologyChange::Drain);
-    let is_there = |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
+    let is_target_drive =
+        |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
     let mut drives = topology
         .layout
         .drives()
         .iter()
         .filter(|drive| command.concerns(drive.id));
     let is_draining = drives.all(|drive| drive.role == Role::Draining);
-    let mut progress = planned(admin, &topology, |group| {
-        group.drives.iter().any(|drive| is_there(*drive))
+    let mut progress = planner_progress(admin, &topology, |group| {
+        group.drives.iter().any(|drive| is_target_drive(*drive))
     })
     .await;
     if !is_draining {
@@ -237,7 +238,7 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
     }
     let topology = admin.current_topology().await?;
     let profile = topology.layout.profile();
-    let mut progress = planned(admin, &topology, |group| {
+    let mut progress = planner_progress(admin, &topology, |group| {
         group.profile != group.wanted(profile)
     })
     .await;
@@ -252,7 +253,7 @@ async fn check_optimize(admin: &Admin) -> RpcResult<()> {
     let layout = admin.current_topology().await?.layout;
     let mut weakened = BlobCount::default();
     let visit = |group: Group, count| {
-        // Repair and drains re-encode the others in any case.
+        // Repair and drains re-encode some groups even without `optimize`, so skip those groups.
         if reencode_reason(&layout, &group).is_none()
             && layout.is_safer(group.profile, group.wanted(layout.profile()))
         {
@@ -270,21 +271,25 @@ async fn check_optimize(admin: &Admin) -> RpcResult<()> {
     Ok(())
 }
 
-/// Reports the planner's progress with the groups that are `left`.
-async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) -> bool) -> Progress {
-    let mut left = BlobCount::default();
+/// Reports the planner's progress with the groups that `is_pending` selects.
+async fn planner_progress(
+    admin: &Admin,
+    topology: &Topology,
+    is_pending: impl Fn(&Group) -> bool,
+) -> Progress {
+    let mut pending_blobs = BlobCount::default();
     let mut has_step = false;
     let mut is_readable = false;
     let visit = |group: Group, count| {
-        if is_left(&group) {
-            left += count;
+        if is_pending(&group) {
+            pending_blobs += count;
             has_step = has_step || topology.plan(&group).is_some();
             is_readable |= group.margin(|drive| topology.is_available(drive)) >= 0;
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    if left.blobs == 0 {
-        return Progress::new(ProgressState::Done, left);
+    if pending_blobs.blobs == 0 {
+        return Progress::new(ProgressState::Done, pending_blobs);
     }
     let status = status::with_peers(admin).await;
     let jobs: Vec<_> = status
@@ -314,7 +319,7 @@ async fn planned(admin: &Admin, topology: &Topology, is_left: impl Fn(&Group) ->
     };
     Progress {
         obstacle,
-        ..Progress::new(ProgressState::Running, left)
+        ..Progress::new(ProgressState::Running, pending_blobs)
     }
     .at_rate(rate)
 }
@@ -349,7 +354,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     let records = admin.metadata.scrubs().await?;
     let status = status::with_peers(admin).await;
     let mut nodes = Vec::new();
-    let mut left = BlobCount::default();
+    let mut unread_shards = BlobCount::default();
     for member in status.members.iter().filter(|member| member.is_counted()) {
         let record = records
             .get(&(member.number as u16))
@@ -357,11 +362,11 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .unwrap_or_default();
         let node = node_scrub(member, &record, settings.scrub_request);
         if node.reachable {
-            let unread = 1.0 - node.fraction;
+            let unread_fraction = 1.0 - node.fraction;
             for drive in &member.drives {
-                left += BlobCount {
-                    blobs: (drive.shards as f64 * unread) as u64,
-                    bytes: (drive.used_bytes as f64 * unread) as u64,
+                unread_shards += BlobCount {
+                    blobs: (drive.shards as f64 * unread_fraction) as u64,
+                    bytes: (drive.used_bytes as f64 * unread_fraction) as u64,
                 };
             }
         }
@@ -387,7 +392,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
     Ok(ScrubReport {
         progress: Progress {
             obstacle,
-            ..Progress::new(state, left)
+            ..Progress::new(state, unread_shards)
         }
         .at_rate(job.bytes_per_second),
         nodes,

@@ -50,22 +50,23 @@ pub struct UsageReport {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// Its object versions, without delete markers.
+    /// The bucket's object versions, without delete markers.
     #[prost(uint64, optional, tag = "2")]
     pub objects: Option<u64>,
-    /// Their size, bytes.
+    /// The size of the object versions, bytes.
     #[prost(uint64, optional, tag = "3")]
     pub bytes: Option<u64>,
-    /// The size of the parts of its uploads in progress, which counts towards the quota too, bytes.
+    /// The size of the parts of the bucket's uploads in progress, which counts towards the quota
+    /// too, bytes.
     #[prost(uint64, optional, tag = "4")]
     pub upload_bytes: Option<u64>,
-    /// Its limit in bytes.
+    /// The bucket's limit in bytes.
     #[prost(uint64, optional, tag = "5")]
     pub quota_bytes: Option<u64>,
-    /// Its limit in object versions.
+    /// The bucket's limit in object versions.
     #[prost(uint64, optional, tag = "6")]
     pub quota_objects: Option<u64>,
-    /// No bucket has this name now. The next one gets the quota.
+    /// No bucket has this name now. The next bucket with this name gets the quota.
     #[prost(bool, tag = "7")]
     pub is_absent: bool,
 }

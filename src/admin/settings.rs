@@ -45,13 +45,13 @@ pub struct TuneRequest {
     /// The name, number or id of the node whose labels change.
     #[prost(string, optional, tag = "5")]
     pub node: Option<String>,
-    /// Its zone.
+    /// The node's new zone.
     #[prost(string, optional, tag = "6")]
     pub zone: Option<String>,
-    /// Its host.
+    /// The node's new host.
     #[prost(string, optional, tag = "7")]
     pub host: Option<String>,
-    /// Its weight in placement, bytes; by default the size of its drives.
+    /// The node's weight in placement, bytes; by default the size of its drives.
     #[prost(uint64, optional, tag = "8")]
     pub capacity_bytes: Option<u64>,
     /// The time between two backups that each node writes to its drives, milliseconds.
@@ -79,9 +79,9 @@ impl TuneRequest {
         *self != query
     }
 
-    /// Whether the request can cost data. False labels let shards gather in one failure domain
-    /// while `status` reports a tolerance, a short backup interval displaces all earlier backups,
-    /// and a wrong clock expires objects early.
+    /// Whether the request can lead to data loss. False labels let shards gather in one failure
+    /// domain while `status` reports a tolerance, a short backup interval displaces all earlier
+    /// backups, and a wrong clock expires objects early.
     pub(super) fn endangers_data(&self) -> bool {
         self.zone.is_some()
             || self.host.is_some()
@@ -122,16 +122,16 @@ pub struct Settings {
 /// A node's labels. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Labels {
-    /// Its name.
+    /// The node's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its zone.
+    /// The node's zone.
     #[prost(string, tag = "2")]
     pub zone: String,
-    /// Its host.
+    /// The node's host.
     #[prost(string, tag = "3")]
     pub host: String,
-    /// Its weight in placement, bytes; absent if that is the size of its drives.
+    /// The node's weight in placement, bytes; absent if that is the size of its drives.
     #[prost(uint64, optional, tag = "4")]
     pub capacity_bytes: Option<u64>,
 }
@@ -287,7 +287,7 @@ async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
     Ok(())
 }
 
-/// Refuses labels for a member with which new blobs would tolerate fewer failures.
+/// Refuses to change a member's labels if new blobs would then tolerate fewer failures.
 fn check_labels(
     admin: &Admin,
     number: u16,
@@ -348,11 +348,12 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
 }
 
 pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult<ProfileReport> {
-    let wanted = request.profile.as_deref().map(parse_profile).transpose()?;
+    // `None` changes nothing, and `Some(None)` unpins the profile.
+    let requested_pin = request.profile.as_deref().map(parse_profile).transpose()?;
     admin.wait_for_start().await?;
     let before = admin.current_topology().await?.layout;
     let settings = admin.metadata.settings();
-    if let Some(Some(profile)) = wanted
+    if let Some(Some(profile)) = requested_pin
         && !before.allows(profile)
     {
         return Err(refused(
@@ -360,8 +361,8 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
             &profile.to_string(),
         ));
     }
-    let pinned = wanted.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
-    let kept_profile = if wanted.is_some() {
+    let pinned = requested_pin.unwrap_or(settings.profile.and_then(ProfileRecord::profile));
+    let kept_profile = if requested_pin.is_some() {
         None
     } else {
         settings.kept_profile
@@ -372,23 +373,23 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         ..settings
     };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
-    let mut now = BlobCount::default();
-    let mut later = BlobCount::default();
+    let mut reencoded_now = BlobCount::default();
+    let mut reencoded_by_optimize = BlobCount::default();
     let profile = after.profile();
     let visit = |group: Group, count| match reencode_reason(&after, &group) {
-        Some(Reason::Repair | Reason::Drain | Reason::Optimize) => now += count,
-        _ if group.profile != group.wanted(profile) => later += count,
+        Some(Reason::Repair | Reason::Drain | Reason::Optimize) => reencoded_now += count,
+        _ if group.profile != group.wanted(profile) => reencoded_by_optimize += count,
         _ => {}
     };
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);
-    if now.blobs > 0 {
-        facts.push(format!("re-encoded now: {}", Count::from(now)));
+    if reencoded_now.blobs > 0 {
+        facts.push(format!("re-encoded now: {}", Count::from(reencoded_now)));
     }
-    if later.blobs > 0 {
+    if reencoded_by_optimize.blobs > 0 {
         facts.push(format!(
             "re-encoded only by `hamster optimize`: {}",
-            Count::from(later)
+            Count::from(reencoded_by_optimize)
         ));
     }
     let question = if profile.m < before.profile().m {
@@ -399,7 +400,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
         String::new()
     };
     let applied = request.confirmed || question.is_empty();
-    if applied && wanted.is_some() {
+    if applied && requested_pin.is_some() {
         let profile = Some(settings.profile.unwrap_or_default());
         admin
             .change_settings(ChangeSettings {

@@ -1,5 +1,5 @@
-//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the
-//! keys in the data directory.
+//! Issues join tokens at a running node. `hamster token` also works without a running node: it
+//! signs with the keys in the data directory.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub struct TokenReport {
     /// The token, which is a secret.
     #[prost(string, tag = "1")]
     pub token: String,
-    /// The address in it.
+    /// The address in the token.
     #[prost(string, tag = "2")]
     pub address: String,
 }

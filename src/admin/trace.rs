@@ -24,8 +24,8 @@ const FILTER_VALUES_MAX: usize = 100;
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct TraceRequest {
-    /// A random number that names the trace. The first request with it starts the trace, which ends
-    /// 5 s after the last.
+    /// A random number that names the trace. The trace starts with the first request that has this
+    /// id, and ends 5 s after the last.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The requests to trace.
@@ -127,10 +127,10 @@ async fn add_peers(admin: &Admin, request: TraceRequest, page: &mut TracePage) {
             None => None,
         };
         match response {
-            Some(Ok(theirs)) => {
-                page.requests.extend(theirs.requests);
-                page.started.extend(theirs.started);
-                page.dropped += theirs.dropped;
+            Some(Ok(peer_page)) => {
+                page.requests.extend(peer_page.requests);
+                page.started.extend(peer_page.started);
+                page.dropped += peer_page.dropped;
             }
             Some(Err(error)) => page.missing.push(format!("{name}: {error}")),
             None => page.missing.push(format!("{name}: it is down")),

@@ -30,24 +30,27 @@ pub struct Flags {
 /// Fetches the backup into a temporary file, verifies it, and renames it.
 pub fn run(Flags { file, remote }: &Flags, out: Out<'_>) -> Result<()> {
     // A rename would replace a device or a pipe, such as /dev/stdout.
-    if file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
+    if file
+        .symlink_metadata()
+        .is_ok_and(|metadata| !metadata.is_file())
+    {
         return Err(Error::usage(format!(
             "{} is not a regular file: choose another path for the backup",
             file.display()
         )));
     }
-    let mut draft = file.as_os_str().to_owned();
-    draft.push(format!(".{}.partial", std::process::id()));
-    let draft = PathBuf::from(draft);
-    let verified = fetch(remote, &draft).and_then(|size| {
-        let (_, summary) = BackupFile::open(&draft)?.read()?;
+    let mut partial_file = file.as_os_str().to_owned();
+    partial_file.push(format!(".{}.partial", std::process::id()));
+    let partial_file = PathBuf::from(partial_file);
+    let verified = fetch(remote, &partial_file).and_then(|size| {
+        let (_, summary) = BackupFile::open(&partial_file)?.read()?;
         Ok((size, summary))
     });
     if verified.is_err() {
-        files::remove(&draft)?;
+        files::remove(&partial_file)?;
     }
     let (size, summary) = verified?;
-    files::rename(&draft, file)?;
+    files::rename(&partial_file, file)?;
     let totals = summary.totals;
     let (_, index) = summary.end.unwrap_or_default();
     let report = serde_json::json!({

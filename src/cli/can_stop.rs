@@ -19,8 +19,8 @@ pub struct Flags {
 /// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
 pub fn run(Flags { remote, node }: Flags, out: Out<'_>) -> Result<()> {
     // Exit code 1 means NO, so a failure must exit with another code.
-    let asked = remote.connection.call::<CanStop>(&CanStopRequest { node });
-    let verdict = asked.map_err(|error| match error {
+    let response = remote.connection.call::<CanStop>(&CanStopRequest { node });
+    let verdict = response.map_err(|error| match error {
         Error::Failed(cause) => Error::Refused(cause),
         other => other,
     })?;

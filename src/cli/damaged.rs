@@ -19,20 +19,20 @@ pub struct Flags {
 
 /// Prints one line for each object version or open upload.
 pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
-    let mut found = DamagedSet::default();
+    let mut damaged_objects = DamagedSet::default();
     let mut cursor = Vec::new();
     loop {
         let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
         for object in page.objects {
-            found.add(object);
+            damaged_objects.add(object);
         }
         cursor = page.cursor;
-        if cursor.is_empty() || found.count() > limit {
+        if cursor.is_empty() || damaged_objects.count() > limit {
             break;
         }
     }
-    let truncated = found.count() > limit;
-    let mut objects = found.into_objects();
+    let truncated = damaged_objects.count() > limit;
+    let mut objects = damaged_objects.into_objects();
     objects.truncate(limit);
     let mut lines: Vec<String> = objects.iter().map(line).collect();
     if truncated {
@@ -49,7 +49,8 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     )
 }
 
-/// The key is quoted, because clients choose it and it may hold control characters.
+/// Formats one object. The key is quoted, because clients choose it and it may hold control
+/// characters.
 fn line(object: &DamagedObject) -> String {
     let id = match (&object.version, &object.upload_id) {
         (Some(version), _) => format!("version {version}"),

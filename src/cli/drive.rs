@@ -52,13 +52,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
         Action::List => {
             let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
-            let own = status
-                .members
-                .iter()
-                .find(|member| member.number == status.number);
-            let own = own
+            let own_member = status
+                .member(status.number)
                 .ok_or_else(|| Error::failed("the node does not know its drives yet: try again"))?;
-            remote.print(out, &own.drives, &table::drives_of(own))
+            remote.print(out, &own_member.drives, &table::drives_of(own_member))
         }
     }
 }

@@ -21,12 +21,12 @@ pub fn environment(name: &str) -> Option<String> {
 /// Binds the flags of a verb to environment variables. Commas separate the values of a repeatable
 /// flag.
 pub fn with_variables(verb: Command) -> Command {
-    let takes_all = NODE_VERBS.contains(&verb.get_name());
+    let binds_all_flags = NODE_VERBS.contains(&verb.get_name());
     verb.mut_args(|flag| {
         let Some(long) = flag.get_long() else {
             return flag;
         };
-        let has_variable = long == "data-dir" || (takes_all && !SECRET_FLAGS.contains(&long));
+        let has_variable = long == "data-dir" || (binds_all_flags && !SECRET_FLAGS.contains(&long));
         if !has_variable {
             return flag;
         }

@@ -18,7 +18,7 @@ use crate::text::{bytes, counted};
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The import is given up when no server has responded and no byte has moved for this long.
+/// The import fails when no server has responded and no byte has moved for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 /// The maximum number of events that wait to be printed.
 const EVENTS_MAX: usize = 1024;
@@ -104,17 +104,17 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let (sender, events) = flume::bounded(EVENTS_MAX);
     let importer = importer(&flags, sender)?;
     let buckets = flags.buckets;
-    let (done, result) = flume::bounded(1);
+    let (result_sender, result) = flume::bounded(1);
     spawn_thread("import", move || {
-        let _ = done.send(importer.run(buckets));
+        let _ = result_sender.send(importer.run(buckets));
     })
     .map_err(|error| Error::refused(format!("cannot start a thread: {error}")))?;
     let mut summary = Summary::default();
     let mut bucket = "all buckets".to_owned();
     let mut shown_at = now();
     let mut shown_bytes = 0;
-    let mut advanced_at = now();
-    let mut problem = String::new();
+    let mut last_progress_at = now();
+    let mut retry_note = String::new();
     loop {
         let event = match events.recv_timeout(PROGRESS_INTERVAL) {
             Err(RecvTimeoutError::Disconnected) => break,
@@ -124,10 +124,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             summary.add(event);
         }
         if !matches!(event, None | Some(Event::Retrying(_))) {
-            advanced_at = now();
-        } else if advanced_at.elapsed() > STALL_TIMEOUT {
+            last_progress_at = now();
+        } else if last_progress_at.elapsed() > STALL_TIMEOUT {
             let cause = format!(
-                "the import has made no progress for {}s{problem}",
+                "the import has made no progress for {}s{retry_note}",
                 STALL_TIMEOUT.as_secs()
             );
             return Err(Error::failed(format!(
@@ -135,7 +135,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             )));
         }
         match event {
-            Some(Event::Retrying(why)) => problem = format!(" (retrying: {})", why.escape_debug()),
+            Some(Event::Retrying(why)) => {
+                retry_note = format!(" (retrying: {})", why.escape_debug())
+            }
             Some(Event::Bucket(name)) => {
                 note(format_args!("importing {}", name.escape_debug()));
                 bucket = name;
@@ -149,14 +151,14 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         if shown_at.elapsed() >= PROGRESS_INTERVAL {
             let rate = (summary.bytes - shown_bytes) as f64 / shown_at.elapsed().as_secs_f64();
             note(format_args!(
-                "{}: {summary}; {}/s{problem}",
+                "{}: {summary}; {}/s{retry_note}",
                 bucket.escape_debug(),
                 bytes(rate as u64)
             ));
             shown_at = now();
             shown_bytes = summary.bytes;
-            if advanced_at.elapsed() < PROGRESS_INTERVAL {
-                problem.clear();
+            if last_progress_at.elapsed() < PROGRESS_INTERVAL {
+                retry_note.clear();
             }
         }
     }

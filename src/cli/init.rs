@@ -62,7 +62,7 @@ impl Labels {
         ];
         let names_match = names
             .iter()
-            .all(|(given, own)| given.as_ref().is_none_or(|given| given == *own));
+            .all(|(flag, stored_label)| flag.as_ref().is_none_or(|flag| flag == *stored_label));
         let capacity_matches = self
             .capacity
             .is_none_or(|capacity| capacity == record.capacity_bytes);

@@ -59,25 +59,25 @@ pub fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
 pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>) -> Result<()> {
     const DONE: &str = "all blobs have the cluster's profile";
     let remote = &flags.remote;
-    let first = remote.call::<api::Optimize>(&JobRequest {
+    let initial_progress = remote.call::<api::Optimize>(&JobRequest {
         confirmed: *yes,
         ..flags.request()
     })?;
-    if first.state() == ProgressState::Done {
-        return remote.print(out, &first, DONE);
+    if initial_progress.state() == ProgressState::Done {
+        return remote.print(out, &initial_progress, DONE);
     } else if flags.cancel {
         return remote.print(
             out,
-            &first,
-            &format!("optimize is cancelled, with {} left", first.left),
+            &initial_progress,
+            &format!("optimize is cancelled, with {} left", initial_progress.left),
         );
     } else if flags.no_wait {
         return remote.print(
             out,
-            &first,
+            &initial_progress,
             &format!(
                 "re-encoding {}: `hamster jobs` shows the progress",
-                first.left
+                initial_progress.left
             ),
         );
     }
@@ -85,7 +85,7 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
         out,
         &format!(
             "re-encoding {}; after Ctrl-C it continues in the background",
-            first.left
+            initial_progress.left
         ),
     )?;
     let progress = remote.watch(out, || remote.call::<api::Optimize>(&JobRequest::default()))?;
@@ -95,17 +95,17 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
 /// Reads and verifies every shard now. Fails if a shard is damaged or was not read.
 pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
-    let first = remote.call::<api::Scrub>(&flags.request())?;
+    let initial_report = remote.call::<api::Scrub>(&flags.request())?;
     if flags.cancel {
         return remote.print(
             out,
-            &first,
+            &initial_report,
             "the scrub is cancelled; the continuous scrub keeps running",
         );
     } else if flags.no_wait {
         return remote.print(
             out,
-            &first,
+            &initial_report,
             "the scrub has started: `hamster jobs` shows the progress",
         );
     }

@@ -178,8 +178,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 }
 
 /// Rejoins as the member that this node was. Returns its record.
-fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<NodeRecord> {
-    let record = returning(flags, new)?;
+fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> Result<NodeRecord> {
+    let record = readmitted_record(flags, new_record)?;
     let data = DataDir::lock(&flags.data_dir)?;
     let mut position = None;
     if !flags.join.force {
@@ -209,8 +209,8 @@ fn readmit(flags: &Flags, token: &str, new: NodeRecord, out: Out<'_>) -> Result<
 }
 
 /// Returns the record of the member that is readmitted: from its identity, or else from its drives
-/// and the record `new`.
-fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
+/// and `new_record`.
+fn readmitted_record(flags: &Flags, new_record: NodeRecord) -> Result<NodeRecord> {
     if !identity::exists(&flags.data_dir) {
         let node = drives::owner(&flags.drive)?.ok_or_else(|| {
             Error::refused(format!(
@@ -220,15 +220,15 @@ fn returning(flags: &Flags, new: NodeRecord) -> Result<NodeRecord> {
                 flags.data_dir.display()
             ))
         })?;
-        return Ok(NodeRecord { node, ..new });
+        return Ok(NodeRecord { node, ..new_record });
     }
-    let old = identity::load(&flags.data_dir)?.record;
+    let old_record = identity::load(&flags.data_dir)?.record;
     let listen = flags
         .listen
         .or(data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen));
     Ok(NodeRecord {
-        listen: listen.unwrap_or(old.listen_address()).to_string(),
-        advertise: flags.advertise.clone().unwrap_or(old.advertise),
-        ..old
+        listen: listen.unwrap_or(old_record.listen_address()).to_string(),
+        advertise: flags.advertise.clone().unwrap_or(old_record.advertise),
+        ..old_record
     })
 }

@@ -407,7 +407,7 @@ fn describe(key: &KeyReport) -> String {
     text
 }
 
-/// Formats the key's own policy, and the one that `--read` and `--write` generate.
+/// Formats the key's own policy, and the policy that `--read` and `--write` generate.
 fn policies(key: &KeyReport) -> String {
     let mut text = String::new();
     if let Some(policy) = &key.policy {
@@ -424,24 +424,24 @@ fn policies(key: &KeyReport) -> String {
 }
 
 fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
-    let mut all = KeyPage::default();
+    let mut listing = KeyPage::default();
     loop {
-        let last_name = all.keys.last().map(|last| last.name.clone());
+        let last_name = listing.keys.last().map(|last| last.name.clone());
         let page = remote.call::<ListKeys>(&KeyName {
             name: last_name.unwrap_or_default(),
         })?;
         if page.keys.is_empty() {
             break;
         }
-        all.keys.extend(page.keys);
+        listing.keys.extend(page.keys);
     }
 
     let mut page = Page::default();
     page.table(
         ["name", "access key id", "state", "expires", "permissions"],
-        all.keys.iter().map(key_row),
+        listing.keys.iter().map(key_row),
     );
-    remote.print(out, &all, page.0.trim_start())
+    remote.print(out, &listing, page.text.trim_start())
 }
 
 fn key_row(key: &KeyReport) -> [String; 5] {

@@ -63,15 +63,15 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
             },
         )?;
     }
-    let given = credentials::from_environment(environment)?;
-    let is_given = given.is_some();
-    let credentials = match given {
+    let given_credentials = credentials::from_environment(environment)?;
+    let is_given = given_credentials.is_some();
+    let credentials = match given_credentials {
         Some(credentials) => credentials,
         None => credentials::quickstart(data.path())?,
     };
     // The output of a container often goes to a log, so a secret that the operator knows already is
     // not printed.
-    let shown = if is_given {
+    let credentials_to_print = if is_given {
         None
     } else {
         Some(credentials.clone())
@@ -80,19 +80,25 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let s3_scheme = scheme(config.tls.as_ref());
     let bucket = buckets.first().cloned().unwrap_or_default();
     let console_scheme = scheme(config.admin_tls.as_ref());
-    let ready = Box::new(move |addresses: &Addresses| {
+    let on_ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
             // This is the only place that prints the secret.
             let _ = write!(
                 std::io::stdout(),
                 "# The console is at {console_scheme}://{}; sign in with the credential below.\n{}",
                 dial_address(addresses.admin),
-                instructions(*address, s3_scheme, &region, &bucket, shown.as_ref())
+                instructions(
+                    *address,
+                    s3_scheme,
+                    &region,
+                    &bucket,
+                    credentials_to_print.as_ref()
+                )
             );
         }
     });
     let credentials = credentials::accepted(credentials, environment)?;
-    let mut launch = node::Launch::new(ready);
+    let mut launch = node::Launch::new(on_ready);
     launch.buckets = buckets;
     node::run(startup::prepare(config, data, credentials, launch)?)
 }

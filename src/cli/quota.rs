@@ -59,18 +59,18 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         })?;
         return remote.print(out, &report, &table(std::slice::from_ref(&report)));
     }
-    let mut all = UsagePage::default();
+    let mut listing = UsagePage::default();
     loop {
-        let after = all
+        let after = listing
             .buckets
             .last()
             .map(|last| last.bucket.clone())
             .unwrap_or_default();
         let page = remote.call::<ListUsage>(&UsageRequest { after })?;
         if page.buckets.is_empty() {
-            return remote.print(out, &all, &table(&all.buckets));
+            return remote.print(out, &listing, &table(&listing.buckets));
         }
-        all.buckets.extend(page.buckets);
+        listing.buckets.extend(page.buckets);
     }
 }
 
@@ -119,5 +119,5 @@ fn table(reports: &[UsageReport]) -> String {
              name.",
         );
     }
-    format!("{}{}", page.0.trim_start(), notes.join("\n"))
+    format!("{}{}", page.text.trim_start(), notes.join("\n"))
 }

@@ -1,4 +1,4 @@
-//! `hamster recover`: founds the cluster anew on a survivor, and confirms such a recovery.
+//! `hamster recover`: restarts the cluster from a surviving node, and confirms such a recovery.
 
 use std::path::PathBuf;
 
@@ -81,7 +81,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let directory = flags.connection.data_dir.display();
     print_line(
         out,
-        format_args!("\nrecovered {}. Next:", contents(&result)),
+        format_args!("\nrecovered {}. Next:", describe_contents(&result)),
     )?;
     print_line(
         out,
@@ -103,7 +103,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     )
 }
 
-fn contents(summary: &Summary) -> String {
+fn describe_contents(summary: &Summary) -> String {
     format!(
         "{} and {}",
         counted(summary.totals.buckets, "bucket"),
@@ -128,18 +128,18 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             ));
             lines.push(format!(
                 "  It has {}, up to {}.",
-                contents(&recovery.summary),
+                describe_contents(&recovery.summary),
                 position.shared_end()
             ));
             lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
-            if let Some(own) = recovery
+            if let Some(own_position) = recovery
                 .own_position
                 .as_ref()
-                .filter(|own| own.is_ahead_of(&position))
+                .filter(|own_position| own_position.is_ahead_of(&position))
             {
                 lines.push(format!(
                     "- WARNING: this node's own metadata is newer, up to {}.",
-                    own.shared_end()
+                    own_position.shared_end()
                 ));
                 lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
             }
@@ -190,7 +190,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     lines
 }
 
-/// Says how far the node's own metadata reaches, in the terms in which survivors can be compared.
+/// Says how far the node's own metadata reaches, so that the operator can compare the survivors.
 fn explain_position(position: &Position) -> Vec<String> {
     let mut lines = vec![
         format!(
@@ -227,8 +227,10 @@ fn explain_position(position: &Position) -> Vec<String> {
         "  If those entries are equal, the first line that differs in this list decides:"
             .to_owned(),
     );
-    for kept in later_forks {
-        lines.push(format!("    {kept}, from which it was recovered again"));
+    for recovery_point in later_forks {
+        lines.push(format!(
+            "    {recovery_point}, from which it was recovered again"
+        ));
     }
     lines.push(format!("    {}, its end", position.end));
     lines
@@ -240,7 +242,7 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     if !claimed.is_empty() {
         lines.push(format!(
             "- This data directory takes over these drives: {}.",
-            list(&claimed)
+            join_paths(&claimed)
         ));
         lines.push(
             "  No other data directory can start with them afterwards, and the confirmation \
@@ -257,7 +259,7 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     if !unclaimed.is_empty() {
         lines.push(format!(
             "- These drives are left untouched, and count as missing: {}.",
-            list(&unclaimed)
+            join_paths(&unclaimed)
         ));
         lines.push(
             "  `hamster serve` does not use them, even with --drive. Unless this is a test, name \
@@ -268,7 +270,7 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
     lines
 }
 
-fn list(paths: &[PathBuf]) -> String {
+fn join_paths(paths: &[PathBuf]) -> String {
     paths
         .iter()
         .map(|path| path.display().to_string())

@@ -148,7 +148,7 @@ impl Remote {
         poll: impl Fn() -> Result<R>,
     ) -> Result<R> {
         let mut answered_at = now();
-        let mut advanced_at = now();
+        let mut last_progress_at = now();
         let mut shown_at = None;
         let mut previous_left = None;
         loop {
@@ -157,14 +157,14 @@ impl Remote {
                     let progress = response.as_ref();
                     answered_at = now();
                     if previous_left != Some(progress.left) || progress.obstacle.is_empty() {
-                        advanced_at = now();
+                        last_progress_at = now();
                     }
                     previous_left = Some(progress.left);
-                    let is_stuck = advanced_at.elapsed() > STUCK_TIMEOUT;
+                    let is_stuck = last_progress_at.elapsed() > STUCK_TIMEOUT;
                     if progress.state() != ProgressState::Running || is_stuck {
                         return Ok(response);
                     }
-                    let is_line_due = shown_at.is_none_or(|at| now() - at >= LINE_INTERVAL);
+                    let is_line_due = shown_at.is_none_or(|time| now() - time >= LINE_INTERVAL);
                     if progress.left.blobs > 0 && is_line_due {
                         self.say(out, &progress_line(progress))?;
                         shown_at = Some(now());
@@ -183,20 +183,20 @@ impl Remote {
         }
     }
 
-    /// Prints the result of a watched operation, which `what` names. Fails unless the operation is
+    /// Prints the result of a watched operation. Fails unless the operation is
     /// done.
     pub fn conclude(
         &self,
         out: Out<'_>,
         value: &impl Serialize,
         progress: &Progress,
-        what: &str,
-        done: &str,
+        operation: &str,
+        success_text: &str,
     ) -> Result<()> {
         if self.json || progress.state() == ProgressState::Done {
-            self.print(out, value, done)?;
+            self.print(out, value, success_text)?;
         }
-        let left = if progress.left.blobs > 0 {
+        let remaining_work = if progress.left.blobs > 0 {
             format!(" with {} left", progress.left)
         } else {
             String::new()
@@ -204,10 +204,10 @@ impl Remote {
         match progress.state() {
             ProgressState::Done => Ok(()),
             ProgressState::Cancelled => Err(Error::failed(format!(
-                "{what} was cancelled by another command{left}"
+                "{operation} was cancelled by another command{remaining_work}"
             ))),
             ProgressState::Running => Err(Error::failed(format!(
-                "{what} is stuck{left}, and will continue when it can. Cause: {}",
+                "{operation} is stuck{remaining_work}, and will continue when it can. Cause: {}",
                 progress.obstacle
             ))),
         }

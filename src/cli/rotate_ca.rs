@@ -2,7 +2,7 @@
 
 use super::Out;
 use super::remote::Remote;
-use crate::admin::api::{JobAction, JobRequest, RotateCa};
+use crate::admin::api::{JobAction, JobRequest, Progress, RotateCa};
 use crate::error::Result;
 
 /// The flags of `rotate-ca`.
@@ -15,15 +15,16 @@ pub struct Flags {
     no_wait: bool,
 }
 
-/// Starts a rotation unless one runs, and waits for it.
+fn send(remote: &Remote, action: JobAction) -> Result<Progress> {
+    remote.call::<RotateCa>(&JobRequest {
+        action: action.into(),
+        confirmed: false,
+    })
+}
+
+/// Starts a rotation unless one is already running, and waits for it.
 pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
-    let call = |action: JobAction| {
-        remote.call::<RotateCa>(&JobRequest {
-            action: action.into(),
-            confirmed: false,
-        })
-    };
-    let started = call(JobAction::Start)?;
+    let started = send(remote, JobAction::Start)?;
     if *no_wait {
         return remote.print(
             out,
@@ -31,7 +32,7 @@ pub fn run(Flags { remote, no_wait }: &Flags, out: Out<'_>) -> Result<()> {
             "the rotation has begun: `hamster status` shows its progress",
         );
     }
-    let progress = remote.watch(out, || call(JobAction::Show))?;
+    let progress = remote.watch(out, || send(remote, JobAction::Show))?;
     let done = "the CA was replaced: every member has a new certificate, and earlier join tokens are \
          invalid.\nAnyone who knows a member's HAMSTER_CLUSTER_SECRET can still join.";
     remote.conclude(out, &progress, &progress, "the rotation", done)

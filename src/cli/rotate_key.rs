@@ -14,8 +14,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Starts the rotation and waits for it to finish. The rotation continues without this command; run
 /// it again to resume waiting.
 pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
-    let call = api::EncryptionRequest { rotate: true };
-    let mut state = connection.call::<api::ChangeEncryption>(&call)?;
+    let request = api::EncryptionRequest { rotate: true };
+    let mut state = connection.call::<api::ChangeEncryption>(&request)?;
     print_line(
         out,
         format_args!(
@@ -23,20 +23,20 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             state.master_key
         ),
     )?;
-    let mut shown = 0;
+    let mut shown_blobs = 0;
     while !state.retiring_key.is_empty() {
         park_timeout(POLL_INTERVAL);
         let status = connection.call::<api::GetStatus>(&api::StatusRequest::default())?;
-        let left = status.keys_left();
-        if left != shown && left > 0 {
+        let pending_blobs = status.keys_left();
+        if pending_blobs != shown_blobs && pending_blobs > 0 {
             print_line(
                 out,
                 format_args!(
-                    "{left} blobs still needed the old key {} at the last scan",
+                    "{pending_blobs} blobs still needed the old key {} at the last scan",
                     state.retiring_key
                 ),
             )?;
-            shown = left;
+            shown_blobs = pending_blobs;
         }
         // Ignore a status from before the rotation began.
         if let Some(polled) = status.encryption

@@ -238,7 +238,8 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     let token = match join_flags.token.read() {
         Ok(None)
             if peers.is_empty()
-                && (join_flags.replaces.is_some() || !describes_node(&labels, &serve.data_dir)) =>
+                && (join_flags.replaces.is_some()
+                    || !labels_match_node(&labels, &serve.data_dir)) =>
         {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add \
@@ -259,10 +260,10 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     };
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms_cluster = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
-    let joining = if forms_cluster {
+    let pending_join = if forms_cluster {
         None
     } else {
-        joining(token, &labels, &config)?
+        prepare_join(token, &labels, &config)?
     };
     let replaces = if forms_cluster {
         join_flags.replaces_former_self()?
@@ -271,7 +272,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
     };
     user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
-    if let Some((token, record)) = joining {
+    if let Some((token, record)) = pending_join {
         join(&data, &token, &record, join_flags.replaces())?;
     }
     if forms_cluster && let Some(secret) = &secret {
@@ -292,7 +293,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             return Ok(());
         }
     }
-    let ready = Box::new(|addresses: &Addresses| {
+    let on_ready = Box::new(|addresses: &Addresses| {
         let _ = writeln!(std::io::stdout(), "{}", ready_line(addresses));
     });
     print_line(
@@ -303,21 +304,21 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             data.path().display()
         ),
     )?;
-    let mut launch = node::Launch::new(ready);
+    let mut launch = node::Launch::new(on_ready);
     launch.cluster_secret = secret;
     node::run(startup::prepare(config, data, credentials, launch)?)
 }
 
-/// Whether the labels are absent, or repeat those of the existing node, as when `init` and `serve`
+/// Whether the labels are absent, or match the existing node's labels, as when `init` and `serve`
 /// share an environment.
-fn describes_node(labels: &Labels, data_dir: &Path) -> bool {
+fn labels_match_node(labels: &Labels, data_dir: &Path) -> bool {
     *labels == Labels::default()
         || identity::load(data_dir).is_ok_and(|identity| labels.matches(&identity.record))
 }
 
 /// Returns the token and the record with which a new node joins; `None` if the data directory
 /// already holds a node.
-fn joining(
+fn prepare_join(
     token: Option<String>,
     labels: &Labels,
     config: &Config,

@@ -93,7 +93,7 @@ pub fn drain(flags: DrainFlags, out: Out<'_>) -> Result<()> {
         &format!("draining {name}; after Ctrl-C it continues in the background"),
     )?;
     let progress = &remote.watch(out, || remote.call::<api::GetDrainProgress>(&report.target))?;
-    let done = format!("{name} is drained: remove it with `hamster remove {flags}`");
+    let success_text = format!("{name} is drained: remove it with `hamster remove {flags}`");
     remote.conclude(
         out,
         &Watched {
@@ -102,7 +102,7 @@ pub fn drain(flags: DrainFlags, out: Out<'_>) -> Result<()> {
         },
         progress,
         &format!("the drain of {name}"),
-        &done,
+        &success_text,
     )
 }
 
@@ -133,12 +133,12 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
     };
     let name = &report.name;
     let progress = &remote.watch(out, poll)?;
-    let next = match report.target.drive {
+    let next_step = match report.target.drive {
         Some(_) => "take it out of the node's --drive flags",
         None => "its process exits, and its data directory cannot be used again",
     };
-    let what = format!("the removal of {name}");
-    let done = format!("{name} was removed: {next}");
+    let operation = format!("the removal of {name}");
+    let success_text = format!("{name} was removed: {next_step}");
     remote.conclude(
         out,
         &Watched {
@@ -146,8 +146,8 @@ pub fn remove(RemoveFlags { target, force, yes }: RemoveFlags, out: Out<'_>) -> 
             progress,
         },
         progress,
-        &what,
-        &done,
+        &operation,
+        &success_text,
     )
 }
 

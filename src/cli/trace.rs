@@ -69,11 +69,11 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         filter,
         local_only: false,
     };
-    let mut polled = Ok(remote.call::<ReadTrace>(&request)?);
+    let mut response = Ok(remote.call::<ReadTrace>(&request)?);
     let mut missing = Vec::new();
-    let mut left = flags.count.unwrap_or(usize::MAX);
-    while left > 0 {
-        let page = match polled {
+    let mut requests_left = flags.count.unwrap_or(usize::MAX);
+    while requests_left > 0 {
+        let page = match response {
             Err(Error::Refused(cause)) => crate::admin::api::TracePage {
                 missing: vec![cause],
                 ..Default::default()
@@ -93,7 +93,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         }
         missing = page.missing;
         let mut text = String::new();
-        for request in page.requests.iter().take(left) {
+        for request in page.requests.iter().take(requests_left) {
             if remote.json {
                 text.push_str(&serde_json::json!(request).to_string());
             } else {
@@ -110,9 +110,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
                 counted(page.dropped, "request")
             ));
         }
-        left = left.saturating_sub(page.requests.len());
+        requests_left = requests_left.saturating_sub(page.requests.len());
         park_timeout(POLL_INTERVAL);
-        polled = remote.call::<ReadTrace>(&request);
+        response = remote.call::<ReadTrace>(&request);
     }
     Ok(())
 }

@@ -76,7 +76,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     })?;
     if flags
         .default_acls
-        .is_some_and(|wanted| wanted != settings.default_acls)
+        .is_some_and(|requested_acls| requested_acls != settings.default_acls)
     {
         return Err(Error::failed(
             "the node has not changed --default-acls, because it runs an older version: finish \

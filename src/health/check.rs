@@ -220,7 +220,7 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns the verdict for these findings. Those of equal severity keep their order.
+    /// Returns the verdict for these findings. Findings of equal severity keep their order.
     pub(super) fn from_checks(mut checks: Vec<Check>) -> Health {
         checks.sort_by_key(|check| std::cmp::Reverse(check.status));
         let worst = checks.first().map_or(Severity::Ok, Check::status);

@@ -33,7 +33,10 @@ impl LastContacts {
     /// Returns the time since a member was last reachable; `None` if it has not been since the
     /// start.
     pub fn elapsed(&self, member: u16) -> Option<Duration> {
-        self.0.borrow().get(&member).map(|at| at.elapsed())
+        self.0
+            .borrow()
+            .get(&member)
+            .map(|last_contact| last_contact.elapsed())
     }
 
     fn update(&self, peers: &PeerPool) {
@@ -121,11 +124,13 @@ fn cluster_stats(status: &Status) -> ClusterStats {
         // The checks are sorted, so the first one of each name is the worst.
         checks.entry(check.name.clone()).or_insert(check.status);
     }
-    let own = status
+    let own_member = status
         .members
         .iter()
         .filter(|member| member.number == status.number);
-    let drives = own.flat_map(|member| &member.drives).map(drive_stats);
+    let drives = own_member
+        .flat_map(|member| &member.drives)
+        .map(drive_stats);
     ClusterStats {
         health: status.health.status,
         checks,
@@ -138,7 +143,7 @@ fn cluster_stats(status: &Status) -> ClusterStats {
     }
 }
 
-/// Logs the verdict if the names of its problems differ from the `logged` ones.
+/// Logs the verdict if the names of its problems have changed since they were last logged.
 fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
     let problems = health
         .checks
@@ -164,7 +169,7 @@ fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
     *logged = names;
 }
 
-/// Logs each drive of a peer whose fault differs from the `logged` one.
+/// Logs each drive of a peer whose fault has changed since it was last logged.
 fn log_drive_faults(cluster: &ClusterView, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
     for id in cluster.layout().drives().iter().map(|drive| drive.id) {
         if id.node() == cluster.number() {

@@ -124,11 +124,11 @@ impl fmt::Display for Need {
 /// A warning is logged again whenever its value changes, so no field holds a measurement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// This node's clock differs from that of a peer.
+    /// This node's clock differs from a peer's clock.
     ClockSkew {
         /// The peer's name.
         peer: String,
-        /// Whether this node's clock is the earlier one.
+        /// Whether this node's clock is behind the peer's clock.
         is_behind: bool,
         /// Whether the difference is over 15 minutes, rather than over 2 seconds.
         is_over_limit: bool,

@@ -1,5 +1,5 @@
-//! Finds this node's problems at every interval, and logs each change of them, of the leader and of
-//! the members once. Runs on core 0, with the Raft node.
+//! Finds this node's problems at every interval, and logs once whenever the problems, the leader or
+//! the members change. Runs on core 0, with the Raft node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -228,7 +228,7 @@ impl NodeMonitor {
 
     /// Returns the names of the active peers whose root credential differs from this node's.
     fn peers_with_other_credential(&self) -> Vec<String> {
-        let Some(own) = self.setup.credentials.first() else {
+        let Some(own_credential) = self.setup.credentials.first() else {
             return Vec::new();
         };
         let mut names = Vec::new();
@@ -236,7 +236,7 @@ impl NodeMonitor {
             if *number != self.peer_pool.number()
                 && record.state() == MemberState::Active
                 && let Some(signing) = &record.signing
-                && signing.credential != *own
+                && signing.credential != *own_credential
             {
                 names.push(record.name.clone());
             }
@@ -256,8 +256,8 @@ impl NodeMonitor {
         let before = std::mem::replace(&mut self.logged.problems, problems.clone());
         if problems.needs != before.needs {
             if problems.needs.is_empty() {
-                let met: Vec<String> = before.needs.iter().map(Need::subject).collect();
-                tracing::info!("this node no longer waits for {}", met.join(", and "));
+                let met_needs: Vec<String> = before.needs.iter().map(Need::subject).collect();
+                tracing::info!("this node no longer waits for {}", met_needs.join(", and "));
             } else {
                 let needs: Vec<String> = problems.needs.iter().map(Need::to_string).collect();
                 tracing::error!(
@@ -299,7 +299,7 @@ impl NodeMonitor {
                 continue;
             }
             let condition = self.condition_of(member, &connected);
-            // Neither a removal before this start nor a link that is still being dialled is news.
+            // Do not log a member that was removed before this start, or is still being dialled.
             let is_expected = condition == PeerCondition::Removed
                 || (condition == PeerCondition::Down && self.has_just_started());
             let logged = self.logged.peers.get(&member.number);
@@ -332,11 +332,13 @@ impl NodeMonitor {
 
     fn log_clock_jump(&mut self) {
         let wall_ms = unix_ms();
-        let at = now();
-        let Some((before_ms, before)) = self.logged.clock.replace((wall_ms, at)) else {
+        let instant = now();
+        let Some((previous_wall_ms, previous_instant)) =
+            self.logged.clock.replace((wall_ms, instant))
+        else {
             return;
         };
-        let expected_ms = before_ms + (at - before).as_millis() as u64;
+        let expected_ms = previous_wall_ms + (instant - previous_instant).as_millis() as u64;
         let jump_ms = wall_ms.wrapping_sub(expected_ms).cast_signed();
         if jump_ms.unsigned_abs() > SKEW_WARNING_MS {
             tracing::warn!("this node's clock jumped by {:+} s", jump_ms / 1000);

@@ -1,4 +1,5 @@
-//! The handler of `hamster key check`, which decides a described request as the S3 port would.
+//! The handler of `hamster key check`, which authorises a hypothetical request as the S3 port
+//! would.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -13,13 +14,13 @@ use s3::iam::policy::{Holder, Policy, S3_ARN, key_of_arn};
 use s3::iam::principal::{Identity, Principal, ROOT_NAME};
 use s3::name::KEY_BYTES_MAX;
 
-use super::{ANONYMOUS, CheckReport, CheckRequest, KeyState, find, invalid, state};
+use super::{ANONYMOUS, CheckReport, CheckRequest, KeyState, find_key, invalid, key_state};
 use crate::admin::Admin;
 use crate::cluster::RpcResult;
 use crate::text::quoted;
 
-/// The longest resource: the ARN of an object with the longest bucket name and key. Wildcards make
-/// a decision's cost a multiple of this, and of the size of the context.
+/// The longest resource: the ARN of an object with the longest bucket name and key. The cost of
+/// matching wildcards grows with this length and with the size of the context.
 const RESOURCE_BYTES_MAX: usize = S3_ARN.len() + 63 + 1 + KEY_BYTES_MAX;
 /// The maximum number of condition keys.
 const CONTEXT_KEYS_MAX: usize = 32;
@@ -111,8 +112,8 @@ pub(in crate::admin) async fn check(
         ANONYMOUS => Principal::Anonymous,
         ROOT_NAME => Principal::Root("".into()),
         name => {
-            let key = find(admin, name)?;
-            let state = state(admin, &key);
+            let key = find_key(admin, name)?;
+            let state = key_state(admin, &key);
             if state != KeyState::Active {
                 return Ok(CheckReport {
                     allowed: false,

@@ -27,7 +27,7 @@ use crate::jobs::blocking;
 use crate::net::oidc;
 use crate::text::quoted;
 
-/// The name by which `key check` means a caller without a key.
+/// The name that `key check` accepts for a caller without a key.
 const ANONYMOUS: &str = "anonymous";
 /// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
@@ -65,7 +65,7 @@ fn not_found(name: &str) -> RpcError {
     ))
 }
 
-fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
+fn find_key(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
     let keys = admin.metadata.keys();
     keys.named(name).ok_or_else(|| match keys.with_id(name) {
         Some(key) => invalid(format!(
@@ -94,7 +94,7 @@ async fn catch_up(admin: &Admin) -> RpcResult<()> {
     Ok(admin.metadata.read_barrier().await?)
 }
 
-fn state(admin: &Admin, key: &KeyRecord) -> KeyState {
+fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         return KeyState::Expired;
     }
@@ -134,7 +134,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
             Some(key.pairs[0].access_key_id.clone())
         },
         secret_access_key: if is_role { None } else { secret },
-        state: state(admin, key).name().to_owned(),
+        state: key_state(admin, key).name().to_owned(),
         created: iso8601_string(key.created_ms),
         expires: key.expires_ms.map(iso8601_string),
         admin: key.is_admin,
@@ -163,7 +163,7 @@ async fn commit(
         old: old.cloned(),
         new: new.cloned(),
     };
-    let why = match admin
+    let message = match admin
         .commit(CommandKind::ChangeKey(Box::new(change)))
         .await?
     {
@@ -189,10 +189,10 @@ async fn commit(
         }
         other => return Err(unexpected(&other)),
     };
-    Err(ErrorCode::FailedPrecondition.with(why))
+    Err(ErrorCode::FailedPrecondition.with(message))
 }
 
-async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
+async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
             "this node lacks the cluster's root credential, which encrypts the secret: run \
@@ -220,7 +220,7 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
 }
 
 /// Validates the given parts of a request, and puts them into a key.
-async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
     if let Some(Permissions {
         read,
         write,
@@ -259,10 +259,10 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
     if let Some(trust) = request.web_identity {
-        key.web_identity = Some(complete(trust).await?);
+        key.web_identity = Some(with_issuer_keys(trust).await?);
     }
-    // Policies do not apply to admin operations, and roles cannot run any, so each of these would
-    // mislead.
+    // Policies do not apply to admin operations, and roles cannot run any, so these combinations
+    // would not do what they suggest.
     if key.is_read_only_admin
         && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some())
     {
@@ -275,7 +275,7 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
 }
 
 /// Validates a role's trust, and adds its issuer's keys.
-async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
+async fn with_issuer_keys(trust: WebIdentity) -> RpcResult<WebIdentity> {
     if trust.issuer.is_empty() || trust.audience.is_empty() || trust.subjects.is_empty() {
         return Err(invalid(
             "a role needs --oidc-issuer, --oidc-audience and --oidc-subject",
@@ -343,10 +343,10 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
         created_ms: unix_ms(),
         ..KeyRecord::default()
     };
-    apply(admin, request, &mut key).await?;
+    apply_request(admin, request, &mut key).await?;
     catch_up(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
-    key.pairs.push(encrypt(admin, &pair).await?);
+    key.pairs.push(encrypt_pair(admin, &pair).await?);
     commit(admin, &key.name, None, Some(&key)).await?;
     let generated_secret = match imported {
         Some(_) => None,
@@ -357,7 +357,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    let old = find(admin, &request.name)?;
+    let old = find_key(admin, &request.name)?;
     let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
     if request.pair.is_some() || becomes_role {
         return Err(invalid(
@@ -366,23 +366,23 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         ));
     }
     let mut key = KeyRecord::clone(&old);
-    apply(admin, request, &mut key).await?;
+    apply_request(admin, request, &mut key).await?;
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
     Ok(report(admin, &key, None))
 }
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    let old = find(admin, &request.name)?;
+    let old = find_key(admin, &request.name)?;
     let pair = credentials::random();
-    if state(admin, &old) == KeyState::Expired {
+    if key_state(admin, &old) == KeyState::Expired {
         return Err(invalid(format!(
             "the key {} has expired: extend it with `hamster key update --expires` first",
             old.name
         )));
     }
     let mut key = KeyRecord {
-        pairs: vec![encrypt(admin, &pair).await?],
+        pairs: vec![encrypt_pair(admin, &pair).await?],
         ..KeyRecord::clone(&old)
     };
     if request.grace_ms > 0 {
@@ -420,14 +420,14 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 /// that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
     catch_up(admin).await?;
-    find(admin, &name)?;
+    find_key(admin, &name)?;
     commit(admin, &name, None, None).await?;
     Ok(KeyName { name })
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    Ok(report(admin, &*find(admin, &name)?, None))
+    Ok(report(admin, &*find_key(admin, &name)?, None))
 }
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {

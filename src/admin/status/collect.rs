@@ -39,7 +39,7 @@ pub async fn get(admin: &Admin, request: StatusRequest) -> RpcResult<Status> {
     let status = if request.local_only {
         local(admin)
     } else {
-        exact(admin).await
+        with_current_counts(admin).await
     };
     Ok(Status {
         cores: cores::all(&admin.monitoring.stats),
@@ -59,7 +59,7 @@ pub fn local(admin: &Admin) -> Status {
     )
 }
 
-/// Like [`local`], with the own report of each peer that responds in time.
+/// Like [`local`], plus the report of each peer that responds in time.
 pub async fn with_peers(admin: &Admin) -> Status {
     let reports = ask_peers(admin).await;
     build(
@@ -73,7 +73,7 @@ pub async fn with_peers(admin: &Admin) -> Status {
 
 /// Like [`with_peers`], with counts that include every acknowledged change if a quorum responds in
 /// time.
-async fn exact(admin: &Admin) -> Status {
+async fn with_current_counts(admin: &Admin) -> Status {
     let current = async {
         if !admin.start.is_open() {
             return None;
@@ -120,20 +120,21 @@ async fn ask_peers(admin: &Admin) -> Reports {
     reports
 }
 
-/// Returns what a drive's own node has reported of it.
-fn reported(reports: &Reports, id: DriveId) -> Option<&Drive> {
-    let own = reports
+/// Returns what a drive's own node has reported about the drive.
+fn reported_drive(reports: &Reports, id: DriveId) -> Option<&Drive> {
+    let owner = reports
         .get(&id.node())?
         .members
         .iter()
         .find(|member| member.number == u32::from(id.node()))?;
-    own.drives
+    owner
+        .drives
         .iter()
         .find(|drive| drive.number == u32::from(id.number()))
 }
 
-/// Adds the faults that peers have reported of their drives, and that their links have not carried
-/// here yet.
+/// Adds the faults that peers have reported about their drives, which this node may not have
+/// received over the peer links yet.
 fn apply_reports(topology: &mut Topology, reports: &Reports) {
     for (drive, condition) in topology
         .layout
@@ -144,16 +145,16 @@ fn apply_reports(topology: &mut Topology, reports: &Reports) {
         if matches!(condition, Condition::Down | Condition::Faulty) {
             continue;
         }
-        let Some(own) = reported(reports, drive.id) else {
+        let Some(drive_report) = reported_drive(reports, drive.id) else {
             continue;
         };
-        if own.fault.is_some() {
-            *condition = if own.fault() == DiskFault::Missing {
+        if drive_report.fault.is_some() {
+            *condition = if drive_report.fault() == DiskFault::Missing {
                 Condition::Down
             } else {
                 Condition::Faulty
             };
-        } else if !own.verified && !topology.unverified.contains(&drive.id) {
+        } else if !drive_report.verified && !topology.unverified.contains(&drive.id) {
             topology.unverified.push(drive.id);
         }
     }
@@ -173,8 +174,8 @@ fn build(
     let asked_peers = reports.is_some();
     let mut reports = reports.unwrap_or_default();
     let mut members = Vec::new();
-    for known in known_members(admin) {
-        let number = u64::from(known.number);
+    for stored_member in known_members(admin) {
+        let number = u64::from(stored_member.number);
         let role = if raft.leader == Some(number) {
             MemberRole::Leader
         } else if raft.voters.contains(&number) {
@@ -182,11 +183,11 @@ fn build(
         } else {
             MemberRole::Learner
         };
-        let drives = drives(admin, &known, topology, redundancy, &reports);
+        let drives = drives(admin, &stored_member, topology, redundancy, &reports);
         members.push(Member {
             role: role.into(),
-            status: reports.remove(&known.number).map(Box::new),
-            ..member(admin, known, drives)
+            status: reports.remove(&stored_member.number).map(Box::new),
+            ..member(admin, stored_member, drives)
         });
     }
     let unclaimed_bytes = admin.drives().system.unclaimed_bytes();
@@ -252,21 +253,24 @@ fn build(
 /// Returns the members that were not removed; only this node until it has read its metadata.
 fn known_members(admin: &Admin) -> Vec<record::Member> {
     let mut members = admin.peers.members();
-    let own = &admin.record;
-    if !members.iter().any(|member| member.number == own.number()) {
+    let this_node = &admin.record;
+    if !members
+        .iter()
+        .any(|member| member.number == this_node.number())
+    {
         let record = record::MemberRecord {
-            node_id: own.node_id().0.into(),
-            name: own.node_name.clone(),
-            address: own.listen.clone(),
-            host: own.host.clone(),
-            zone: own.zone.clone(),
-            capacity_bytes: own.capacity_bytes,
+            node_id: this_node.node_id().0.into(),
+            name: this_node.node_name.clone(),
+            address: this_node.listen.clone(),
+            host: this_node.host.clone(),
+            zone: this_node.zone.clone(),
+            capacity_bytes: this_node.capacity_bytes,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             state: record::MemberState::Joining.into(),
             ..record::MemberRecord::default()
         };
         members.push(record::Member {
-            number: own.number(),
+            number: this_node.number(),
             record,
         });
     }
@@ -286,11 +290,11 @@ fn member(
         record::MemberState::Leaving | record::MemberState::Removed => MemberState::Leaving,
     };
     let reachable = admin.peers.cluster.is_reachable(number);
-    let present = record
+    let current_drives = record
         .drives
         .iter()
         .filter(|drive| drive.state() != record::DriveState::Removed);
-    let size_bytes = present.map(|drive| record.share_of(drive)).sum();
+    let size_bytes = current_drives.map(|drive| record.share_of(drive)).sum();
     let silence = admin.monitoring.last_contacts.elapsed(number);
     let silence = silence.map(|time| time.as_millis() as u64);
     Member {
@@ -351,10 +355,10 @@ fn drives(
         }
         let id = DriveId::new(member.number, record.number as u16);
         let status = admin.peers.cluster.drive_status(id).unwrap_or_default();
-        let stored = redundancy.drives.get(&id).copied().unwrap_or_default();
-        let own = match admin.drives().get(id) {
+        let stored_shards = redundancy.drives.get(&id).copied().unwrap_or_default();
+        let owner_report = match admin.drives().get(id) {
             Some(drive) => own_drive(&drive.disk, status),
-            None => reported(reports, id).cloned().unwrap_or_default(),
+            None => reported_drive(reports, id).cloned().unwrap_or_default(),
         };
         let state = match topology.layout.drive(id).map(|drive| drive.role) {
             Some(Role::Active) => DriveState::Active,
@@ -369,17 +373,17 @@ fn drives(
             number: record.number,
             path: record.path.clone(),
             state: state.into(),
-            fault: own.fault.or(status.fault.map(fault_number)),
+            fault: owner_report.fault.or(status.fault.map(fault_number)),
             verified,
-            full: status.is_full || own.full,
-            slow: status.is_slow || own.slow,
-            unstable: status.is_unstable || own.unstable,
-            corrupting: status.is_corrupting || own.corrupting,
+            full: status.is_full || owner_report.full,
+            slow: status.is_slow || owner_report.slow,
+            unstable: status.is_unstable || owner_report.unstable,
+            corrupting: status.is_corrupting || owner_report.corrupting,
             capacity_bytes: record.capacity_bytes,
             // The drive's own figure is up to a second old.
-            used_bytes: stored.bytes.max(own.used_bytes),
-            shards: stored.blobs,
-            ..own
+            used_bytes: stored_shards.bytes.max(owner_report.used_bytes),
+            shards: stored_shards.blobs,
+            ..owner_report
         });
     }
     drives
@@ -472,7 +476,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     }
 }
 
-/// Returns the default profile if an earlier one is kept in its place.
+/// Returns the default profile if an earlier profile is kept in its place.
 fn weaker_default(layout: &Layout) -> Option<Profile> {
     layout.policy().kept?;
     let default_policy = Policy {
@@ -504,19 +508,22 @@ fn job(node: &str, stats: JobStats) -> Job {
     }
 }
 
+fn empty_job(name: &str) -> Job {
+    Job {
+        name: name.to_owned(),
+        ..Job::default()
+    }
+}
+
 /// Sums the jobs of all nodes, and estimates when they end. The planner's work comes first, most
 /// urgent first.
 fn all_jobs(status: &Status) -> Vec<Job> {
-    let named = |name: &str| Job {
-        name: name.to_owned(),
-        ..Job::default()
-    };
-    let mut jobs = Vec::from(Reason::ALL.map(|reason| named(reason.name())));
+    let mut jobs = Vec::from(Reason::ALL.map(|reason| empty_job(reason.name())));
     for job in status.all().flat_map(|node| &node.jobs) {
         if let Some(sum) = jobs.iter_mut().find(|sum| sum.name == job.name) {
             sum.add(job);
         } else {
-            let mut sum = named(&job.name);
+            let mut sum = empty_job(&job.name);
             sum.add(job);
             jobs.push(sum);
         }

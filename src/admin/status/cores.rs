@@ -26,25 +26,29 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
     let seconds = window.as_secs_f64().max(1e-3);
     let rate = |now: u64, then: u64| now.saturating_sub(then) as f64 / seconds;
 
-    let mut all: Option<Histogram<u64>> = None;
+    let mut all_classes: Option<Histogram<u64>> = None;
     let mut classes = Vec::new();
     for latency in &latest.latency {
-        let recent = since(latency, earlier);
+        let recent = latencies_since(latency, earlier);
         classes.push(ClassLatency {
             class: latency.class.to_owned(),
             requests_per_second: recent.len() as f64 / seconds,
             p50_us: recent.value_at_quantile(0.5),
             p99_us: recent.value_at_quantile(0.99),
         });
-        match &mut all {
-            Some(all) => {
+        match &mut all_classes {
+            Some(all_classes) => {
                 // All classes have the same bounds, so this cannot fail.
-                let _ = all.add(&recent);
+                let _ = all_classes.add(&recent);
             }
-            None => all = Some(recent),
+            None => all_classes = Some(recent),
         }
     }
-    let quantile = |at: f64| all.as_ref().map_or(0, |all| all.value_at_quantile(at));
+    let quantile = |fraction: f64| {
+        all_classes
+            .as_ref()
+            .map_or(0, |all_classes| all_classes.value_at_quantile(fraction))
+    };
     let total = latest.total.saturating_sub(earlier.total).as_secs_f64();
     let busy = latest.busy.saturating_sub(earlier.busy).as_secs_f64();
     Core {
@@ -60,8 +64,8 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
             0.0
         },
         connections: latest.connections_open,
-        queues: named(&latest.queues),
-        segments: named(&latest.segments),
+        queues: named_counts(&latest.queues),
+        segments: named_counts(&latest.segments),
         live_bytes: latest.live_bytes,
         dead_bytes: latest.dead_bytes,
         requests_total: request_count(latest),
@@ -70,7 +74,7 @@ fn core_status(core: u16, snapshots: &StatsWindow) -> Core {
 }
 
 /// Returns the latencies that a class has recorded since an earlier snapshot.
-fn since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
+fn latencies_since(latency: &Latency, earlier: &CoreStats) -> Histogram<u64> {
     let mut recent = latency.histogram.clone();
     if let Some(before) = earlier
         .latency
@@ -88,7 +92,7 @@ fn request_count(stats: &CoreStats) -> u64 {
     stats.requests.iter().map(|request| request.count).sum()
 }
 
-fn named(pairs: &[(&'static str, u64)]) -> Vec<NamedCount> {
+fn named_counts(pairs: &[(&'static str, u64)]) -> Vec<NamedCount> {
     pairs
         .iter()
         .map(|(name, count)| NamedCount {

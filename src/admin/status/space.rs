@@ -17,33 +17,43 @@ pub struct Space {
 
 /// Sums the space of the active drives whose nodes have reported it.
 pub fn of(members: &[Member], profile: Profile) -> Space {
-    fn active(member: &Member) -> impl Iterator<Item = &Drive> {
+    fn active_drives(member: &Member) -> impl Iterator<Item = &Drive> {
         member
             .drives
             .iter()
             .filter(|drive| drive.state() == DriveState::Active && drive.free_bytes.is_some())
     }
-    let mut sharing: BTreeMap<u64, u64> = BTreeMap::new();
+    let mut drives_per_file_system: BTreeMap<u64, u64> = BTreeMap::new();
     for drive in members
         .iter()
-        .flat_map(active)
+        .flat_map(active_drives)
         .filter(|drive| drive.file_system_id != 0)
     {
-        *sharing.entry(drive.file_system_id).or_default() += 1;
+        *drives_per_file_system
+            .entry(drive.file_system_id)
+            .or_default() += 1;
     }
     let share = |drive: &Drive, bytes: Option<u64>| {
-        bytes.unwrap_or(0) / sharing.get(&drive.file_system_id).copied().unwrap_or(1)
+        bytes.unwrap_or(0)
+            / drives_per_file_system
+                .get(&drive.file_system_id)
+                .copied()
+                .unwrap_or(1)
     };
     // A single node spreads the shards over its file systems as a cluster does over its nodes.
-    let is_single = members
+    let is_single_node = members
         .iter()
-        .filter(|member| active(member).next().is_some())
+        .filter(|member| active_drives(member).next().is_some())
         .count()
         == 1;
     let mut domains: BTreeMap<(u32, u64), Vec<u64>> = BTreeMap::new();
     for member in members {
-        for drive in active(member).filter(|drive| !drive.corrupting) {
-            let file_system = if is_single { drive.file_system_id } else { 0 };
+        for drive in active_drives(member).filter(|drive| !drive.corrupting) {
+            let file_system = if is_single_node {
+                drive.file_system_id
+            } else {
+                0
+            };
             let room = share(drive, drive.room_bytes.or(drive.free_bytes));
             domains
                 .entry((member.number, file_system))
@@ -55,7 +65,7 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
     Space {
         free_bytes: members
             .iter()
-            .flat_map(active)
+            .flat_map(active_drives)
             .map(|drive| share(drive, drive.free_bytes))
             .sum(),
         usable_bytes: usable_bytes(&nodes, profile),
@@ -71,7 +81,7 @@ fn usable_bytes(nodes: &[Vec<u64>], profile: Profile) -> u64 {
         return 0;
     };
     let per_node = (1..=shards)
-        .find(|most| shards_held(nodes, *most) >= shards)
+        .find(|limit| shards_held(nodes, *limit) >= shards)
         .unwrap_or(shards);
     // Find the largest shard size that fits, one bit at a time.
     let mut shard_bytes: u64 = 0;

@@ -16,7 +16,7 @@ use crate::health::report::{Member, Status, Tolerates};
 const SAMPLED_PARTITIONS: usize = 32;
 
 /// Whether a write is attempted at all. As a last resort it uses drives behind failing links, and
-/// corrupting ones.
+/// drives that corrupt shards.
 pub fn attempts_writes(topology: &Topology) -> bool {
     let has_room = |drive| {
         matches!(
@@ -62,9 +62,9 @@ pub fn of_new_blobs(topology: &Topology) -> Tolerates {
     redundancy.tolerance.unwrap_or_default().into()
 }
 
-/// Lowers the tolerated failures of nodes, hosts and zones to those that also leave a quorum of
-/// ready voters. No node can rely on the vote or the shards of a peer behind a bad link, so the
-/// figures are those of the node that has the most such links.
+/// Lowers the tolerated failures of nodes, hosts and zones so that a quorum of ready voters
+/// remains. No node can rely on the vote or the shards of a peer behind a bad link, so the figures
+/// describe the node with the most such links.
 pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     if !status.data.is_current {
         return Tolerates {
@@ -74,12 +74,12 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     }
     // The nodes that remain must also reach each other. That includes the learners, since they hold
     // shards.
-    let serving: Vec<&Member> = status
+    let ready_members: Vec<&Member> = status
         .members
         .iter()
         .filter(|member| status.is_ready(member))
         .collect();
-    let badly_linked = count_badly_linked(status, &serving);
+    let badly_linked = count_badly_linked(status, &ready_members);
     // A bad link to the leader makes a node unready, but its shards still count.
     let holders: Vec<&Member> = status.shard_holders().collect();
     let links = bad_links(status, &holders);
@@ -89,18 +89,20 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
             .filter(|ends| ends.contains(&member.name.as_str()))
             .count()
     };
-    let most_peers_missed = serving.iter().map(count_bad_links).max().unwrap_or(0);
-    if most_peers_missed > 0 {
-        tolerates = tolerates.after_losing(most_peers_missed as u32);
+    let max_bad_links = ready_members.iter().map(count_bad_links).max().unwrap_or(0);
+    if max_bad_links > 0 {
+        tolerates = tolerates.after_losing(max_bad_links as u32);
     }
     for voters in status.voter_sets() {
-        let ready: Vec<&Member> = status.ready_among(voters).collect();
-        let spare = ready
+        let ready_voters: Vec<&Member> = status.ready_among(voters).collect();
+        let spare_voters = ready_voters
             .len()
             .saturating_sub(voters.len() / 2 + 1 + badly_linked);
-        tolerates.nodes = tolerates.nodes.min(spare as u32);
-        let spare_hosts = domains_within(ready.iter().map(|voter| &voter.host), spare);
-        let spare_zones = domains_within(ready.iter().map(|voter| &voter.zone), spare);
+        tolerates.nodes = tolerates.nodes.min(spare_voters as u32);
+        let spare_hosts =
+            domains_within(ready_voters.iter().map(|voter| &voter.host), spare_voters);
+        let spare_zones =
+            domains_within(ready_voters.iter().map(|voter| &voter.zone), spare_voters);
         tolerates.hosts = tolerates.hosts.min(spare_hosts);
         tolerates.zones = tolerates.zones.min(spare_zones);
     }

@@ -1,9 +1,9 @@
 //! The handlers of `drain`, `undrain` and `remove`.
 //!
-//! Each states the consequences of its change. If they need the operator's consent, and the request
-//! is not confirmed, it changes nothing and returns a question. Apply repeats the checks that
-//! protect data, in log order. It does not predict the tolerated failures, but refuses a change if
-//! the drives are no longer those for which they were predicted.
+//! Each handler states the consequences of its change. If they need the operator's consent, and the
+//! request is not confirmed, it changes nothing and returns a question. The state machine repeats
+//! the checks that protect data, in log order. It does not predict the tolerated failures, but
+//! refuses a change if the drives have changed since the prediction.
 
 mod preview;
 
@@ -46,7 +46,7 @@ pub struct ChangeRequest {
     /// The number or path of one of its drives; absent for the whole node.
     #[prost(string, optional, tag = "2")]
     pub drive: Option<String>,
-    /// Remove it although it holds shards.
+    /// Remove the node or drive even if it holds shards.
     #[prost(bool, tag = "3")]
     pub force: bool,
     /// The operator has agreed to the consequences.
@@ -274,20 +274,20 @@ fn change_name(change: TopologyChange) -> &'static str {
 }
 
 pub(super) async fn drain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    carry_out(admin, &request, propose_drain).await
+    propose_and_commit(admin, &request, propose_drain).await
 }
 
 pub(super) async fn undrain(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    carry_out(admin, &request, propose_undrain).await
+    propose_and_commit(admin, &request, propose_undrain).await
 }
 
 pub(super) async fn remove(admin: &Admin, request: ChangeRequest) -> RpcResult<ChangeReport> {
-    carry_out(admin, &request, propose_removal).await
+    propose_and_commit(admin, &request, propose_removal).await
 }
 
 /// Works out the consequences of a change and commits it. Starts over if another change has made
 /// them obsolete.
-async fn carry_out(
+async fn propose_and_commit(
     admin: &Admin,
     request: &ChangeRequest,
     propose: impl AsyncFn(&Admin, &ChangeRequest) -> RpcResult<Proposal>,
@@ -316,7 +316,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         );
         return Err(ErrorCode::FailedPrecondition.with(message));
     }
-    let is_new = command.applied_to(&member.record).as_ref() != Some(&member.record);
+    let changes_state = command.applied_to(&member.record).as_ref() != Some(&member.record);
     let mut forecast =
         preview::Forecast::new(after.clone(), &free_space(&status::with_peers(admin).await));
     admin
@@ -334,9 +334,9 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         bytes(forecast.written_bytes)
     ));
     if forecast.without_room.blobs > 0 {
-        let short = Count::from(forecast.without_room);
+        let blobs_without_room = Count::from(forecast.without_room);
         report.facts.push(format!(
-            "space is short: the eligible drives have no room for {short}"
+            "space is short: the eligible drives have no room for {blobs_without_room}"
         ));
     }
     if forecast.without_drive.blobs > 0 {
@@ -352,7 +352,7 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
             Count::from(forecast.weakened)
         ));
     }
-    if is_new && has_drawback {
+    if changes_state && has_drawback {
         report.question = format!("Drain {}?", report.name);
     }
     Ok(proposal)
@@ -408,12 +408,12 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
     command.force = request.force;
     command.accepted_loss = request.accepted_loss;
     command.unavailable_drives = dependents::unverified_drives(topology);
-    let concerned = command.clone();
-    let leaving =
-        |drive: DriveId| concerned.concerns(drive) && topology.layout.position(drive).is_some();
+    let removal = command.clone();
+    let is_leaving =
+        |drive: DriveId| removal.concerns(drive) && topology.layout.position(drive).is_some();
     let mut held = BlobCount::default();
     let count_held = |group: Group, count| {
-        if group.drives.iter().any(|drive| leaving(*drive)) {
+        if group.drives.iter().any(|drive| is_leaving(*drive)) {
             held += count;
         }
     };
@@ -425,13 +425,13 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         check_quorum(&status::with_peers(admin).await, command.node, &report.name)?;
     }
     if request.force {
-        let lost = dependents::find(admin, leaving, |drive| {
+        let lost = dependents::find(admin, is_leaving, |drive| {
             dependents::is_dependable(topology, drive)
         })
         .await?;
         report.lost = lost.count.into();
         engine::reach!("loss-stated", lost.count.blobs > 0);
-        // Before generation 8, apply overlooks some of these blobs.
+        // Before generation 8, the state machine overlooks some of these blobs.
         if request.confirmed && lost.count.blobs > request.accepted_loss {
             return Err(refused(
                 TopologyRefusal::WouldLoseData(lost.count),
@@ -439,7 +439,8 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             ));
         }
         if lost.count.blobs <= request.accepted_loss {
-            // Apply cannot read shards, so it also counts the blobs that were found to survive.
+            // The state machine cannot read shards, so it also counts the blobs that were found to
+            // survive.
             command.accepted_loss = request.accepted_loss.max(lost.at_risk.blobs);
         }
         report.facts.push(match lost.count.blobs {
@@ -475,7 +476,7 @@ fn check_quorum(status: &Status, node: u32, name: &str) -> RpcResult<()> {
 }
 
 fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcResult<()> {
-    let (mut seats, learners): (Vec<_>, Vec<_>) = status
+    let (mut next_voters, learners): (Vec<_>, Vec<_>) = status
         .members
         .iter()
         .filter(|member| member.number != node && member.is_counted())
@@ -486,19 +487,19 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
             .into_iter()
             .find(|learner| status.is_ready(learner))
     {
-        seats.push(learner);
+        next_voters.push(learner);
     }
-    let all = seats.len();
-    seats.retain(|member| status.is_ready(member));
-    let ready = seats.len();
-    if 2 * ready <= all {
+    let voter_count = next_voters.len();
+    next_voters.retain(|member| status.is_ready(member));
+    let ready_count = next_voters.len();
+    if 2 * ready_count <= voter_count {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "without {name}, {ready} of {all} voters would be ready, which is not a quorum: first \
-             start or remove the nodes that are down"
+            "without {name}, {ready_count} of {voter_count} voters would be ready, which is not a \
+             quorum: first start or remove the nodes that are down"
         )));
     }
     // This holds for a node that is down too: it may only be paused, and a removal is final.
-    if 2 * status.count_linked(&seats) <= all {
+    if 2 * status.count_linked(&next_voters) <= voter_count {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "without {name}, the voters could form a quorum only over a faulty link: first fix \
              the link that `hamster status` names"
@@ -529,9 +530,9 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
         drive.state() != DriveState::Removed
             && (text.parse() == Ok(drive.number) || Path::new(text) == Path::new(&drive.path))
     };
-    let mut found = member.record.drives.iter().filter(is_named);
+    let mut matches = member.record.drives.iter().filter(is_named);
     let name = &member.record.name;
-    match (found.next(), found.next()) {
+    match (matches.next(), matches.next()) {
         (Some(drive), None) => Ok(drive.number),
         (None, _) => Err(ErrorCode::NotFound.with(format!(
             "{name} has no drive with the number or path {text}: `hamster status` lists the drives",
@@ -546,7 +547,8 @@ fn find_drive(member: &Member, text: &str) -> RpcResult<u32> {
     }
 }
 
-/// Explains why apply refuses a change of `name`, which is a node, a drive or a profile.
+/// Explains why the state machine refuses a change of `name`, which is a node, a drive or a
+/// profile.
 pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
     let can_retry = refusal == TopologyRefusal::DrivesChanged;
     let code = if can_retry {

@@ -16,14 +16,14 @@ use crate::health::report::Tolerates;
 #[derive(Clone, Copy)]
 pub struct ToleranceChange {
     before: Tolerates,
-    /// What they tolerate afterwards.
+    /// The failures that new blobs tolerate afterwards.
     pub after: Tolerates,
 }
 
 impl ToleranceChange {
-    /// Compares two layouts as they are. If that shows no reduction, but there is one once the
-    /// drives that are out have returned, returns that one: an outage must not hide that a failure
-    /// domain is given up for good.
+    /// Compares two layouts. If the tolerance drops only once the drives that are out have
+    /// returned, returns that later change instead: an outage must not hide the permanent loss of a
+    /// failure domain.
     pub fn between(before: &Rc<Layout>, after: &Rc<Layout>) -> ToleranceChange {
         let now = ToleranceChange::of(before.clone(), after.clone());
         let later = ToleranceChange::of(without_outages(before), without_outages(after));
@@ -69,23 +69,24 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
     let old = before.profile();
     let new = after.profile();
     if old != new {
-        let was = storage_overhead(old);
-        let is = storage_overhead(new);
+        let old_overhead = storage_overhead(old);
+        let new_overhead = storage_overhead(new);
         facts.push(format!(
-            "profile: {old} -> {new}; storage overhead: {was:.2}x -> {is:.2}x"
+            "profile: {old} -> {new}; storage overhead: {old_overhead:.2}x -> {new_overhead:.2}x"
         ));
     }
-    let ToleranceChange {
-        before: was,
-        after: is,
-    } = ToleranceChange::between(before, after);
-    if old != new || was != is {
+    let tolerance = ToleranceChange::between(before, after);
+    if old != new || tolerance.before != tolerance.after {
+        let old_counts = tolerance.before.by_domain();
+        let new_counts = tolerance.after.by_domain();
         let mut domains = Vec::new();
-        for ((domain, was), (_, is)) in was.by_domain().into_iter().zip(is.by_domain()) {
-            domains.push(match was.cmp(&is) {
-                std::cmp::Ordering::Equal => format!("{domain}s {is}"),
-                std::cmp::Ordering::Less => format!("{domain}s {was} -> {is}"),
-                std::cmp::Ordering::Greater => format!("{domain}s {was} -> {is} (REDUCED)"),
+        for ((domain, old_count), (_, new_count)) in old_counts.into_iter().zip(new_counts) {
+            domains.push(match old_count.cmp(&new_count) {
+                std::cmp::Ordering::Equal => format!("{domain}s {new_count}"),
+                std::cmp::Ordering::Less => format!("{domain}s {old_count} -> {new_count}"),
+                std::cmp::Ordering::Greater => {
+                    format!("{domain}s {old_count} -> {new_count} (REDUCED)")
+                }
             });
         }
         facts.push(format!(
@@ -99,9 +100,9 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
 /// Runs the planner on the groups, without moving anything, to learn what a drain writes and
 /// whether that fits.
 pub struct Forecast {
-    /// The new layout, in which every drive works that is not out.
+    /// The new layout, in which all drives work unless they are out.
     healthy: Topology,
-    /// The same, with the drives marked full that have no room for the current step.
+    /// Like `healthy`, but drives without room for the current step are marked full.
     limited: Topology,
     /// The new layout once the drives that are out have returned.
     restored: Topology,
@@ -163,9 +164,9 @@ impl Forecast {
                 Action::Move { .. } => group.shard_bytes(count),
                 Action::Reencode { profile, .. } => count.bytes.div_ceil(profile.k.into()),
             };
-            for (at, condition) in self.limited.conditions.iter_mut().enumerate() {
+            for (position, condition) in self.limited.conditions.iter_mut().enumerate() {
                 if condition.is_available() && *condition != Condition::Corrupting {
-                    *condition = if self.room[at] < size {
+                    *condition = if self.room[position] < size {
                         Condition::Full
                     } else {
                         Condition::Up
@@ -176,7 +177,7 @@ impl Forecast {
                 self.without_room += count;
                 return;
             };
-            self.take(&mut group, count, action);
+            self.apply_action(&mut group, count, action);
         }
         if self.is_weaker(&self.spread(group), &before) {
             self.weakened += count;
@@ -217,7 +218,7 @@ impl Forecast {
     }
 
     /// Changes the group as the action would, and accounts for its space.
-    fn take(&mut self, group: &mut Group, count: BlobCount, action: Action) {
+    fn apply_action(&mut self, group: &mut Group, count: BlobCount, action: Action) {
         let old_size = group.shard_bytes(count);
         let (released, written) = match action {
             Action::Move { shard, to } => {
@@ -235,18 +236,18 @@ impl Forecast {
         };
         let layout = &self.healthy.layout;
         let size = group.shard_bytes(count);
-        for at in written
+        for position in written
             .into_iter()
             .filter_map(|drive| layout.position(drive))
         {
-            self.room[at] = self.room[at].saturating_sub(size);
+            self.room[position] = self.room[position].saturating_sub(size);
             self.written_bytes += size;
         }
-        for at in released
+        for position in released
             .into_iter()
             .filter_map(|drive| layout.position(drive))
         {
-            self.room[at] = self.room[at].saturating_add(old_size);
+            self.room[position] = self.room[position].saturating_add(old_size);
         }
     }
 }

@@ -5,16 +5,20 @@ pub const WIDTH: usize = 100;
 /// The width of the labels in front of paragraphs.
 const LABEL_WIDTH: usize = 10;
 
-/// The text written so far.
+/// A page of terminal output.
 #[derive(Default)]
-pub struct Page(pub String);
+pub struct Page {
+    /// The text written so far.
+    pub text: String,
+}
 
 impl Page {
     /// Writes a label and a wrapped paragraph. Only a word that is longer than a line is broken.
     pub fn paragraph(&mut self, label: &str, text: &str) {
         let mut label = label;
         for line in wrap(text, WIDTH - LABEL_WIDTH) {
-            self.0.push_str(&format!("{label:<LABEL_WIDTH$}{line}\n"));
+            self.text
+                .push_str(&format!("{label:<LABEL_WIDTH$}{line}\n"));
             label = "";
         }
     }
@@ -39,15 +43,15 @@ impl Page {
                 *widest -= 1;
             }
         }
-        self.0.push('\n');
+        self.text.push('\n');
         for row in rows {
             let cells = row
                 .iter()
                 .zip(widths)
                 .map(|(cell, width)| format!("{:<width$}", shorten(cell, width)));
-            self.0
+            self.text
                 .push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
-            self.0.push('\n');
+            self.text.push('\n');
         }
     }
 }
@@ -77,15 +81,15 @@ fn wrap(text: &str, width: usize) -> Vec<String> {
 /// Replaces the middle of a text that is too long by `~`. Names and paths tend to differ at their
 /// ends.
 fn shorten(text: &str, width: usize) -> String {
-    let all: Vec<char> = text.chars().collect();
-    if all.len() <= width {
+    let characters: Vec<char> = text.chars().collect();
+    if characters.len() <= width {
         return text.to_owned();
     }
     let head = width.saturating_sub(1) / 2;
     let tail = width / 2;
-    all[..head]
+    characters[..head]
         .iter()
         .chain(&['~'])
-        .chain(&all[all.len() - tail..])
+        .chain(&characters[characters.len() - tail..])
         .collect()
 }

@@ -38,11 +38,11 @@ const DRIVE_HEADS: [&str; 8] = [
 /// node's cores.
 pub fn table(status: &Status) -> String {
     let mut page = Page::default();
-    health(&mut page, status);
-    page.0.push('\n');
-    data(&mut page, status);
-    cluster(&mut page, status);
-    keys(&mut page, status);
+    write_health(&mut page, status);
+    page.text.push('\n');
+    write_data(&mut page, status);
+    write_cluster(&mut page, status);
+    write_keys(&mut page, status);
     let members = &status.members;
     page.table(
         MEMBER_HEADS,
@@ -51,17 +51,17 @@ pub fn table(status: &Status) -> String {
     if members.iter().any(has_notable_drives) {
         page.table(DRIVE_HEADS, members.iter().flat_map(drive_rows));
     }
-    drive_counts(&mut page, members, |drive| {
+    write_drive_counts(&mut page, members, |drive| {
         drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
     });
     let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
-    jobs(&mut page, status, &notable_jobs);
+    write_jobs(&mut page, status, &notable_jobs);
     page.table(
         LOAD_HEADS,
         members.iter().map(|member| load_row(status, member)),
     );
     page.table(CORE_HEADS, status.cores.iter().map(core_row));
-    page.0
+    page.text
 }
 
 /// Whether the table of drives would add anything to the member's own row.
@@ -89,7 +89,7 @@ fn is_notable(job: &Job) -> bool {
 pub fn drives_of(member: &Member) -> String {
     let mut page = Page::default();
     page.table(DRIVE_HEADS, drive_rows(member));
-    drive_counts(&mut page, std::slice::from_ref(member), |_| true);
+    write_drive_counts(&mut page, std::slice::from_ref(member), |_| true);
     for drive in &member.drives {
         let label = format!("drive {}", drive.number);
         if let Some(serial) = &drive.serial {
@@ -99,13 +99,13 @@ pub fn drives_of(member: &Member) -> String {
             page.paragraph(&label, cause);
         }
     }
-    page.0.trim_start().to_owned()
+    page.text.trim_start().to_owned()
 }
 
 /// Formats all jobs, each with its last error.
 pub fn all_jobs(status: &Status) -> String {
     let mut page = Page::default();
-    jobs(&mut page, status, &status.jobs.iter().collect::<Vec<_>>());
+    write_jobs(&mut page, status, &status.jobs.iter().collect::<Vec<_>>());
     for job in &status.jobs {
         if let (Some(error), Some(age_ms)) = (&job.last_error, job.last_error_age_ms) {
             let age = duration(Duration::from_millis(age_ms));
@@ -121,10 +121,10 @@ pub fn all_jobs(status: &Status) -> String {
             page.paragraph("note", &note);
         }
     }
-    page.0.trim_start().to_owned()
+    page.text.trim_start().to_owned()
 }
 
-fn health(page: &mut Page, status: &Status) {
+fn write_health(page: &mut Page, status: &Status) {
     page.paragraph("health", &json_name(status.health.status()));
     for check in &status.health.checks {
         let label = if check.status() == Severity::Ok {
@@ -137,7 +137,7 @@ fn health(page: &mut Page, status: &Status) {
     }
 }
 
-fn data(page: &mut Page, status: &Status) {
+fn write_data(page: &mut Page, status: &Status) {
     let data = &status.data;
     let scope = if data.tolerates.drives > 0 {
         " (drives: of object data, not of metadata)"
@@ -170,7 +170,7 @@ fn data(page: &mut Page, status: &Status) {
     }
 }
 
-fn cluster(page: &mut Page, status: &Status) {
+fn write_cluster(page: &mut Page, status: &Status) {
     page.paragraph(
         "cluster",
         &format!(
@@ -178,11 +178,8 @@ fn cluster(page: &mut Page, status: &Status) {
             status.cluster_name, status.cluster_id, status.generation
         ),
     );
-    let own = status
-        .members
-        .iter()
-        .find(|member| member.number == status.number);
-    let name = own.map_or("", |member| &member.name);
+    let own_member = status.member(status.number);
+    let name = own_member.map_or("", |member| &member.name);
     let io = json_name(status.io());
     let ready = if status.waits_for.is_empty() {
         "ready"
@@ -212,7 +209,7 @@ fn cluster(page: &mut Page, status: &Status) {
 }
 
 /// Writes the encryption state, and the nodes that lack a required master key.
-fn keys(page: &mut Page, status: &Status) {
+fn write_keys(page: &mut Page, status: &Status) {
     let Some(Encryption {
         master_key: master,
         retiring_key: retiring,
@@ -348,7 +345,7 @@ fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
 }
 
 /// Lists the fault counts and the latency of the drives that `is_shown` selects.
-fn drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
+fn write_drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
     let mut rows = Vec::new();
     for member in members {
         for drive in member.drives.iter().filter(|drive| is_shown(drive)) {
@@ -383,7 +380,7 @@ fn millis(micros: Option<u64>) -> String {
     }
 }
 
-fn jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
+fn write_jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
     if !jobs.is_empty() {
         page.table(JOB_HEADS, jobs.iter().map(|job| job_row(status, job)));
     }
@@ -396,8 +393,10 @@ fn job_row(status: &Status, job: &Job) -> [String; 7] {
         .pending
         .by_reason()
         .find(|(reason, _)| *reason == job.name);
-    let left = match (pending, job.fraction) {
-        (Some((_, left)), _) if left.blobs > 0 => format!("{} ({})", left.blobs, bytes(left.bytes)),
+    let remaining_work = match (pending, job.fraction) {
+        (Some((_, remaining_work)), _) if remaining_work.blobs > 0 => {
+            format!("{} ({})", remaining_work.blobs, bytes(remaining_work.bytes))
+        }
         (_, Some(fraction)) => format!("{:.0} %", 100.0 * (1.0 - fraction)),
         _ => "-".to_owned(),
     };
@@ -405,7 +404,7 @@ fn job_row(status: &Status, job: &Job) -> [String; 7] {
         job.name.clone(),
         state.to_owned(),
         format!("{} ({})", job.done_blobs, bytes(job.done_bytes)),
-        left,
+        remaining_work,
         format!("{}/s", bytes(job.bytes_per_second as u64)),
         job.eta_seconds
             .map_or("-".to_owned(), |eta| duration(Duration::from_secs(eta))),

@@ -40,11 +40,11 @@ impl fmt::Display for Count {
     }
 }
 
-/// How many further failures of one kind leave every object readable, whichever they hit.
+/// How many further failures of one kind leave every object readable, in the worst case.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives; those that share a file system are one. This counts object data only: a node also
-    /// needs the disk of its data directory.
+    /// Drives. Drives that share a file system count as one. This counts object data only: a node
+    /// also needs the disk of its data directory.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
     /// Nodes. Like hosts and zones, they must also leave a quorum.
@@ -92,7 +92,7 @@ impl Tolerates {
     pub fn after_losing(self, count: u32) -> Tolerates {
         let nodes = self.nodes.saturating_sub(count);
         Tolerates {
-            // Each drive that fails does at most the harm of its node.
+            // Losing a drive is never worse than losing its whole node.
             drives: nodes,
             nodes,
             hosts: self.hosts.saturating_sub(count),
@@ -105,7 +105,7 @@ impl Tolerates {
         self.by_domain()
             .into_iter()
             .zip(other.by_domain())
-            .any(|((_, own), (_, other))| own < other)
+            .any(|((_, count), (_, other))| count < other)
     }
 }
 
@@ -210,10 +210,11 @@ pub struct Data {
     /// The blobs, in any state, whose profile differs from the cluster's.
     #[prost(message, required, tag = "16")]
     pub other_profile: Count,
-    /// The misplaced, degraded and critical blobs for which no step can be taken now.
+    /// The misplaced, degraded and critical blobs that cannot be repaired or moved now.
     #[prost(message, required, tag = "17")]
     pub stuck: Count,
-    /// The failures that all objects tolerate now; without objects, those that a new one would.
+    /// The failures that all objects tolerate now. If there are no objects, the failures that a new
+    /// object would tolerate.
     #[prost(message, required, tag = "18")]
     pub tolerates: Tolerates,
     /// The work that can be done now.
@@ -226,15 +227,15 @@ pub struct Data {
     /// unavailable, although reads and writes try them as a last resort.
     #[prost(bool, tag = "21")]
     pub skips_drives: bool,
-    /// Those of the stuck blobs for which a step can be taken once the out delay has passed.
+    /// The stuck blobs that can be repaired or moved once the out delay has passed.
     #[prost(message, required, tag = "22")]
     pub awaiting_out_delay: Count,
-    /// The default profile, if an earlier one applies in its place because that tolerates more
+    /// The default profile, if the cluster keeps an earlier profile that tolerates more
     /// failures.
     #[prost(string, optional, tag = "23")]
     pub weaker_default: Option<String>,
-    /// An estimate of the large objects that still fit on those drives, after parity and reserves,
-    /// bytes.
+    /// An estimate of the large objects that still fit on the active drives, after parity and
+    /// reserves, bytes.
     #[prost(uint64, tag = "24")]
     pub usable_bytes: u64,
 }
@@ -254,84 +255,86 @@ impl Data {
     }
 }
 
-/// A drive's committed state, which includes that of its node. Numbers are frozen.
+/// A drive's committed state, which includes its node's state. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum DriveState {
     /// Holds shards and receives new ones.
     Active = 0,
-    /// Down for so long that its shards are rebuilt elsewhere.
+    /// Down for so long that the drive's shards are rebuilt elsewhere.
     Out = 1,
-    /// Its shards are moving elsewhere.
+    /// The drive's shards are moving elsewhere.
     Draining = 2,
 }
 
 /// A drive of a member.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Drive {
-    /// Its number on its node; 0 for the data directory.
+    /// The drive's number on its node; 0 for the data directory.
     #[prost(uint32, tag = "1")]
     pub number: u32,
-    /// Its directory.
+    /// The drive's directory.
     #[prost(string, tag = "2")]
     pub path: String,
-    /// Its state: active, out or draining.
+    /// The drive's state: active, out or draining.
     #[prost(enumeration = "DriveState", tag = "3")]
     #[serde(serialize_with = "by_name::<DriveState, _, _>")]
     #[schemars(with = "Option<DriveState>")]
     pub state: i32,
-    /// Why it accepts no writes; absent if it works or its node is down.
+    /// Why the drive accepts no writes; absent if it works or its node is down.
     #[prost(enumeration = "DiskFault", optional, tag = "4")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
     #[schemars(with = "Option<DiskFault>")]
     pub fault: Option<i32>,
-    /// What its node knows about the fault.
+    /// What the drive's node knows about the fault.
     #[prost(string, optional, tag = "5")]
     pub cause: Option<String>,
-    /// Whether it works, and has compared its contents with the placement index since its node
-    /// started.
+    /// Whether the drive works, and has compared its contents with the placement index since its
+    /// node started.
     #[prost(bool, tag = "6")]
     pub verified: bool,
-    /// Whether it has no room for new objects.
+    /// Whether the drive has no room for new objects.
     #[prost(bool, tag = "7")]
     pub full: bool,
-    /// The size of its file system, bytes.
+    /// The size of the drive's file system, bytes.
     #[prost(uint64, tag = "8")]
     pub capacity_bytes: u64,
-    /// The space that its shards take, with checksums and padding, bytes; a lower bound unless its
-    /// node has reported it.
+    /// The space that the drive's shards take, with checksums and padding, bytes; a lower bound
+    /// unless its node has reported it.
     #[prost(uint64, tag = "9")]
     pub used_bytes: u64,
-    /// The free space of its file system, bytes; absent unless its node has reported it.
+    /// The free space of the drive's file system, bytes; absent unless its node has reported it.
     #[prost(uint64, optional, tag = "10")]
     pub free_bytes: Option<u64>,
-    /// The number of shards that records place on it.
+    /// The number of shards that records place on the drive.
     #[prost(uint64, tag = "11")]
     pub shards: u64,
-    /// Whether it takes half a second or more to write one page, or a second for every write.
+    /// Whether the drive takes half a second or more to write one page, or a second for every
+    /// write.
     #[prost(bool, tag = "12")]
     pub slow: bool,
-    /// Whether it has hung or failed repeatedly, and has not worked for long since.
+    /// Whether the drive has hung or failed repeatedly, and has not worked for long since.
     #[prost(bool, tag = "13")]
     pub unstable: bool,
-    /// Whether it keeps corrupting shards, so that it gets no new ones.
+    /// Whether the drive keeps corrupting shards, so that it gets no new ones.
     #[prost(bool, tag = "14")]
     pub corrupting: bool,
-    /// The room for the shards of new objects, bytes; absent unless its node has reported it.
+    /// The room for the shards of new objects, bytes; absent unless the drive's node has reported
+    /// it.
     #[prost(uint64, optional, tag = "15")]
     pub room_bytes: Option<u64>,
-    /// The name of its block device, if the system reports it.
+    /// The name of the drive's block device, if the system reports it.
     #[prost(string, optional, tag = "16")]
     pub device: Option<String>,
-    /// The serial number of its disk, if the system reports it.
+    /// The serial number of the drive's disk, if the system reports it.
     #[prost(string, optional, tag = "17")]
     pub serial: Option<String>,
-    /// Equal for all drives on one file system; 0 if it is unknown.
+    /// Equal for all drives on one file system; 0 if unknown.
     #[prost(fixed64, tag = "18")]
     #[serde(skip)]
     pub file_system_id: u64,
-    /// Its faults and its latency; absent unless its node has reported them.
+    /// The drive's faults and its latency; absent unless its node has reported them.
     #[prost(message, optional, tag = "19")]
     pub counts: Option<DriveCounts>,
 }
@@ -351,16 +354,16 @@ pub struct DriveCounts {
     /// Operations that took a second or more.
     #[prost(uint64, tag = "4")]
     pub slow_operations: u64,
-    /// How often it has hung.
+    /// How often the drive has hung.
     #[prost(uint64, tag = "5")]
     pub hangs: u64,
-    /// The mean duration of its recent reads, µs; absent before the first.
+    /// The mean duration of the drive's recent reads, µs; absent before the first.
     #[prost(uint64, optional, tag = "6")]
     pub read_latency_us: Option<u64>,
-    /// The same for its writes and syncs.
+    /// The mean duration of the drive's recent writes and syncs, µs.
     #[prost(uint64, optional, tag = "7")]
     pub write_latency_us: Option<u64>,
-    /// Whether it has had a burst of corrupt shards, and no clean scrub since.
+    /// Whether the drive has had a burst of corrupt shards, and no clean scrub since.
     #[prost(bool, tag = "8")]
     pub recently_corrupt: bool,
 }
@@ -376,28 +379,28 @@ impl DriveCounts {
 /// process.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Job {
-    /// Its name.
+    /// The job's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Whether it has work.
+    /// Whether the job has work.
     #[prost(bool, tag = "2")]
     pub running: bool,
-    /// The blobs that it has completed. The scrub counts shards.
+    /// The blobs that the job has completed. The scrub counts shards.
     #[prost(uint64, tag = "3")]
     pub done_blobs: u64,
     /// Their size, bytes.
     #[prost(uint64, tag = "4")]
     pub done_bytes: u64,
-    /// Bytes of shards that it has read.
+    /// Bytes of shards that the job has read.
     #[prost(uint64, tag = "5")]
     pub read_bytes: u64,
-    /// Bytes of shards that it has written.
+    /// Bytes of shards that the job has written.
     #[prost(uint64, tag = "6")]
     pub written_bytes: u64,
     /// The recent growth of `done_bytes`.
     #[prost(double, tag = "7")]
     pub bytes_per_second: f64,
-    /// The time that its pending work takes at that rate, if known.
+    /// The time that the job's pending work takes at that rate, if known.
     #[prost(uint64, optional, tag = "8")]
     pub eta_seconds: Option<u64>,
     /// The completed part of the current pass on the slowest node, from 0 to 1, for a job that
@@ -407,7 +410,7 @@ pub struct Job {
     /// The number of errors.
     #[prost(uint64, tag = "10")]
     pub errors: u64,
-    /// The last error, with the name of its node.
+    /// The last error, with the name of the node that reported the error.
     #[prost(string, optional, tag = "11")]
     pub last_error: Option<String>,
     /// Milliseconds since that error.
@@ -431,7 +434,7 @@ impl Job {
             .reduce(f64::min);
         self.errors += other.errors;
         if let Some(age) = other.last_error_age_ms
-            && self.last_error_age_ms.is_none_or(|own| age < own)
+            && self.last_error_age_ms.is_none_or(|own_age| age < own_age)
         {
             self.last_error = other.last_error.clone();
             self.last_error_age_ms = other.last_error_age_ms;

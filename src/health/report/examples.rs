@@ -60,19 +60,19 @@ pub fn cluster(count: u32) -> Status {
 }
 
 /// Makes the member at this position look dead.
-pub fn kill(status: &mut Status, at: usize) {
-    let member = &mut status.members[at];
+pub fn kill(status: &mut Status, position: usize) {
+    let member = &mut status.members[position];
     member.reachable = false;
     member.status = None;
-    member
-        .drives
-        .iter_mut()
-        .for_each(|drive| (drive.verified, drive.free_bytes) = (false, None));
+    for drive in &mut member.drives {
+        drive.verified = false;
+        drive.free_bytes = None;
+    }
 }
 
 /// Returns the own report of the peer at this position.
-pub fn report(status: &mut Status, at: usize) -> &mut Status {
-    status.members[at]
+pub fn report(status: &mut Status, position: usize) -> &mut Status {
+    status.members[position]
         .status
         .as_mut()
         .expect("the peer has responded")

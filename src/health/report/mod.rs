@@ -33,17 +33,17 @@ pub enum MemberRole {
 #[serde(rename_all = "lowercase")]
 #[repr(i32)]
 pub enum MemberState {
-    /// The reporting node has not read its metadata yet.
+    /// The reporting node has not read its own metadata yet.
     Unknown = 0,
     /// Admitted, and has not served yet.
     Joining = 1,
     /// Holds shards and receives new ones.
     Active = 2,
-    /// Down for so long that its shards are rebuilt on other nodes.
+    /// Down for so long that the member's shards are rebuilt on other nodes.
     Out = 3,
-    /// Its shards are moving to other nodes.
+    /// The member's shards are moving to other nodes.
     Draining = 4,
-    /// It is removed once it has given up its vote.
+    /// The member is removed once it has given up its vote.
     Leaving = 5,
 }
 
@@ -56,7 +56,7 @@ pub enum DiskFault {
     Failing = 0,
     /// Writes do not complete.
     Hung = 1,
-    /// It is absent, unmounted or not the one that belongs there.
+    /// The disk is absent or unmounted, or a different disk is in its place.
     Missing = 2,
 }
 
@@ -156,7 +156,7 @@ pub struct Status {
     #[prost(string, repeated, tag = "21")]
     #[serde(skip)]
     pub fallbacks: Vec<String>,
-    /// A sentence for each file system that several of its drives share.
+    /// A sentence for each file system that several of this node's drives share.
     #[prost(string, repeated, tag = "24")]
     #[serde(skip)]
     pub drive_notes: Vec<String>,
@@ -182,7 +182,7 @@ pub struct Status {
 /// The CA in a status report. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct CaStatus {
-    /// The SHA-256 fingerprints of the CAs that this node trusts. The first has issued its
+    /// The SHA-256 fingerprints of the CAs that this node trusts. The first CA issued this node's
     /// certificate.
     #[prost(string, repeated, tag = "1")]
     pub trusted: Vec<String>,
@@ -212,12 +212,12 @@ pub struct Encryption {
 impl Encryption {
     /// Builds the report from the stored record and the number of blobs that still need the
     /// previous key.
-    pub fn new(record: EncryptionRecord, left: u64) -> Encryption {
+    pub fn new(record: EncryptionRecord, pending_blobs: u64) -> Encryption {
         let retiring = record.retiring.map(format_fingerprint).unwrap_or_default();
         Encryption {
             master_key: format_fingerprint(record.master),
             retiring_key: retiring,
-            pending_blobs: left,
+            pending_blobs,
         }
     }
 }
@@ -228,66 +228,67 @@ pub struct Member {
     /// The node's id.
     #[prost(string, tag = "1")]
     pub node_id: String,
-    /// Its name.
+    /// The member's name.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Its cluster port.
+    /// The member's cluster port.
     #[prost(string, tag = "3")]
     pub listen: String,
-    /// Its machine.
+    /// The member's machine.
     #[prost(string, tag = "4")]
     pub host: String,
-    /// Its zone.
+    /// The member's zone.
     #[prost(string, tag = "5")]
     pub zone: String,
-    /// Its weight in placement, bytes: the size of its drives, unless an operator has set it.
+    /// The member's weight in placement, bytes: the size of its drives, unless an operator has set
+    /// it.
     #[prost(uint64, tag = "6")]
     pub capacity_bytes: u64,
-    /// Its role in the Raft group: leader, voter or learner.
+    /// The member's role in the Raft group: leader, voter or learner.
     #[prost(enumeration = "MemberRole", tag = "14")]
     #[serde(serialize_with = "by_name::<MemberRole, _, _>")]
     #[schemars(with = "Option<MemberRole>")]
     pub role: i32,
-    /// Its number.
+    /// The member's number.
     #[prost(uint32, tag = "8")]
     pub number: u32,
-    /// The version that it last started with.
+    /// The version that the member last started with.
     #[prost(string, tag = "9")]
     pub version: String,
-    /// Its state: joining, active, out, draining or leaving.
+    /// The member's state: joining, active, out, draining or leaving.
     #[prost(enumeration = "MemberState", tag = "15")]
     #[serde(serialize_with = "by_name::<MemberState, _, _>")]
     #[schemars(with = "Option<MemberState>")]
     pub state: i32,
-    /// Whether the reporting node can reach it.
+    /// Whether the reporting node can reach the member.
     #[prost(bool, tag = "11")]
     pub reachable: bool,
-    /// `hung` or `failing` while the disk of its data directory accepts no writes.
+    /// `hung` or `failing` while the disk of the member's data directory accepts no writes.
     #[prost(enumeration = "DiskFault", optional, tag = "16")]
     #[serde(serialize_with = "by_name::<DiskFault, _, _>")]
     #[schemars(with = "Option<DiskFault>")]
     pub disk_fault: Option<i32>,
-    /// Its own status report; absent if it was not requested, or did not arrive in time.
+    /// The member's own status report; absent if it was not requested, or did not arrive in time.
     #[prost(message, optional, boxed, tag = "12")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<Status>>,
-    /// Its pinned public key, in hex.
+    /// The member's pinned public key, in hex.
     #[prost(string, tag = "20")]
     pub public_key: String,
-    /// Milliseconds since the reporting node could last reach it; absent if it has not since its
-    /// start.
+    /// Milliseconds since the reporting node could last reach the member; absent if it has not
+    /// since its start.
     #[prost(uint64, optional, tag = "21")]
     pub last_contact_ms: Option<u64>,
-    /// Its drives.
+    /// The member's drives.
     #[prost(message, repeated, tag = "22")]
     pub drives: Vec<Drive>,
-    /// The latest generation that the version of its last start supports.
+    /// The latest generation that the version of the member's last start supports.
     #[prost(uint32, tag = "23")]
     pub generation: u32,
-    /// The cluster was recovered without it, and it was not readmitted.
+    /// The cluster was recovered without the member, and it was not readmitted.
     #[prost(bool, tag = "24")]
     pub detached: bool,
-    /// `unstable` or `slow` while the reporting node's links to it keep failing.
+    /// `unstable` or `slow` while the reporting node's links to the member keep failing.
     #[prost(enumeration = "LinkFault", optional, tag = "25")]
     #[serde(serialize_with = "by_name::<LinkFault, _, _>")]
     #[schemars(with = "Option<LinkFault>")]
@@ -308,7 +309,7 @@ pub enum LinkFault {
 }
 
 impl Member {
-    /// Whether it has served, and is not being removed.
+    /// Whether the member has served, and is not being removed.
     pub fn is_counted(&self) -> bool {
         matches!(
             self.state(),
@@ -321,7 +322,7 @@ impl Member {
 /// Tags 15 to 21 are reserved.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
 pub struct Core {
-    /// Its number.
+    /// The core's number.
     #[prost(uint32, tag = "1")]
     pub core: u32,
     /// Finished requests per second.
@@ -493,10 +494,10 @@ impl Status {
     /// Returns the voters as each ready node knows them. The sets differ only while the voters
     /// change.
     pub fn voter_sets(&self) -> impl Iterator<Item = &[u32]> {
-        let informed = self
+        let current_reports = self
             .all()
             .filter(|node| node.number == self.number || node.waits_for.is_empty());
-        informed
+        current_reports
             .filter_map(|node| node.raft.as_ref())
             .flat_map(|raft| [&raft.voters[..], &raft.incoming_voters[..]])
             .filter(|voters| !voters.is_empty())

@@ -103,7 +103,7 @@ fn check_unavailable(findings: &mut Findings, status: &Status) {
     );
 }
 
-/// Explains why the blobs that need to be repaired or moved cannot be.
+/// Explains why the stuck blobs cannot be repaired or moved.
 pub fn why_stuck(status: &Status) -> Obstacle {
     let mut any_down = false;
     let mut any_corrupting = false;
@@ -142,8 +142,8 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     } else {
         Obstacle {
             cause: "no drive is left that may take their shards".to_owned(),
-            next_step: "bring back or replace the nodes or drives that are out, run `hamster drain` on \
-                 them to lower the profile, or add a drive or a node",
+            next_step: "bring back or replace the nodes or drives that are out, run \
+                        `hamster drain` on them to lower the profile, or add a drive or a node",
         }
     }
 }

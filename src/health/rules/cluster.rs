@@ -63,25 +63,28 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
 
 pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
     let members = &status.members;
-    let latest = members
+    let latest_generation = members
         .iter()
         .map(|member| member.generation)
         .max()
         .unwrap_or(0);
-    let behind: Vec<&str> = members
+    let outdated_nodes: Vec<&str> = members
         .iter()
-        .filter(|member| member.generation < latest)
+        .filter(|member| member.generation < latest_generation)
         .map(|member| member.name.as_str())
         .collect();
     let versions: BTreeSet<&String> = status
         .counted_members()
         .map(|member| &member.version)
         .collect();
-    if !behind.is_empty() {
-        let behind = behind.join(", ");
+    if !outdated_nodes.is_empty() {
+        let outdated_nodes = outdated_nodes.join(", ");
         findings.add(
             CheckKind::Upgrade,
-            format!("an upgrade is in progress: generation {latest} waits for {behind}"),
+            format!(
+                "an upgrade is in progress: generation {latest_generation} waits for \
+                 {outdated_nodes}"
+            ),
             "upgrade the nodes one by one, running `hamster can-stop` before each; any node can \
              be rolled back until the last one is upgraded",
         );
@@ -113,11 +116,11 @@ pub(super) fn check_ca(findings: &mut Findings, status: &Status) {
 
 /// Notes a cluster that is too small to survive the loss of a node.
 pub(super) fn check_size(findings: &mut Findings, status: &Status) {
-    let staying: Vec<&Member> = status
+    let staying_members: Vec<&Member> = status
         .counted_members()
         .filter(|member| member.state() != MemberState::Draining)
         .collect();
-    match staying[..] {
+    match staying_members[..] {
         [only] if only.drives.len() > 1 => findings.add(
             CheckKind::SingleNode,
             "this is a single node: losing the data directory, which holds the metadata, loses \

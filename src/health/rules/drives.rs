@@ -121,7 +121,7 @@ fn is_unverified(status: &Status, member: &Member, drive: &Drive) -> bool {
     match status.of(member) {
         Some(report) => report
             .own_drive(drive.number)
-            .is_some_and(|own| !own.verified),
+            .is_some_and(|reported_drive| !reported_drive.verified),
         None => !drive.verified && !status.asked_peers && member.link_fault.is_none(),
     }
 }

@@ -48,16 +48,18 @@ pub fn verdict(status: &Status) -> Health {
     cluster::check_ca(&mut findings, status);
     cluster::check_size(&mut findings, status);
     cluster::check_profile(&mut findings, &status.data);
-    Health::from_checks(findings.0)
+    Health::from_checks(findings.checks)
 }
 
 /// The findings so far.
 #[derive(Default)]
-struct Findings(Vec<Check>);
+struct Findings {
+    checks: Vec<Check>,
+}
 
 impl Findings {
     fn add(&mut self, kind: CheckKind, message: impl Into<String>, next_step: impl Into<String>) {
-        self.0.push(Check::new(kind, message, next_step));
+        self.checks.push(Check::new(kind, message, next_step));
     }
 }
 

@@ -80,25 +80,25 @@ pub(super) fn check_contact(findings: &mut Findings, status: &Status, member: &M
             "check its load and its log",
         );
     }
-    let mut cut_off = Vec::new();
+    let mut cut_off_peers = Vec::new();
     for peer in status.counted_members() {
-        let seen = status
+        let peer_view = status
             .of(peer)
             .and_then(|report| report.member(member.number));
-        if seen.is_some_and(|seen| !seen.reachable) {
-            cut_off.push(peer.name.as_str());
+        if peer_view.is_some_and(|peer_view| !peer_view.reachable) {
+            cut_off_peers.push(peer.name.as_str());
         }
     }
-    if !cut_off.is_empty() {
+    if !cut_off_peers.is_empty() {
         findings.add(
             CheckKind::Partition,
-            format!("{name} cannot be reached by {}", cut_off.join(", ")),
+            format!("{name} cannot be reached by {}", cut_off_peers.join(", ")),
             "check the routes and firewalls between them",
         );
     }
 }
 
-/// Reports the faulty links. Those of one node are reported together, since its own network is
+/// Reports the faulty links. The links of one node are reported together, since its own network is
 /// their likely cause.
 pub(super) fn check_links(findings: &mut Findings, status: &Status) {
     let mut links = faulty_links(status);
@@ -142,7 +142,7 @@ pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Sta
         );
     }
     for check in warning_checks(report) {
-        findings.0.push(Check {
+        findings.checks.push(Check {
             message: format!("{name}: {}", check.message),
             ..check
         });
