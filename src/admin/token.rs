@@ -1,5 +1,5 @@
-//! Issues join tokens at a running node. `hamster token` also works without one: it signs with the
-//! keys in the data directory.
+//! Issues join tokens at a running node. `hamster token` also works without a running node: it
+//! signs with the keys in the data directory.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ pub struct TokenReport {
     /// The token, which is a secret.
     #[prost(string, tag = "1")]
     pub token: String,
-    /// The address in it.
+    /// The address in the token.
     #[prost(string, tag = "2")]
     pub address: String,
 }
@@ -42,7 +42,8 @@ pub(super) async fn create(
     let ttl = Duration::from_millis(ttl_ms);
     if ttl.is_zero() || ttl > Token::TTL_MAX {
         return Err(ErrorCode::InvalidRequest.with(format!(
-            "ttl_ms is {ttl_ms}: give 1 millisecond to 720 hours"
+            "ttl_ms {ttl_ms} is out of range: a token's lifetime must be 1 millisecond to 720 \
+             hours"
         )));
     }
     admin.wait_for_start().await?;

@@ -52,13 +52,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
         Action::List => {
             let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
-            let own = status
-                .members
-                .iter()
-                .find(|member| member.number == status.number);
-            let own = own
+            let own_member = status
+                .member(status.number)
                 .ok_or_else(|| Error::failed("the node does not know its drives yet: try again"))?;
-            remote.print(out, &own.drives, &table::drives_of(own))
+            remote.print(out, &own_member.drives, &table::drives_of(own_member))
         }
     }
 }
@@ -98,8 +95,8 @@ fn add(
     };
     for number in &added.retired {
         text.push_str(&format!(
-            "drive {number} is being drained, and disappears from `hamster drive list` once it is \
-             empty; then remove its --drive flag\n"
+            "drive {number} is being drained: remove its --drive flag once it disappears from \
+             `hamster drive list`\n"
         ));
     }
     remote.print(out, &added, &text)

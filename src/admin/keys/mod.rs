@@ -27,7 +27,7 @@ use crate::jobs::blocking;
 use crate::net::oidc;
 use crate::text::quoted;
 
-/// The name by which `key check` means a caller without a key.
+/// The name that `key check` accepts for a caller without a key.
 const ANONYMOUS: &str = "anonymous";
 /// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
@@ -65,7 +65,7 @@ fn not_found(name: &str) -> RpcError {
     ))
 }
 
-fn find(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
+fn find_key(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
     let keys = admin.metadata.keys();
     keys.named(name).ok_or_else(|| match keys.with_id(name) {
         Some(key) => invalid(format!(
@@ -81,8 +81,8 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
     match admin.group.stats().clock_skew_ms.unsigned_abs() {
         ..=SKEW_MAX_MS => Ok(unix_ms()),
         ms => Err(ErrorCode::FailedPrecondition.with(format!(
-            "this node's clock is {} s off the cluster's: correct it, or run the command at \
-             another node",
+            "cannot set an expiry time while this node's clock is {} s off the cluster's time: \
+             correct the clock, or run the command on another node",
             ms / 1000
         ))),
     }
@@ -94,7 +94,7 @@ async fn catch_up(admin: &Admin) -> RpcResult<()> {
     Ok(admin.metadata.read_barrier().await?)
 }
 
-fn state(admin: &Admin, key: &KeyRecord) -> KeyState {
+fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         return KeyState::Expired;
     }
@@ -134,7 +134,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
             Some(key.pairs[0].access_key_id.clone())
         },
         secret_access_key: if is_role { None } else { secret },
-        state: state(admin, key).name().to_owned(),
+        state: key_state(admin, key).name().to_owned(),
         created: iso8601_string(key.created_ms),
         expires: key.expires_ms.map(iso8601_string),
         admin: key.is_admin,
@@ -163,7 +163,7 @@ async fn commit(
         old: old.cloned(),
         new: new.cloned(),
     };
-    let why = match admin
+    let message = match admin
         .commit(CommandKind::ChangeKey(Box::new(change)))
         .await?
     {
@@ -176,20 +176,23 @@ async fn commit(
             )
         }
         Outcome::KeyRefused(KeyRefusal::Changed) => {
-            format!("the key {name} was changed meanwhile: try again")
+            format!("the key {name} was changed by another command: try again")
         }
         Outcome::KeyRefused(KeyRefusal::IdTaken) => {
             "another key has this access key id: see `hamster key list`".to_owned()
         }
         Outcome::KeyRefused(KeyRefusal::TooMany) => {
-            format!("the cluster has {KEYS_MAX} keys: revoke some, or use temporary credentials")
+            format!(
+                "the cluster has reached the limit of {KEYS_MAX} keys: revoke some, or use \
+                 temporary credentials"
+            )
         }
         other => return Err(unexpected(&other)),
     };
-    Err(ErrorCode::FailedPrecondition.with(why))
+    Err(ErrorCode::FailedPrecondition.with(message))
 }
 
-async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
+async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
             "this node lacks the cluster's root credential, which encrypts the secret: run \
@@ -199,7 +202,7 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let roots = admin.secrets.roots.table();
     if roots.get(&pair.access_key_id).is_some() {
         return Err(invalid(
-            "this is the access key id of the root credential: change that first",
+            "this access key id belongs to the root credential: change the root credential first",
         ));
     }
     let encrypted_secret = secrets::encrypt(
@@ -217,7 +220,7 @@ async fn encrypt(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
 }
 
 /// Validates the given parts of a request, and puts them into a key.
-async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
     if let Some(Permissions {
         read,
         write,
@@ -232,7 +235,8 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
             .find(|name| *name != "*" && BucketName::parse(name).is_err())
         {
             return Err(invalid(format!(
-                "{bucket} is not a bucket name: give one name, or '*'; for prefixes use --policy",
+                "{bucket} is not a bucket name: give a single bucket or '*' (prefixes need \
+                 --policy)",
                 bucket = quoted(bucket)
             )));
         }
@@ -255,10 +259,10 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
     if let Some(trust) = request.web_identity {
-        key.web_identity = Some(complete(trust).await?);
+        key.web_identity = Some(with_issuer_keys(trust).await?);
     }
-    // Policies do not apply to admin operations, and roles cannot run any, so each of these would
-    // mislead.
+    // Policies do not apply to admin operations, and roles cannot run any, so these combinations
+    // would not do what they suggest.
     if key.is_read_only_admin
         && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some())
     {
@@ -271,7 +275,7 @@ async fn apply(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcRe
 }
 
 /// Validates a role's trust, and adds its issuer's keys.
-async fn complete(trust: WebIdentity) -> RpcResult<WebIdentity> {
+async fn with_issuer_keys(trust: WebIdentity) -> RpcResult<WebIdentity> {
     if trust.issuer.is_empty() || trust.audience.is_empty() || trust.subjects.is_empty() {
         return Err(invalid(
             "a role needs --oidc-issuer, --oidc-audience and --oidc-subject",
@@ -313,8 +317,8 @@ fn is_valid_name(name: &str) -> bool {
 fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
-            "an access key id has 3 to 128 letters, digits and _-. and a secret has 8 to 128 \
-             visible ASCII characters",
+            "cannot import the pair: the access key id must have 3 to 128 characters (letters, \
+             digits or `_-.`), and the secret 8 to 128 visible ASCII characters",
         )
     })
 }
@@ -330,17 +334,19 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     }
     let imported = request.pair.take().map(import_pair).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
-        return Err(invalid("a role has no pair to import"));
+        return Err(invalid(
+            "cannot import a pair for a role: a role has no access key id or secret",
+        ));
     }
     let mut key = KeyRecord {
         name,
         created_ms: unix_ms(),
         ..KeyRecord::default()
     };
-    apply(admin, request, &mut key).await?;
+    apply_request(admin, request, &mut key).await?;
     catch_up(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
-    key.pairs.push(encrypt(admin, &pair).await?);
+    key.pairs.push(encrypt_pair(admin, &pair).await?);
     commit(admin, &key.name, None, Some(&key)).await?;
     let generated_secret = match imported {
         Some(_) => None,
@@ -351,7 +357,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    let old = find(admin, &request.name)?;
+    let old = find_key(admin, &request.name)?;
     let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
     if request.pair.is_some() || becomes_role {
         return Err(invalid(
@@ -360,23 +366,23 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         ));
     }
     let mut key = KeyRecord::clone(&old);
-    apply(admin, request, &mut key).await?;
+    apply_request(admin, request, &mut key).await?;
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
     Ok(report(admin, &key, None))
 }
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    let old = find(admin, &request.name)?;
+    let old = find_key(admin, &request.name)?;
     let pair = credentials::random();
-    if state(admin, &old) == KeyState::Expired {
+    if key_state(admin, &old) == KeyState::Expired {
         return Err(invalid(format!(
             "the key {} has expired: extend it with `hamster key update --expires` first",
             old.name
         )));
     }
     let mut key = KeyRecord {
-        pairs: vec![encrypt(admin, &pair).await?],
+        pairs: vec![encrypt_pair(admin, &pair).await?],
         ..KeyRecord::clone(&old)
     };
     if request.grace_ms > 0 {
@@ -398,8 +404,8 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
-            "the key has {KEY_PAIRS_MAX} working pairs: wait until a grace period ends, or omit \
-             --grace"
+            "the key has reached the limit of {KEY_PAIRS_MAX} working pairs: wait until a grace \
+             period ends, or omit --grace"
         )));
     }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
@@ -414,14 +420,14 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 /// that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
     catch_up(admin).await?;
-    find(admin, &name)?;
+    find_key(admin, &name)?;
     commit(admin, &name, None, None).await?;
     Ok(KeyName { name })
 }
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    Ok(report(admin, &*find(admin, &name)?, None))
+    Ok(report(admin, &*find_key(admin, &name)?, None))
 }
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {

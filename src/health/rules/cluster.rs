@@ -13,8 +13,8 @@ pub(super) fn check_service(findings: &mut Findings, status: &Status) {
             CheckKind::NoQuorum,
             "this node is starting or has no quorum, so it serves no requests and its counts may \
              be stale",
-            "start the voters that are down, and check the network; if most are lost for good, or \
-             another node was recovered, see `hamster help recover`",
+            "start the voters that are down and check the network. If most voters are permanently \
+             lost, or another node was recovered, see `hamster help recover`",
         );
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
         findings.add(
@@ -63,33 +63,36 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
 
 pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
     let members = &status.members;
-    let latest = members
+    let latest_generation = members
         .iter()
         .map(|member| member.generation)
         .max()
         .unwrap_or(0);
-    let behind: Vec<&str> = members
+    let outdated_nodes: Vec<&str> = members
         .iter()
-        .filter(|member| member.generation < latest)
+        .filter(|member| member.generation < latest_generation)
         .map(|member| member.name.as_str())
         .collect();
     let versions: BTreeSet<&String> = status
         .counted_members()
         .map(|member| &member.version)
         .collect();
-    if !behind.is_empty() {
-        let behind = behind.join(", ");
+    if !outdated_nodes.is_empty() {
+        let outdated_nodes = outdated_nodes.join(", ");
         findings.add(
             CheckKind::Upgrade,
-            format!("an upgrade is in progress: generation {latest} waits for {behind}"),
-            "upgrade them one by one, after `hamster can-stop`; any node can be rolled back until \
-             the last one is upgraded",
+            format!(
+                "an upgrade is in progress: generation {latest_generation} waits for \
+                 {outdated_nodes}"
+            ),
+            "upgrade the nodes one by one, running `hamster can-stop` before each; any node can \
+             be rolled back until the last one is upgraded",
         );
     } else if versions.len() > 1 {
         findings.add(
             CheckKind::Upgrade,
             "an upgrade is in progress: the nodes run different versions of the same generation",
-            "upgrade them one by one, after `hamster can-stop`",
+            "upgrade the nodes one by one, running `hamster can-stop` before each",
         );
     }
 }
@@ -113,14 +116,14 @@ pub(super) fn check_ca(findings: &mut Findings, status: &Status) {
 
 /// Notes a cluster that is too small to survive the loss of a node.
 pub(super) fn check_size(findings: &mut Findings, status: &Status) {
-    let staying: Vec<&Member> = status
+    let staying_members: Vec<&Member> = status
         .counted_members()
         .filter(|member| member.state() != MemberState::Draining)
         .collect();
-    match staying[..] {
+    match staying_members[..] {
         [only] if only.drives.len() > 1 => findings.add(
             CheckKind::SingleNode,
-            "this is a single node: its metadata is in the data directory, and losing that loses \
+            "this is a single node: losing the data directory, which holds the metadata, loses \
              every object",
             "keep the data directory on mirrored storage, or grow to three nodes",
         ),
@@ -165,7 +168,7 @@ pub(super) fn check_profile(findings: &mut Findings, data: &Data) {
         findings.add(
             CheckKind::OtherProfile,
             format!("{} with a profile other than {profile}", data.other_profile),
-            "run `hamster optimize` to re-encode those that repair does not",
+            "run `hamster optimize` to re-encode the blobs that repair leaves unchanged",
         );
     }
     if data.pending.rebalance.blobs > 0 {
