@@ -116,7 +116,9 @@ pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>,
         .verify_slice(&reply.mac)
         .is_ok();
     if key.is_empty() || !is_authentic {
-        return Err(io::Error::other("it does not know HAMSTER_CLUSTER_SECRET"));
+        return Err(io::Error::other(
+            "the peer does not know HAMSTER_CLUSTER_SECRET",
+        ));
     }
     Ok((key, NodeState::decode(&reply.state[..])?))
 }
@@ -138,8 +140,9 @@ pub(super) fn answer(
     let verified = secret
         .mac(RpcKind::Discover, &key, &nonce, address.as_bytes())
         .verify_slice(&mac);
-    verified
-        .map_err(|_| ErrorCode::Denied.with("the two nodes differ in HAMSTER_CLUSTER_SECRET"))?;
+    verified.map_err(|_| {
+        ErrorCode::Denied.with("HAMSTER_CLUSTER_SECRET differs between the two nodes")
+    })?;
     let state = state(address).map_err(internal)?.encode_to_vec();
     let mac = secret
         .mac(RpcKind::Discovered, &key, &nonce, &state)

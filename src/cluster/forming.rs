@@ -218,7 +218,8 @@ pub fn form(
         if identity::exists(data.path()) {
             let path = data.path().display();
             break Err(Error::failed(format!(
-                "{path} now holds a node, as after a mount: start the node again"
+                "{path} now holds a node, probably because a volume was mounted there: start the \
+                 node again"
             )));
         }
         let answers = responder.ask(peers)?;
@@ -278,8 +279,8 @@ fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) ->
         flags += &format!(" --drive {}", path.display());
     }
     format!(
-        "its data directory, because its drives are a member's: mount {directory} and start the \
-         node again; if that directory is lost for good, stop the node and run `hamster join \
+        "its data directory, because its drives belong to a member: mount {directory} and start \
+         the node again. If that directory is lost for good, stop the node and run `hamster join \
          --readmit {flags} --token TOKEN`"
     )
 }
@@ -292,7 +293,7 @@ fn listen(responder: &Arc<Responder>, address: SocketAddr) -> Result<std::thread
     });
     started.map_err(|error| {
         Error::refused(format!(
-            "cannot listen on {address}: {error}; give another --listen"
+            "cannot listen on {address} ({error}): give another --listen"
         ))
     })
 }

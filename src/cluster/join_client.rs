@@ -114,7 +114,9 @@ pub fn join(
     if let Some(loss) = &joined.loss
         && joined.loss != stated
     {
-        note(format_args!("the loss has changed meanwhile: {loss}"));
+        note(format_args!(
+            "the data loss differs from the earlier estimate: {loss}"
+        ));
     }
     finish(applicant, joined)
 }
@@ -135,7 +137,7 @@ pub fn readmit(
     let token = Token::parse(text)?;
     if !record.cluster.is_empty() && record.cluster != token.cluster {
         return Err(Error::refused(
-            "the token belongs to another cluster than this node: check both",
+            "the token belongs to another cluster: check the token and --data-dir",
         ));
     }
     let cluster = token.cluster.clone();
@@ -240,9 +242,9 @@ fn connect(token: &Token, record: &NodeRecord) -> Result<Connection> {
         .and_then(|config| Connection::new(socket, config, any_node));
     connection.map_err(|error| {
         Error::failed(format!(
-            "{address} is not the member that issued the token ({error}): check the address, and \
-             make a new token after `hamster rotate-ca`; otherwise the connection may be \
-             intercepted"
+            "{address} is not the member that issued the token ({error}): check the address, or \
+             make a new token if `hamster rotate-ca` has run since. If neither helps, the \
+             connection may be intercepted"
         ))
     })
 }

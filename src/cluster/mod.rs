@@ -109,8 +109,8 @@ pub const PURPOSE_RAFT: u32 = 2;
 pub const PURPOSE_DATA: u32 = 3;
 
 /// The error message for a connection between two lineages.
-const OTHER_LINEAGE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node that it \
-                             left out, with a token of the recovered cluster";
+const OTHER_LINEAGE: &str = "`hamster recover` has separated these two nodes: run `hamster join --readmit` on the node \
+     that was left out, with a token from the recovered cluster";
 
 /// The current members as one node knows them. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]

@@ -177,9 +177,9 @@ impl<H: Handler> Server<H> {
         }
         let node = NodeId(hello.node.as_slice().try_into().unwrap_or_default());
         if !tls::is_node(stream, node) {
-            return Err(
-                ErrorCode::Denied.with(format!("your certificate is not that of the node {node}"))
-            );
+            return Err(ErrorCode::Denied.with(format!(
+                "your certificate does not belong to the node {node}"
+            )));
         }
         if hello.lineage != self.record.lineage {
             return Err(ErrorCode::Denied.with(super::OTHER_LINEAGE));

@@ -319,7 +319,10 @@ fn a_node_joins_and_connects_to_members() {
             let unknown = refusal(dialler.connect(address, member, 9, None).await);
             assert!(unknown.contains("purpose 9"), "{unknown}");
             let pretended = refusal(pretender.connect(address, member, PURPOSE_DATA, None).await);
-            assert!(pretended.contains("not that of the node"), "{pretended}");
+            assert!(
+                pretended.contains("does not belong to the node"),
+                "{pretended}"
+            );
             let other_key = MemberRecord {
                 public_key: vec![7; 32],
                 ..member.clone()

@@ -77,7 +77,8 @@ fn parse_number(text: &str) -> std::result::Result<usize, String> {
 /// # Errors
 /// The process is not allowed to use one of the CPUs.
 pub fn set_affinity(cpus: &CpuList) -> Result<()> {
-    let cannot = |error| Error::refused(format!("cannot run on CPUs {cpus}: {error}; omit --cpus"));
+    let cannot =
+        |error| Error::refused(format!("cannot run on CPUs {cpus} ({error}): omit --cpus"));
     let allowed = sched_getaffinity(None).map_err(cannot)?;
     if let Some(cpu) = cpus.0.iter().find(|cpu| !allowed.is_set(**cpu)) {
         let allowed = CpuList(

@@ -147,7 +147,7 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
         let secret = quickstart_value(&path, &text, SECRET_ACCESS_KEY)?;
         return Credentials::new(&id, secret).map_err(|error| {
             Error::refused(format!(
-                "{}: {error}: restore it, or remove it to make a new credential",
+                "{} is invalid ({error}): restore it, or remove it to make a new credential",
                 path.display()
             ))
         });

@@ -116,7 +116,7 @@ impl DataDir {
         user::refuse_root(path, &[])?;
         generation::require(recorded_generation(path)?, GENERATION).map_err(|error| {
             Error::refused(format!(
-                "cannot use {}: {error}; nothing was changed",
+                "cannot use {} (nothing was changed): {error}",
                 path.display()
             ))
         })?;

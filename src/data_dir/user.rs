@@ -62,8 +62,8 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     };
     Err(Error::refused(format!(
         "cannot run as root, because {} belongs to the user {uid}, who could not open the files \
-         that root would create: run as that user, with `systemctl start hamster` or `runuser -u \
-         USER --`, or give the directory to root with `chown -R`",
+         that root would create: run as that user (`systemctl start hamster` or `runuser -u USER \
+         --`), or give the directory to root with `chown -R`",
         path.display()
     )))
 }
@@ -99,7 +99,7 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     let path = owner.path.display();
     switch_to(&owner).map_err(|error| {
         Error::refused(format!(
-            "cannot become the user {}, who owns {path}: {error}; run the command as that user",
+            "cannot become the user {}, who owns {path} ({error}): run the command as that user",
             owner.uid
         ))
     })?;

@@ -212,7 +212,8 @@ impl Bucket<'_> {
             self.report(
                 Severity::Differs,
                 None,
-                "the source encrypts objects, but Hamster does not: see `hamster encrypt`"
+                "encrypted objects were copied unencrypted, because encryption is off in this \
+                 cluster (see `hamster encrypt`)"
                     .to_owned(),
             );
         }
@@ -380,7 +381,7 @@ impl Copy<'_> {
         let original = response.headers().clone();
         if length_of(&original)? != self.version.size {
             return Err(Failure::Invalid(
-                "the source sends another size than it has listed".to_owned(),
+                "the source's Content-Length differs from the size in its listing".to_owned(),
             ));
         }
         let expected = if keeps_etag(self.version, &original) {
@@ -457,8 +458,7 @@ impl Copy<'_> {
         if offset != size || (must_keep_etag && etag != self.version.etag) {
             self.bucket.abort(self.key, &upload_id)?;
             return Err(Failure::Invalid(format!(
-                "its parts have {offset} bytes and the ETag {etag}, unlike its listing at the \
-                 source"
+                "the copied parts ({offset} bytes, ETag {etag}) do not match the source's listing"
             )));
         }
         let complete = self
@@ -559,7 +559,7 @@ impl Copy<'_> {
         };
         if !starts_at_offset {
             return Err(Failure::Invalid(format!(
-                "the source has sent other bytes than those of part {number}"
+                "the source sent the wrong byte range for part {number}"
             )));
         }
         let (stored, md5) = self.transfer(response, length, put)?;
@@ -575,7 +575,7 @@ impl Copy<'_> {
 
 fn length_of(headers: &HeaderMap) -> Outcome<u64> {
     let length = header(headers, "content-length").and_then(|length| length.parse().ok());
-    length.ok_or_else(|| Failure::Invalid("the source has sent no Content-Length".to_owned()))
+    length.ok_or_else(|| Failure::Invalid("the source's response has no Content-Length".to_owned()))
 }
 
 fn version_id_of(headers: &HeaderMap) -> &str {

@@ -148,7 +148,7 @@ impl Bucket<'_> {
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
         if source.is_empty() && self.is_hidden(key)? {
             let reason =
-                "the source has it but does not list it, so Hamster's copy was left as it is";
+                "the source has this key but does not list it, so Hamster's copy was left as it is";
             attempt
                 .findings
                 .push((Severity::Differs, String::new(), reason.to_owned()));
@@ -174,7 +174,7 @@ impl Bucket<'_> {
                 Ok(Update::OtherBytes) => attempt.fail(
                     original,
                     format!(
-                        "Hamster's version {} has its time and size, but other bytes",
+                        "Hamster's version {} has the same time and size, but different content",
                         copy.id
                     ),
                 ),
@@ -188,7 +188,11 @@ impl Bucket<'_> {
             }
         }
         for version in gaps {
-            attempt.fail(version, "it cannot be inserted before the later versions in Hamster: delete those, and run the import again");
+            attempt.fail(
+                version,
+                "this version cannot be inserted before the later versions in Hamster: delete \
+                 them, then run the import again",
+            );
         }
         let mut newest = target.last().map(|version| version.id.clone());
         for version in new {
@@ -263,7 +267,7 @@ impl Bucket<'_> {
                 Err(failure) if failure.is_transient() => return Err(failure),
                 Err(failure) => attempt.fail(
                     version,
-                    format!("only Hamster has it, and cannot delete it: {failure}"),
+                    format!("cannot delete this version, which only Hamster has: {failure}"),
                 ),
             }
         }
@@ -331,7 +335,7 @@ impl Bucket<'_> {
             } = self.fetch_lock(client, version, "retention")?;
             if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
                 let until_ms = parse_iso8601_ms(until.as_bytes()).ok_or_else(|| {
-                    Failure::Invalid(format!("a retention ends at the invalid time \"{until}\""))
+                    Failure::Invalid(format!("invalid RetainUntilDate \"{until}\""))
                 })?;
                 attributes.retention = Some((mode, until_ms));
             }

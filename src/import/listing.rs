@@ -97,7 +97,7 @@ fn decode_key(text: String, is_encoded: bool) -> Outcome<String> {
     }
     decode_str(text.as_bytes(), Plus::Space)
         .map(String::from)
-        .map_err(|_| Failure::Invalid(format!("{text} is not UTF-8")))
+        .map_err(|_| Failure::Invalid(format!("the listed key {text} is not UTF-8")))
 }
 
 impl<'a> Lister<'a> {
@@ -156,9 +156,9 @@ impl<'a> Lister<'a> {
         let (_, xml) = self.client.call("GET", self.bucket, "", &query).fetch()?;
         self.add_page(&xml)?;
         match &self.next {
-            Some(next) if next.is_empty() || next == markers => {
-                Err(Failure::Invalid("a listing does not advance".to_owned()))
-            }
+            Some(next) if next.is_empty() || next == markers => Err(Failure::Invalid(
+                "a truncated listing has no new marker for its next page".to_owned(),
+            )),
             _ => Ok(()),
         }
     }

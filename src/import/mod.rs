@@ -81,7 +81,7 @@ impl Importer {
             match bucket.prepare().and_then(|()| bucket.import()) {
                 Err(why) if why.is_transient() => {
                     return Err(Error::failed(format!(
-                        "the import of {name} has stopped: {why}; run it again to resume"
+                        "the import of {name} has stopped ({why}): run it again to resume"
                     )));
                 }
                 Err(why) => bucket.report(

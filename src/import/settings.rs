@@ -73,7 +73,8 @@ impl Bucket<'_> {
             self.report(
                 Severity::Differs,
                 None,
-                "Hamster keeps the versions of all keys, also of those that the source excludes"
+                "Hamster keeps the versions of all keys, including keys that the source excludes \
+                 from versioning"
                     .to_owned(),
             );
         }
@@ -104,7 +105,8 @@ impl Bucket<'_> {
             }
             _ => {
                 return Err(Failure::Invalid(
-                    "--to must be a Hamster cluster whose nodes all have this version".to_owned(),
+                    "--to must be a Hamster cluster whose nodes all support `hamster import`"
+                        .to_owned(),
                 ));
             }
         }
@@ -178,7 +180,7 @@ impl Bucket<'_> {
                 .call("DELETE", self.name, "", &[(name, "")])
                 .fetch()
                 .map(|_| None),
-            None => Ok(Some("only Hamster has one; --delete removes it")),
+            None => Ok(Some("only Hamster has this setting; --delete removes it")),
         }
     }
 }

@@ -135,8 +135,8 @@ impl Job for KeySecrets {
         }
         if let Some(name) = unusable.first() {
             return Err(format!(
-                "cannot decrypt the secret of the access key {name} ({} in all), because the root \
-                 credential has changed: restart a node with the previous one in \
+                "cannot decrypt the secret of the access key {name} (keys affected: {}), because \
+                 the root credential has changed: restart a node with the previous credential in \
                  HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or run `hamster key \
                  rotate`",
                 unusable.len()
@@ -188,7 +188,8 @@ impl Job for IssuerKeys {
                     fetched.insert(source, jwks);
                 }
                 Err(why) => progress.fail(&format_args!(
-                    "the last keys of the issuer {} stay in use: {why}",
+                    "cannot refresh the keys of the issuer {}, so its previous keys stay in use: \
+                     {why}",
                     source.0
                 )),
             }

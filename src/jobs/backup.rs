@@ -182,7 +182,9 @@ fn create_draft(drives: &[PathBuf]) -> Result<(PathBuf, File)> {
                 .rposition(|(_, path)| path.starts_with(drive))
         });
     let drive = drive.ok_or_else(|| {
-        Error::failed("cannot back up the metadata: no working drive has room; free some space")
+        Error::failed(
+            "cannot back up the metadata, because no working drive has room: free some space",
+        )
     })?;
     // A drive that was unmounted must not be created again.
     let directory = drive.join(BACKUP_DIR);

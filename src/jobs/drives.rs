@@ -165,7 +165,10 @@ impl DriveKeeper {
             let drive = keeper.open(found).await?;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
-                format!("drive {number} was added, and is used once the cluster has recorded it: {error}")
+                format!(
+                    "drive {number} was added, but the cluster has not recorded it yet ({error}). \
+                     The node retries automatically"
+                )
             })?;
             match drive.disk().missing_cause() {
                 Some(cause) => {
@@ -221,7 +224,9 @@ impl DriveKeeper {
         };
         let outcome = metadata.commit(CommandKind::ReportDrives(report)).await?;
         if outcome != Outcome::Done {
-            return Err(format!("the record of the drives was refused: {outcome}").into());
+            return Err(
+                format!("the cluster refused this node's list of drives: {outcome}").into(),
+            );
         }
         self.state.unreported.take();
         Ok(())
@@ -311,7 +316,7 @@ impl DriveKeeper {
         });
         if self.with_absence(drive, |absence| absence.openings >= RETURNS_MAX) {
             return Err(
-                "it keeps going missing: replace it, or take it back with `hamster drive add`"
+                "it keeps going missing. Replace it, or take it back with `hamster drive add`"
                     .into(),
             );
         }

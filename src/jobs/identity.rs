@@ -90,7 +90,7 @@ impl IdentityUpdater {
             match key.map(|key: String| Ca::new(&state.certificate, &Zeroizing::new(key))) {
                 Ok(Ok(ca)) => return Some(ca),
                 Ok(Err(_)) => {
-                    tracing::warn!("{} sent a key that is not the new CA's", member.record.name)
+                    tracing::warn!("{} sent the wrong key for the new CA", member.record.name)
                 }
                 Err(error) => {
                     tracing::debug!(

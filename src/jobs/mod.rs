@@ -112,7 +112,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     let (sender, result) = flume::bounded(1);
     spawn_worker("job", async move || drop(sender.send(call())))?;
     let Ok(received) = timeout(limit, result.recv_async()).await else {
-        return Err(format!("there was no response within {} s", limit.as_secs()).into());
+        return Err(format!("the operation timed out after {} s", limit.as_secs()).into());
     };
     // The channel closes without a result only if the call has panicked.
     let result = received?;

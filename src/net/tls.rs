@@ -99,7 +99,7 @@ impl FileTls {
             if let Some(error) = &failure
                 && reported != failure
             {
-                tracing::warn!("cannot reload a certificate; keeping the old one: {error}");
+                tracing::warn!("cannot reload a certificate, so the old one stays in use: {error}");
             }
             reported = failure;
         }

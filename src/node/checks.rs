@@ -61,8 +61,8 @@ fn probe_io_uring() -> Result<()> {
 fn io_uring_error(error: &std::io::Error) -> Error {
     match error.kind() {
         ErrorKind::PermissionDenied => Error::refused(
-            "io_uring is forbidden here: set `sysctl kernel.io_uring_disabled=0`, in a container \
-             use a seccomp profile that allows io_uring",
+            "io_uring is forbidden here: set `sysctl kernel.io_uring_disabled=0` or, in a \
+             container, use a seccomp profile that allows io_uring",
         ),
         ErrorKind::Unsupported => Error::refused(
             "this kernel has no io_uring: run Linux 5.15 or newer, or allow io_uring in the \
@@ -70,7 +70,7 @@ fn io_uring_error(error: &std::io::Error) -> Error {
         ),
         ErrorKind::OutOfMemory => locked_memory_error(None),
         _ => Error::refused(format!(
-            "io_uring cannot be used: {error}; check the kernel and the sandbox"
+            "io_uring cannot be used ({error}): check the kernel and the sandbox"
         )),
     }
 }
@@ -101,8 +101,8 @@ fn locked_memory_error(sizes: Option<(u64, u64)>) -> Error {
         )
     });
     Error::refused(format!(
-        "too little locked memory{sizes}: raise it with `ulimit -l`, under systemd with \
-         LimitMEMLOCK=, or give fewer --cores"
+        "too little locked memory{sizes}: raise the limit with `ulimit -l` (LimitMEMLOCK= under \
+         systemd), or give fewer --cores"
     ))
 }
 
@@ -128,8 +128,8 @@ pub fn open_files() -> Result<u64> {
 fn enough_files(limit: Option<u64>) -> Result<u64> {
     match limit {
         Some(limit) if limit < FILES_MIN => Err(Error::refused(format!(
-            "only {limit} open files are allowed: raise it with `ulimit -n 65536`, under systemd \
-             with LimitNOFILE=65536"
+            "only {limit} open files are allowed: raise the limit with `ulimit -n 65536` \
+             (LimitNOFILE=65536 under systemd)"
         ))),
         limit => Ok(limit.unwrap_or(u64::MAX)),
     }
@@ -180,7 +180,7 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
                 "{address} is not an address of this machine: give another {flag}"
             )),
             _ => Error::refused(format!(
-                "cannot listen on {address}: {error}; give another {flag}"
+                "cannot listen on {address} ({error}): give another {flag}"
             )),
         }),
     }

@@ -300,7 +300,9 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
         }
     });
     spawned.map_err(|error| {
-        Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+        Error::refused(format!(
+            "cannot start a thread ({error}): check `ulimit -u`"
+        ))
     })?;
     Ok(closed)
 }
@@ -402,8 +404,8 @@ pub fn run(startup: Startup) -> Result<()> {
     });
     let executors = executors.map_err(|error| {
         Error::refused(format!(
-            "cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) \
-             and locked memory (`ulimit -l`)"
+            "cannot start the cores ({error}): check the limits on threads (`ulimit -u`, \
+             TasksMax=) and locked memory (`ulimit -l`)"
         ))
     })?;
     executors

@@ -238,7 +238,7 @@ impl<'a> Recovery<'a> {
         let owner = drives::owner(self.drives)?;
         if own.is_some() && owner.is_some() && own != owner {
             return Err(Error::usage(
-                "--drive names drives of another node than that of --data-dir",
+                "--drive and --data-dir belong to different nodes",
             ));
         }
         Ok(own.or(owner))
@@ -298,14 +298,17 @@ impl<'a> Recovery<'a> {
         .concat();
         let found = match backup::list(&places).pop() {
             Some((_, latest)) => {
-                format!("the latest on this node's drives is {}", latest.display())
+                format!(
+                    "the latest backup on this node's drives is {}",
+                    latest.display()
+                )
             }
-            None => "look in the directory `backups` of the drives of all nodes".to_owned(),
+            None => "look in `backups/` on the drives of every node".to_owned(),
         };
         Error::refused(format!(
-            "cannot recover from {}, because {cause}: if the cluster still has a quorum, run \
-             `hamster join --readmit`; otherwise use another member, or give a backup with \
-             --from; {found}",
+            "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
+             `hamster join --readmit`. Otherwise use another member, or give a backup with --from: \
+             {found}",
             self.data.path().display()
         ))
     }
@@ -315,7 +318,7 @@ impl<'a> Recovery<'a> {
         self.summary = summary;
         if self.identity.is_some() && self.node.cluster != backup.cluster {
             return Err(Error::refused(format!(
-                "{} is a backup of another cluster than this node's",
+                "{} is a backup of another cluster: check --from and --data-dir",
                 file.path.display()
             )));
         }
@@ -339,7 +342,7 @@ impl<'a> Recovery<'a> {
         };
         if name.is_some_and(|name| name != member.record.name) {
             return Err(Error::usage(format!(
-                "--node differs from the owner of the data, {}",
+                "the data belongs to the node {}: correct or omit --node",
                 member.record.name
             )));
         }

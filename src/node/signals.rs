@@ -32,7 +32,9 @@ fn start() -> Result<Latch> {
         }
     });
     spawned.map_err(|error| {
-        Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
+        Error::refused(format!(
+            "cannot start a thread ({error}): raise `ulimit -u`"
+        ))
     })?;
     Ok(shutdown)
 }

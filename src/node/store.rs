@@ -36,8 +36,8 @@ pub fn open(
     }
     if may_resync && let Err(damage) = &opened {
         tracing::error!(
-            "{damage}: this node gets the metadata from the other members again, and keeps its \
-             shards; the old files are in {REPLACED_DIR}/, which can be deleted once the node is \
+            "{damage}. This node keeps its shards and gets the metadata from the other members \
+             again. The old files are in {REPLACED_DIR}/, which can be deleted once the node is \
              ready"
         );
         request_resync(data.path(), StartHistory::Keep)?;
@@ -46,7 +46,7 @@ pub fn open(
     }
     let kv = opened.map_err(|damage| {
         Error::refused(format!(
-            "cannot open {}: {damage}: {RESTORE_ADVICE}",
+            "cannot open {} ({damage}): {RESTORE_ADVICE}",
             path.display()
         ))
     })?;
@@ -56,7 +56,7 @@ pub fn open(
     let kv = kv.on_damage(Arc::new(move |damage: &raft::Error| {
         if keys.identity().record.has_peers() {
             let restart = Error::failed(format!(
-                "{damage}: start this node again, and it gets the metadata from the other members"
+                "{damage}: start this node again to get the metadata from the other members"
             ));
             match request_resync(&data_dir, StartHistory::Keep) {
                 Ok(()) => fatal::exit(&restart),

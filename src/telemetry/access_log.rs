@@ -135,7 +135,9 @@ pub fn start(
     let (lines, queue) = flume::bounded(LINES_MAX);
     let thread = engine::io::spawn_thread("access-log", move || write_lines(&queue, sink))
         .map_err(|error| {
-            Error::refused(format!("cannot start a thread: {error}; raise `ulimit -u`"))
+            Error::refused(format!(
+                "cannot start a thread ({error}): raise `ulimit -u`"
+            ))
         })?;
     let logger = Logger {
         format: config.format,

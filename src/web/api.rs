@@ -52,9 +52,8 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
             "admin operation"
         );
         return Err(ApiError::denied(format!(
-            "{} needs the level {}, and this key has none: admin operations need the root \
-             credential, or an admin key or read-only admin key that has no policy and is not \
-             temporary",
+            "{} needs the level {}, but this key has none: use the root credential, or an admin \
+             key (full or read-only) that is not temporary and has no policy",
             row.name, row.level
         )));
     };

@@ -61,7 +61,7 @@ pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     match read {
         Ok(Ok(body)) => Ok(body),
         Ok(Err(error)) => Err(ApiError::invalid(format!(
-            "cannot read a body of at most 64 KiB: {error}"
+            "its body is unreadable or larger than 64 KiB ({error})"
         ))),
         Err(_) => Err(ApiError::invalid("its body did not arrive in time")),
     }

@@ -116,7 +116,9 @@ impl Gateway {
                 // The core holds the permit, so that a client cannot get it back by disconnecting.
                 let _permit = permit;
                 spawn(run(backend)).await.unwrap_or_else(|| {
-                    Err(ApiError::unavailable("the node is stopping: try another"))
+                    Err(ApiError::unavailable(
+                        "the node is stopping: try another node",
+                    ))
                 })
             })
         })

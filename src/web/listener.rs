@@ -120,7 +120,7 @@ async fn accept(
             let (task, _) = connections.remove(index);
             task.abort();
             if warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
-                tracing::warn!("the {name} port has too many connections, and closes the oldest");
+                tracing::warn!("the {name} port has too many connections; closing the oldest");
                 warned = Some(now());
             }
         }

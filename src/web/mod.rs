@@ -170,7 +170,7 @@ fn router(app: Arc<App>) -> Router {
             ApiError::new(
                 StatusCode::NOT_FOUND,
                 "NotFound",
-                "no such path: /api/openapi.json lists them",
+                "no such path: /api/openapi.json lists the valid paths",
             )
         })
 }

@@ -169,7 +169,7 @@ pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
     } = serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
     if !(1..=EXPIRES_SECONDS_MAX).contains(&seconds) {
         return Err(ApiError::invalid(
-            "a link lasts from one second to seven days",
+            "a link's lifetime must be between one second and seven days",
         ));
     }
     let endpoint: Endpoint = endpoint.parse().map_err(ApiError::invalid)?;

@@ -400,6 +400,6 @@ def test_a_frozen_node_does_not_look_healthy(browser, lab):
     with tab(browser, node, "single") as console:
         console.sign_in(node).sees("The cluster is healthy")
         node.process.send_signal(signal.SIGSTOP)
-        console.sees("The node does not respond")
+        console.sees("The node is not responding")
         expect(console.card("Health")).to_have_count(0)
         console.look("unreachable")

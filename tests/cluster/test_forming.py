@@ -88,14 +88,14 @@ def test_nothing_is_founded_until_all_peers_answer_with_the_same_secret(lab):
     second.extra_env["HAMSTER_CLUSTER_SECRET"] = SECRET[::-1]
     first.spawn()
     second.spawn()
-    first.wait_logged("differ in HAMSTER_CLUSTER_SECRET")
+    first.wait_logged("HAMSTER_CLUSTER_SECRET differs")
     assert second.stop() == 0 and not has_identity(first)
     second.extra_env["HAMSTER_CLUSTER_SECRET"] = SECRET
     second.start()
     stranger = lab.node(first=None, extra_env={"HAMSTER_CLUSTER_SECRET": SECRET[::-1]})
     stranger.joining = ["--peer", f"127.0.0.1:{first.cluster_port}"]
     stranger.spawn()
-    stranger.wait_logged("differ in HAMSTER_CLUSTER_SECRET")
+    stranger.wait_logged("HAMSTER_CLUSTER_SECRET differs")
     assert len(first.status()["members"]) == 2
     stranger.kill()
     stranger.extra_env["HAMSTER_CLUSTER_SECRET"] = "short"

@@ -281,7 +281,7 @@ def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
         node.kill()
         shutil.rmtree(node.data_dir)
     said = nodes[2].verb("recover", *nodes[2].drive_flags())[1]
-    latest = re.search(r"the latest on this node's drives is (\S+)", said)[1]
+    latest = re.search(r"the latest backup on this node's drives is (\S+)", said)[1]
     recover(nodes[2], "--from", latest, *nodes[2].drive_flags())
     for node in nodes[:2]:
         node.readmit(nodes[2], *node.drive_flags())

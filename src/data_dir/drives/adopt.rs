@@ -28,7 +28,7 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
         let first_owner = owner.get_or_insert_with(|| marker.node.clone());
         if *first_owner != marker.node {
             return Err(Error::usage(format!(
-                "{} belongs to another node than the other drives",
+                "{} and the other drives belong to different nodes",
                 path.display()
             )));
         }

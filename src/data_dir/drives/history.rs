@@ -62,7 +62,7 @@ impl HistoryKeeper {
     pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
         let file = data_dir.join(HISTORY_FILE);
         let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
-            tracing::warn!("the counts of the drives' faults begin again at 0: {error}");
+            tracing::warn!("cannot load the drives' fault counts, so they restart at 0: {error}");
             HistoryRecord::default()
         });
         for drive in drives.all() {
@@ -77,7 +77,9 @@ impl HistoryKeeper {
             drop(running);
         });
         spawned.map_err(|error| {
-            Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+            Error::refused(format!(
+                "cannot start a thread ({error}): check `ulimit -u`"
+            ))
         })?;
         Ok(HistoryKeeper { stop, stopped })
     }
@@ -88,9 +90,7 @@ impl Drop for HistoryKeeper {
         if self.stop.send(()).is_ok()
             && self.stopped.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout)
         {
-            tracing::warn!(
-                "cannot save the counts of the drives' faults: the disk does not respond"
-            );
+            tracing::warn!("cannot save the drives' fault counts: the disk does not respond");
         }
     }
 }
@@ -107,7 +107,7 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
                 Ok(()) => saved = current,
                 Err(_) if was_failing => {}
                 Err(error) => {
-                    tracing::warn!("cannot save the counts of the drives' faults: {error}")
+                    tracing::warn!("cannot save the drives' fault counts: {error}")
                 }
             }
             was_failing = result.is_err();

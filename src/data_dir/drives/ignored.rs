@@ -41,13 +41,13 @@ impl fmt::Display for IgnoredFlag {
                 write!(out, "--drive {path} is not used: {cause}")
             }
             IgnoredFlag::RemovedDataDir => out.write_str(
-                "the data directory is not used as a drive: that drive was removed; leave out its \
-                 flag",
+                "the data directory is not used as a drive, because that drive was removed: leave \
+                 out its --drive flag",
             ),
             IgnoredFlag::ReplacesDrive(number) => write!(
                 out,
-                "--replaces-drive {number} has no effect: no --drive names a directory that may \
-                 replace that drive; leave out the flag, or run `hamster drive replace`"
+                "--replaces-drive {number} has no effect, because no --drive names a possible \
+                 replacement: leave out the flag, or run `hamster drive replace`"
             ),
         }
     }

@@ -348,8 +348,8 @@ impl Matcher<'_> {
             .find(|number| **number > self.matching.record.last_number)
         {
             return Err(Error::usage(format!(
-                "--replaces-drive {number}: this node has no such drive; `hamster status` lists \
-                 the drives"
+                "--replaces-drive {number}: this node has no such drive (`hamster status` lists \
+                 the drives)"
             )));
         }
         self.check_replacements(others)?;
@@ -371,7 +371,7 @@ impl Matcher<'_> {
             .any(|place| parent == Some(place));
         if *finding == Finding::Absent && !may_create {
             return Err(Error::usage(format!(
-                "the drive {path} does not exist: check the path, and that its disk is mounted; \
+                "the drive {path} does not exist: check the path and that the disk is mounted, \
                  then create the directory"
             )));
         }
@@ -413,37 +413,37 @@ impl Matcher<'_> {
             }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
             (_, Some(at)) if self.is_removed(at) => format!(
-                "drive {} was removed from there; leave out its flag, or for a new disk run \
-                 `hamster drive add {path}`",
+                "drive {} was removed from there. Leave out its flag, or run `hamster drive add \
+                 {path}` if this is a new disk",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.is_live(at) && self.drives()[at].had_replace_flag => format!(
-                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
- `hamster drive replace {} {path}` (a --replaces-drive may have been left in, and does \
- not count)",
+                "its directory is empty or absent. Mount the drive, or run `hamster drive replace \
+                 {} {path}` if this is a new disk (--replaces-drive is ignored, because it may be \
+                 left over from an earlier start)",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
-                "its directory is empty or absent, and is not written because another --drive may \
-                 be its replacement: leave out its flag, or if the new disk is here, run `hamster \
-                 drive replace {} {path}`",
+                "its directory is empty or absent, and another --drive may be its replacement. \
+                 Leave out its flag, or run `hamster drive replace {} {path}` if the new disk is \
+                 here",
                 self.drives()[at].number
             ),
             (_, Some(at)) if self.drives()[at].is_retired => {
                 format!(
-                    "its directory is empty or absent, and another drive replaces it: leave out \
-                     its flag, or for a new disk run `hamster drive add {path}`"
+                    "its directory is empty or absent, and another drive replaces it. Leave out \
+                     its flag, or run `hamster drive add {path}` if this is a new disk"
                 )
             }
             (_, Some(at)) => format!(
-                "its directory is empty or absent: mount the drive, or if this is a new disk, run \
-                 `hamster drive replace {0} {path}`, or restart with --replaces-drive {0}",
+                "its directory is empty or absent. Mount the drive. If this is a new disk, run \
+                 `hamster drive replace {0} {path}` or restart with --replaces-drive {0}",
                 self.drives()[at].number
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
-                    "its drive has moved to another path; change the flag, or for a new disk run \
-                     `hamster drive add {path}`"
+                    "its drive has moved to another path. Change the flag, or run `hamster drive \
+                     add {path}` if this is a new disk"
                 )
             }
             (_, None) => return None,
@@ -531,8 +531,8 @@ impl Matcher<'_> {
 /// Says why a drive that was removed is not used.
 pub fn removed_cause(number: u32) -> String {
     format!(
-        "it holds a drive {number} that was removed or never taken into use; leave out its flag, \
-         or empty it to use it as a new drive"
+        "it holds drive {number}, which was removed or never used. Leave out its flag, or empty \
+         the directory to use it as a new drive"
     )
 }
 

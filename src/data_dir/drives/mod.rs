@@ -303,7 +303,8 @@ impl DataDir {
         let (given, _) = self.given_paths(options.paths)?;
         let [path] = &given[..] else {
             return Err(Error::usage(
-                "the data directory becomes a drive only by a restart with a --drive that names it",
+                "cannot add the data directory as a drive while the node runs: restart with a \
+                 --drive that names it",
             ));
         };
         if let Some(known) = old
@@ -311,8 +312,9 @@ impl DataDir {
             .find(|known| overlap(Path::new(path), Path::new(&known.path)))
         {
             return Err(Error::usage(format!(
-                "{path} is, contains or lies in drive {}, which is in use: if that drive has only \
-                 just gone missing, try again; if it hangs, mount the new disk at another path",
+                "{path} overlaps the directory of drive {}, which is in use. If that drive has \
+                 only just gone missing, try again. If it hangs, mount the new disk at another \
+                 path",
                 known.number
             )));
         }
@@ -600,8 +602,7 @@ impl DataDir {
                 .any(|other: &String| overlap(&path, Path::new(other)))
             {
                 return Err(Error::usage(format!(
-                    "--drive {text} is, contains or lies in another --drive: give separate \
-                     directories"
+                    "--drive {text} overlaps another --drive: give separate directories"
                 )));
             } else {
                 given.push(text.to_owned());
@@ -628,7 +629,7 @@ impl Drives {
             .filter(|numbers| numbers.len() > 1)
             .map(|numbers| {
                 format!(
-                    "the drives {} share a file system, and one failure takes them all",
+                    "the drives {} share a file system, so they would fail together",
                     numbers.join(", ")
                 )
             })
@@ -666,9 +667,9 @@ fn device_of(path: &Path) -> Option<u64> {
 
 fn unclaimed_cause(path: &Path) -> String {
     format!(
-        "this data directory was restored without it; unless this is a test of a backup, stop the \
-         node and give --drive {} to `hamster join --readmit`, or to `hamster recover` if the \
-         other members have no quorum",
+        "this data directory was restored without the drive. Unless you are testing a backup, \
+         stop the node and give --drive {} to `hamster join --readmit` (or to `hamster recover` if \
+         the other members have no quorum)",
         path.display()
     )
 }

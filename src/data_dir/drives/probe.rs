@@ -92,7 +92,7 @@ pub fn for_each<T: Send + 'static>(
                 Ok(result) => result,
                 Err(_) => Err(format!("it did not respond within {}s", TIMEOUT.as_secs())),
             },
-            Err(error) => Err(format!("no thread can be started for it: {error}")),
+            Err(error) => Err(format!("cannot start a thread to examine it ({error})")),
         });
     }
     results
@@ -111,7 +111,7 @@ pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
     with_deadline(path, |path| {
         query_file_system(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
-                "it does not exist: check the path, and that its disk is mounted".to_owned()
+                "it does not exist. Check the path and that the disk is mounted".to_owned()
             }
             _ => error.to_string(),
         })

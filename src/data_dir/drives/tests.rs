@@ -338,7 +338,7 @@ fn a_drive_that_was_taken_back_has_its_path_again() {
     machine.data.reinstate_drive(2).unwrap();
     machine.removed = vec![3];
     machine.remount("b", "replacement");
-    assert!(machine.causes("a b").contains("mount the drive"));
+    assert!(machine.causes("a b").contains("Mount the drive"));
     assert_eq!(machine.start("a b 2"), "1a 2b? !", "the flag was left in");
     assert!(machine.add("b").is_err());
     assert_eq!(machine.files("b"), 0);
@@ -375,7 +375,7 @@ fn a_flag_that_was_left_in_never_formats_the_path_of_its_drive() {
     machine.data.reinstate_drive(2).unwrap();
     machine.remount("b", "unmounted");
     assert_eq!(machine.start("a b c 2"), "1a 2b? 3c !");
-    assert!(machine.causes("a b c 2").contains("left in"));
+    assert!(machine.causes("a b c 2").contains("left over"));
     assert_eq!(machine.files("b"), 0);
 }
 

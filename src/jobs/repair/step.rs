@@ -172,14 +172,14 @@ impl Repairer {
                 .is_some_and(|own| is_almost_full(&own, size))
         {
             return Err(format!(
-                "{to} is almost full: lower its node's capacity with `hamster tune`"
+                "{to} is almost full. Lower its node's capacity with `hamster tune`"
             )
             .into());
         }
         if !self.has_room(to, size) {
             return Err(format!(
-                "{to} has no room for its {size} bytes, and no other drive may take them: add \
-                 one, or delete objects"
+                "{to} has no room for the shard ({size} bytes), and no other drive may take it. \
+                 Add a drive or delete objects"
             )
             .into());
         }

@@ -109,7 +109,7 @@ impl JobProgress {
         state.stats.last_error = Some((error.to_string(), unix_ms()));
         let job = state.stats.name;
         drop(state);
-        tracing::warn!(job, %error, "a background job failed, and will try again");
+        tracing::warn!(job, %error, "a background job failed and will be retried");
     }
 
     /// Returns a snapshot.

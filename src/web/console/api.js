@@ -10,7 +10,7 @@ const unreachable = () =>
   failure(
     0,
     "Unreachable",
-    "The node does not respond. It may be stopped or frozen, or the network is down.",
+    "The node is not responding. It may be stopped or frozen, or the network is down.",
   );
 
 function endSession(reason) {
@@ -168,7 +168,7 @@ export function put(parameters, blob, headers, signal, onProgress) {
       else reject(errorOf(request.status, request.responseText));
     };
     request.onerror = () => {
-      const message = "The upload was cut off. The node may have refused it, or does not respond.";
+      const message = "The upload was cut off. The node may have refused it or stopped responding.";
       reject(failure(0, "Unreachable", message));
     };
     request.onabort = () => reject(signal.reason);

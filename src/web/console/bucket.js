@@ -90,12 +90,12 @@ async function versioning({ bucket }, reload) {
       ? [
           "Suspended",
           "Suspend versioning",
-          "Existing versions stay. New writes replace each other.",
+          "Existing versions are kept. New writes to the same key overwrite each other.",
         ]
       : [
           "Enabled",
           "Enable versioning",
-          "Every write and delete keeps the earlier version. Later it can be suspended, but not turned off.",
+          "Every write and delete keeps the earlier version. Versioning can be suspended later, but not turned off.",
         ];
   const submit = () =>
     s3("PUT", { bucket, versioning: "" }, xml("VersioningConfiguration", xml("Status", next)));
@@ -329,7 +329,7 @@ function remove(bucket) {
   };
   return dialog(
     "Delete the bucket?",
-    h("p", "Only a bucket without objects and versions can be deleted."),
+    h("p", "Only a bucket with no objects or versions can be deleted."),
     { action: "Delete", danger: true, submit },
   );
 }

@@ -117,7 +117,7 @@ async function list() {
     isPartial &&
       notice(
         "plain",
-        "This key may not list all buckets. These are named in its permissions. ",
+        "This key may not list all buckets. Only those named in its permissions are shown. ",
         button("Open another", openByName, "small"),
       ),
     h(

@@ -61,7 +61,7 @@ function prediction(report) {
     report.faulty_links > 0 &&
       notice(
         "warn",
-        `The nodes at the ends of ${counted(report.faulty_links, "faulty link")} may fail to read more objects than this says.`,
+        `The nodes at the ends of ${counted(report.faulty_links, "faulty link")} may be unable to read additional objects.`,
       ),
     h(
       "small",

@@ -39,12 +39,12 @@ const permissionFields = (key = { read: [], write: [] }) => [
   ),
   checkbox(
     "admin",
-    "Admin: it may use every bucket and, without a policy, manage keys and operate the cluster",
+    "Admin: can use every bucket. Without a policy, can also manage keys and the cluster",
     key.admin,
   ),
   checkbox(
     "read_only_admin",
-    "Read-only admin: it may see the cluster and the keys, and change nothing",
+    "Read-only admin: can view the cluster and the keys, but not change them",
     key.read_only_admin,
   ),
   h(
@@ -54,7 +54,7 @@ const permissionFields = (key = { read: [], write: [] }) => [
     field(
       "Policy in AWS's JSON",
       editor("policy", key.policy ?? ""),
-      "It adds to the permissions above, or denies some.",
+      "A policy can extend or restrict the permissions above.",
     ),
   ),
 ];

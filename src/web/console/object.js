@@ -58,7 +58,7 @@ async function share({ bucket, key, versionId }) {
         type: "url",
         value: localStorage.getItem("endpoint") ?? guess,
       }),
-      "The URL at which recipients of the link can reach it.",
+      "The URL at which recipients of the link can reach the S3 port.",
     ),
   ];
   const submit = async ({ seconds, endpoint }) => {

@@ -23,7 +23,7 @@ export const TONES = { OK: "ok", WARN: "warn", ERROR: "error" };
 const VERDICTS = {
   OK: "The cluster is healthy",
   WARN: "The cluster needs attention",
-  ERROR: "Requests fail, or data is at risk",
+  ERROR: "Requests are failing, or data is at risk",
 };
 const STATES = {
   healthy: "ok",

@@ -73,7 +73,7 @@ async function mayReplace(object) {
     !exists ||
     dialog(
       "Replace the object?",
-      h("p", name(object.key), " exists. Unless the bucket keeps versions, its content is lost."),
+      h("p", name(object.key), " exists. Unless the bucket keeps versions, it will be lost."),
       { action: "Replace", danger: true },
     )
   );
