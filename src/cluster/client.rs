@@ -26,8 +26,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// `limit` is the time that the node may spend on the request.
 ///
 /// # Errors
-/// `Error::Refused` if the node cannot be asked or cannot answer now; `Error::Usage` if the request is invalid or names
-/// nothing; `Error::Failed` if the node refuses it.
+/// `Error::Refused` if the node cannot be asked or cannot answer now; `Error::Usage` if the request
+/// is invalid or its target does not exist; `Error::Failed` if the node refuses it.
 pub fn call_at<M: Message + Default>(
     identity: &Identity,
     address: SocketAddr,
@@ -41,7 +41,7 @@ pub fn call_at<M: Message + Default>(
         node: identity.record.node.clone(),
         purpose: PURPOSE_CONTROL,
         lineage: identity.record.lineage,
-        user: user(),
+        user: describe_user(),
         ..Hello::default()
     };
     let socket = dial(address).map_err(|error| cannot_connect(address, error))?;
@@ -83,7 +83,7 @@ fn call_failed(address: SocketAddr, error: io::Error) -> Error {
 }
 
 /// Describes the user of this process.
-fn user() -> String {
+fn describe_user() -> String {
     let name = ["SUDO_USER", "USER"]
         .into_iter()
         .find_map(|variable| std::env::var(variable).ok());
@@ -123,8 +123,8 @@ impl Socket {
         })
     }
 
-    /// Sets another deadline.
-    pub(super) fn within(self, limit: Duration) -> Socket {
+    /// Moves the deadline to `limit` from now.
+    pub(super) fn with_time_limit(self, limit: Duration) -> Socket {
         Socket {
             deadline: now() + limit,
             ..self
@@ -137,12 +137,12 @@ impl Socket {
     }
 
     fn apply_deadline(&self) -> io::Result<&TcpStream> {
-        let left = self.deadline - now();
-        if left.is_zero() {
+        let time_left = self.deadline - now();
+        if time_left.is_zero() {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        self.tcp.set_read_timeout(Some(left))?;
-        self.tcp.set_write_timeout(Some(left))?;
+        self.tcp.set_read_timeout(Some(time_left))?;
+        self.tcp.set_write_timeout(Some(time_left))?;
         Ok(&self.tcp)
     }
 }
@@ -164,7 +164,9 @@ impl Write for Socket {
 }
 
 /// A TLS connection to an authenticated node.
-pub struct Connection(StreamOwned<ClientConnection, Socket>);
+pub struct Connection {
+    stream: StreamOwned<ClientConnection, Socket>,
+}
 
 impl Connection {
     /// Performs the handshake with a node.
@@ -178,12 +180,14 @@ impl Connection {
         while session.is_handshaking() {
             session.complete_io(&mut socket)?;
         }
-        Ok(Connection(StreamOwned::new(session, socket)))
+        Ok(Connection {
+            stream: StreamOwned::new(session, socket),
+        })
     }
 
     /// Returns the public key in the node's certificate.
     pub fn peer_key(&self) -> Vec<u8> {
-        self.0
+        self.stream
             .conn
             .peer_certificates()
             .and_then(|chain| public_key(chain.first()?))
@@ -192,14 +196,14 @@ impl Connection {
 
     /// Gives the node `limit` to handle the next request, in addition to the usual timeout.
     pub fn extend_deadline(&mut self, limit: Duration) {
-        self.0.sock.deadline = now() + RESPONSE_TIMEOUT + limit;
+        self.stream.sock.deadline = now() + RESPONSE_TIMEOUT + limit;
     }
 
     /// Sends an encoded request and returns the response of kind `expected`.
     pub fn call<M: Message + Default>(&mut self, request: &[u8], expected: u16) -> io::Result<M> {
-        self.0.write_all(request)?;
-        self.0.flush()?;
-        let (kind, body) = receive(&mut self.0, REPLY_BYTES_MAX)?;
+        self.stream.write_all(request)?;
+        self.stream.flush()?;
+        let (kind, body) = receive(&mut self.stream, REPLY_BYTES_MAX)?;
         decode_reply(kind, &body, expected)
     }
 }
@@ -223,12 +227,12 @@ pub fn answers(identity: &Identity, address: &str, node: NodeId) -> bool {
     let Ok(socket) = dial(address) else {
         return false;
     };
-    Connection::new(socket.within(CONNECT_TIMEOUT), config, node).is_ok()
+    Connection::new(socket.with_time_limit(CONNECT_TIMEOUT), config, node).is_ok()
 }
 
 /// Returns the public key of the node that answers at `address`, whatever its certificate.
 pub fn key_at(address: &str) -> Option<Vec<u8>> {
-    let socket = dial(address).ok()?.within(CONNECT_TIMEOUT);
+    let socket = dial(address).ok()?.with_time_limit(CONNECT_TIMEOUT);
     let config = tls::discovering_client().ok()?;
     let connection = Connection::new(socket, config, NodeId::default()).ok()?;
     Some(connection.peer_key())

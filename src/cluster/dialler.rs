@@ -93,12 +93,14 @@ impl Dialler {
                     member.name
                 )));
             }
-            let own = Hello {
+            let own_hello = Hello {
                 purpose,
                 last_seen,
                 ..self.hello.clone()
             };
-            stream.write_all(&encode(RpcKind::Hello, &own)).await?;
+            stream
+                .write_all(&encode(RpcKind::Hello, &own_hello))
+                .await?;
             let (kind, body) = wire::receive(&mut stream, CALL_BYTES_MAX).await?;
             let hello: Hello = decode_reply(kind, &body, RpcKind::Hello as u16)?;
             // Simulated TLS verifies nothing, so there only the hello identifies the peer.

@@ -1,8 +1,9 @@
 //! Asks a node whether it belongs to a cluster, and for a join token if it does. A shared secret authenticates both sides.
 //!
 //! The caller has no certificate and cannot verify the node's. So each side sends an HMAC-SHA-256 of its message, the
-//! caller's nonce and the public key with which the node has completed the TLS handshake. A party in between has another key,
-//! and cannot pass the messages on. It could try to guess the secret offline, so the secret must be long and random.
+//! caller's nonce and the public key with which the node has completed the TLS handshake. A man in
+//! the middle has another key, and cannot pass the messages on. It could try to guess the secret
+//! offline, so the secret must be long and random.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +19,7 @@ use super::{ErrorCode, RpcError, RpcKind, RpcResult, encode, tls};
 use crate::error::{Error, Result};
 use crate::identity::{Identity, Token};
 
-/// The shortest secret, bytes.
+/// The minimum length of the secret, in bytes.
 const SECRET_BYTES_MIN: usize = 32;
 /// The lifetime of a token, which the caller uses at once.
 const TOKEN_TTL: Duration = Duration::from_secs(300);
@@ -88,12 +89,12 @@ pub(super) struct NodeState {
     pub token: Option<String>,
     /// From a node that holds no data and is not joining: the first of its peers, which it expects to found the cluster.
     #[prost(string, optional, tag = "2")]
-    pub awaits: Option<String>,
+    pub expected_founder: Option<String>,
 }
 
 /// Asks the node at an address. Returns its public key and its state. Blocks.
 pub(super) fn ask(address: &str, secret: &ClusterSecret) -> io::Result<(Vec<u8>, NodeState)> {
-    let socket = dial(address)?.within(EXCHANGE_TIMEOUT);
+    let socket = dial(address)?.with_time_limit(EXCHANGE_TIMEOUT);
     let mut connection = Connection::new(socket, tls::discovering_client()?, NodeId::default())?;
     let key = connection.peer_key();
     let nonce = engine::io::random_u128().to_le_bytes().to_vec();
@@ -163,7 +164,7 @@ pub(super) fn answer_as_member(
     answer(request, secret, identity, |address| {
         Ok(NodeState {
             token: Some(Token::issue(identity, address, TOKEN_TTL)?),
-            awaits: None,
+            expected_founder: None,
         })
     })
 }

@@ -47,22 +47,24 @@ type Answer = std::result::Result<(bool, NodeState), String>;
 enum Decision {
     /// Join with one of these tokens.
     Join(Vec<String>),
+    /// Found a new cluster.
     Found,
-    /// Wait, for what this text describes.
+    /// Wait. The text says what for.
     Wait(String),
 }
 
 fn decide(peers: &[String], answers: &[Answer]) -> Decision {
     let tokens: Vec<String> = answers
         .iter()
-        .filter_map(|answer| answer.as_ref().ok()?.1.token.clone())
+        .filter_map(|answer| answer.as_ref().ok())
+        .filter_map(|(_, state)| state.token.clone())
         .collect();
     if !tokens.is_empty() {
         return Decision::Join(tokens);
     }
     let mut obstacles = Vec::new();
     for (peer, answer) in peers.iter().zip(answers) {
-        match answer.as_ref().map(|(_, state)| &state.awaits) {
+        match answer.as_ref().map(|(_, state)| &state.expected_founder) {
             Err(cause) => obstacles.push(format!("{peer} ({cause})")),
             Ok(None) => obstacles.push(format!(
                 "{peer} (it is joining, or has the drives of an earlier cluster: see `hamster \
@@ -88,7 +90,7 @@ fn decide(peers: &[String], answers: &[Answer]) -> Decision {
 /// Answers the questions of the other nodes while this node has no identity.
 struct Responder {
     secret: ClusterSecret,
-    /// Serves only for the TLS handshake.
+    /// A throwaway identity, used only for the TLS handshake.
     identity: Identity,
     first: String,
     /// Cleared while the node joins, and if it has drives with data.
@@ -120,17 +122,17 @@ impl Responder {
         let session = ServerConnection::new(tls::server(&self.identity).map_err(io::Error::other)?);
         let mut stream = StreamOwned::new(
             session.map_err(io::Error::other)?,
-            Socket::new(tcp)?.within(EXCHANGE_TIMEOUT),
+            Socket::new(tcp)?.with_time_limit(EXCHANGE_TIMEOUT),
         );
         let (kind, request) = receive(&mut stream, CALL_BYTES_MAX)?;
-        let awaits = self
+        let expected_founder = self
             .is_empty
             .load(Ordering::Acquire)
             .then(|| self.first.clone());
         let reply = if kind == RpcKind::Discover as u16 {
             let state = NodeState {
                 token: None,
-                awaits,
+                expected_founder,
             };
             discovery::answer(&request, &self.secret, &self.identity, |_| Ok(state))
         } else {
@@ -156,12 +158,12 @@ impl Responder {
                 })
                 .collect()
         });
-        Ok(distinct(replies, &own_key))
+        Ok(reject_duplicate_nodes(replies, &own_key))
     }
 }
 
 /// Counts each node once. Wildcard DNS or a relay can lead several addresses to one node, which must not speak for the others.
-fn distinct(
+fn reject_duplicate_nodes(
     replies: Vec<std::result::Result<(Vec<u8>, NodeState), String>>,
     own_key: &[u8],
 ) -> Vec<Answer> {
@@ -193,8 +195,8 @@ pub fn form(
     replaces: Replaces<'_>,
     is_cancelled: impl Fn() -> bool,
 ) -> Result<bool> {
-    let owner = drives::owner(paths)?;
-    if owner.is_none() {
+    let drive_owner = drives::owner(paths)?;
+    if drive_owner.is_none() {
         identity::refuse_used(data.path())?;
     }
     let anonymous = NodeRecord {
@@ -205,11 +207,11 @@ pub fn form(
         secret: secret.clone(),
         identity: Ca::generate(anonymous.cluster_id())?.enrol(anonymous)?,
         first: peers[0].clone(),
-        is_empty: AtomicBool::new(owner.is_none()),
+        is_empty: AtomicBool::new(drive_owner.is_none()),
         is_stopped: AtomicBool::new(false),
     });
-    let listening = listen(&responder, record.listen_address())?;
-    let mut logged = String::new();
+    let listener_thread = listen(&responder, record.listen_address())?;
+    let mut last_logged = String::new();
     let formed = loop {
         if is_cancelled() {
             break Ok(false);
@@ -223,13 +225,13 @@ pub fn form(
             )));
         }
         let answers = responder.ask(peers)?;
-        let own = answers
+        let own_index = answers
             .iter()
             .position(|answer| matches!(answer, Ok((true, _))));
-        if let Some(own) = own
+        if let Some(own_index) = own_index
             && record.advertise.is_empty()
         {
-            record.advertise.clone_from(&peers[own]);
+            record.advertise.clone_from(&peers[own_index]);
         }
         let mut pause = ROUND_INTERVAL;
         let waits_for = match decide(peers, &answers) {
@@ -239,7 +241,7 @@ pub fn form(
                 break identity::init(data, &record).map(|_| true);
             }
             Decision::Wait(waits_for) => waits_for,
-            Decision::Join(_) if owner.is_some() => readmission_advice(data, &record, paths),
+            Decision::Join(_) if drive_owner.is_some() => readmission_advice(data, &record, paths),
             Decision::Join(tokens) => {
                 responder.is_empty.store(false, Ordering::Release);
                 let token = &tokens[random_u128() as usize % tokens.len()];
@@ -251,24 +253,24 @@ pub fn form(
                 format!("its admission: {error}")
             }
         };
-        if waits_for != logged {
+        if waits_for != last_logged {
             tracing::info!("this node belongs to no cluster yet, and waits for {waits_for}");
-            logged = waits_for;
+            last_logged = waits_for;
         }
-        // The threads of a round unpark this one when they end.
+        // Park in a loop, because the threads of a round unpark this thread when they end.
         let began = now();
         while began.elapsed() < pause && !is_cancelled() {
             park_timeout(ACCEPT_INTERVAL);
         }
     };
     responder.is_stopped.store(true, Ordering::Release);
-    listening
+    listener_thread
         .join()
         .map_err(|_| Error::failed("the thread that answers the peers has failed"))?;
     formed
 }
 
-/// Says what a node waits for that has a member's drives, but no identity.
+/// Returns the advice for a node that has a member's drives but no identity.
 fn readmission_advice(data: &DataDir, record: &NodeRecord, paths: &[PathBuf]) -> String {
     let directory = data.path().display();
     let mut flags = format!("--data-dir {directory} --listen {}", record.listen);
@@ -305,9 +307,9 @@ mod tests {
     #[test]
     fn only_the_first_peer_founds_and_only_if_all_peers_are_empty() {
         let peers = ["a", "b", "c"].map(str::to_owned);
-        let state = |token: Option<&str>, awaits: Option<&str>| NodeState {
+        let state = |token: Option<&str>, expected_founder: Option<&str>| NodeState {
             token: token.map(str::to_owned),
-            awaits: awaits.map(str::to_owned),
+            expected_founder: expected_founder.map(str::to_owned),
         };
         let empty = |is_own| Ok((is_own, state(None, Some("a"))));
         let at_first = |last: Answer| decide(&peers, &[empty(true), empty(false), last]);
@@ -327,7 +329,7 @@ mod tests {
             decide(&peers, &[empty(false), empty(true), empty(false)]),
             Decision::Wait(_)
         ));
-        let aliases = distinct(vec![Ok((vec![1], state(None, Some("a")))); 3], &[1]);
+        let aliases = reject_duplicate_nodes(vec![Ok((vec![1], state(None, Some("a")))); 3], &[1]);
         assert!(
             matches!(decide(&peers, &aliases), Decision::Wait(why) if why.contains("the same node"))
         );

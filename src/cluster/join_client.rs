@@ -56,11 +56,11 @@ pub enum Replaces<'a> {
 /// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.
 pub fn join(
     data: &DataDir,
-    text: &str,
+    token_text: &str,
     record: &NodeRecord,
     replaces: Replaces<'_>,
 ) -> Result<NodeRecord> {
-    let token = Token::parse(text)?;
+    let token = Token::parse(token_text)?;
     let applicant = Applicant::new(
         data,
         &NodeRecord {
@@ -69,13 +69,13 @@ pub fn join(
         },
     )?;
     // The first request is never forced, so that a loss is stated before it happens.
-    let mut call = request(&applicant, text)?;
-    let mut stated = None;
+    let mut call = request(&applicant, token_text)?;
+    let mut reported_loss = None;
     if let Replaces::Member { node, .. } = replaces {
         call.replaces = Some(node.to_owned());
     }
     call.needs_unused_address = matches!(replaces, Replaces::FormerSelf { .. });
-    let mut name_taken = None;
+    let mut name_taken_error = None;
     let joined = loop {
         let error = match send(&token, &call, record)? {
             Ok(joined) => break joined,
@@ -86,19 +86,19 @@ pub fn join(
                 if call.replaces.is_none() =>
             {
                 call.replaces = Some(id.to_string());
-                name_taken = Some(error);
+                name_taken_error = Some(error);
             }
             // The id is left over from an earlier replacement. Report the first refusal, which
             // names the current id.
             (Some(ErrorCode::NotFound), Replaces::FormerSelf { .. }) => {
-                return Err(refused(&token, &name_taken.unwrap_or(error)));
+                return Err(refused(&token, &name_taken_error.unwrap_or(error)));
             }
             (
                 Some(ErrorCode::DataLoss),
                 Replaces::Member { force: true, .. } | Replaces::FormerSelf { force: true, .. },
             ) if !call.force => {
                 note(format_args!("{error}; continuing because of --force"));
-                stated = Some(error.to_string());
+                reported_loss = Some(error.to_string());
                 call.force = true;
             }
             (Some(ErrorCode::DataLoss), _) => {
@@ -108,11 +108,11 @@ pub fn join(
             _ => return Err(refused(&token, &error)),
         }
     };
-    if let (Some(_), Some(id)) = (name_taken, call.replaces) {
+    if let (Some(_), Some(id)) = (name_taken_error, call.replaces) {
         tracing::warn!("this node has no data, and has replaced the member {id}");
     }
     if let Some(loss) = &joined.loss
-        && joined.loss != stated
+        && joined.loss != reported_loss
     {
         note(format_args!(
             "the data loss differs from the earlier estimate: {loss}"
@@ -129,12 +129,12 @@ pub fn join(
 /// The error names the next step. The directory is changed only after the cluster has agreed.
 pub fn readmit(
     data: &DataDir,
-    text: &str,
+    token_text: &str,
     record: &NodeRecord,
     drives: &[PathBuf],
     position: Option<Position>,
 ) -> Result<NodeRecord> {
-    let token = Token::parse(text)?;
+    let token = Token::parse(token_text)?;
     if !record.cluster.is_empty() && record.cluster != token.cluster {
         return Err(Error::refused(
             "the token belongs to another cluster: check the token and --data-dir",
@@ -160,21 +160,21 @@ pub fn readmit(
         log_index: end.index,
         fork,
         recoveries,
-        ..request(&applicant, text)?
+        ..request(&applicant, token_text)?
     };
     let joined = send(&token, &call, record)?.map_err(|error| refused(&token, &error))?;
-    let own = joined
+    let own_member = joined
         .members
         .get(&joined.number)
         .cloned()
         .unwrap_or_default();
     // The old log must be gone before the node has the certificate and the lineage to connect.
     replaced::request_resync(data.path(), StartHistory::Discard)?;
-    data.adopt_drives(&own, drives)?;
-    applicant.record.node_name = own.name;
-    applicant.record.host = own.host;
-    applicant.record.zone = own.zone;
-    applicant.record.capacity_bytes = own.capacity_bytes;
+    data.adopt_drives(&own_member, drives)?;
+    applicant.record.node_name = own_member.name;
+    applicant.record.host = own_member.host;
+    applicant.record.zone = own_member.zone;
+    applicant.record.capacity_bytes = own_member.capacity_bytes;
     finish(applicant, joined)
 }
 
@@ -190,7 +190,8 @@ fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     })
 }
 
-/// Sends a request. The inner error is that of the call.
+/// Sends a join request. The outer error is a failure to connect; the inner error is a failed or
+/// refused call.
 fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Joined>> {
     let mut connection = connect(token, record)?;
     let request = encode(

@@ -128,7 +128,7 @@ pub struct Candidate {
     pub zone: String,
     /// Its capacity.
     pub capacity_bytes: u64,
-    /// It is a member already.
+    /// Whether the node is already a member and asks to be readmitted.
     pub readmit: bool,
     /// The latest generation that its binary supports.
     pub generation: u32,
@@ -136,7 +136,7 @@ pub struct Candidate {
     pub former_position: Option<Position>,
     /// No operator has chosen the member that it replaces.
     pub is_unattended: bool,
-    /// No member that it does not replace may have its address.
+    /// Whether to refuse the node if its address belongs to a member that it does not replace.
     pub needs_unused_address: bool,
 }
 
@@ -176,7 +176,8 @@ pub(super) async fn admit(request: &[u8], server: &Server<impl Handler>) -> RpcR
         );
     };
     let admission = admission?;
-    // A rotation waits for the new member from now on, and may have advanced until then.
+    // Read the identity again: a CA rotation may have advanced before the member was committed.
+    // From now on, the rotation waits for the new member.
     let identity = server.keys.identity();
     let ca = issuer(&identity)?;
     Ok(Joined {

@@ -66,11 +66,11 @@ pub struct Position {
     pub end: LogEntry,
     /// The recovery at which its history diverged from that of the other survivors.
     pub fork: Option<Fork>,
-    /// Its latest recoveries, oldest first, without those before generation 8.
+    /// The copy's latest recoveries, oldest first. Recoveries before generation 8 are not listed.
     pub recoveries: Vec<RecoveryRecord>,
 }
 
-/// What a recovered cluster lacks of a former member's copy.
+/// The writes in a former member's copy that a recovered cluster does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lack {
     /// Nothing.
@@ -115,40 +115,46 @@ impl Position {
     }
 
     /// Compares this copy with a cluster that has been through these `recoveries`, and whose own fork has kept the entries up to
-    /// `kept`. Returns what the cluster lacks, and the entry from which it was recovered when the two histories parted.
+    /// `last_kept`. Returns what the cluster lacks, and the entry from which it was recovered when
+    /// the two histories parted.
     pub fn compare_with_cluster(
         &self,
-        kept: LogEntry,
+        last_kept: LogEntry,
         recoveries: &[RecoveryRecord],
     ) -> (Lack, LogEntry) {
-        let Some(shared) = self.recoveries.iter().rfind(|own| recoveries.contains(own)) else {
-            return (self.compare_with_recovery(kept), kept);
+        let Some(shared_recovery) = self
+            .recoveries
+            .iter()
+            .rfind(|recovery| recoveries.contains(recovery))
+        else {
+            return (self.compare_with_recovery(last_kept), last_kept);
         };
-        let Some(kept) = next_fork(recoveries, shared) else {
+        let Some(last_kept) = next_fork(recoveries, shared_recovery) else {
             // The cluster has continued the history that the copy was in.
-            let lack = next_fork(&self.recoveries, shared)
+            let lack = next_fork(&self.recoveries, shared_recovery)
                 .map_or(Lack::Nothing, Lack::WritesSinceRecovery);
-            return (lack, LogEntry::kept_by(shared));
+            return (lack, LogEntry::kept_by(shared_recovery));
         };
-        let lack = match next_fork(&self.recoveries, shared) {
-            Some(own) if own > kept => Lack::BetterRecovery(own),
-            Some(own) => Lack::WritesSinceRecovery(own),
-            None if self.end > kept => Lack::LaterWrites,
+        let lack = match next_fork(&self.recoveries, shared_recovery) {
+            Some(own_fork) if own_fork > last_kept => Lack::BetterRecovery(own_fork),
+            Some(own_fork) => Lack::WritesSinceRecovery(own_fork),
+            None if self.end > last_kept => Lack::LaterWrites,
             None => Lack::Nothing,
         };
-        (lack, kept)
+        (lack, last_kept)
     }
 
-    /// Compares this copy with a cluster whose recovery has kept the entries up to `kept`, if they share no known recovery.
-    fn compare_with_recovery(&self, kept: LogEntry) -> Lack {
+    /// Compares this copy with a cluster whose recovery has kept the entries up to `last_kept`, if
+    /// they share no known recovery.
+    fn compare_with_recovery(&self, last_kept: LogEntry) -> Lack {
         match self.fork {
-            Some(fork) if fork.kept > kept && fork.is_confirmed => Lack::LaterWrites,
-            Some(fork) if fork.kept > kept => Lack::BetterRecovery(fork.kept),
+            Some(fork) if fork.kept > last_kept && fork.is_confirmed => Lack::LaterWrites,
+            Some(fork) if fork.kept > last_kept => Lack::BetterRecovery(fork.kept),
             // Every entry after a fork has a higher term, so a cluster that has kept no such term has none of them.
-            Some(fork) if !fork.is_confirmed || kept.term == fork.kept.term => {
+            Some(fork) if !fork.is_confirmed || last_kept.term == fork.kept.term => {
                 Lack::WritesSinceRecovery(fork.kept)
             }
-            _ if self.end > kept => Lack::LaterWrites,
+            _ if self.end > last_kept => Lack::LaterWrites,
             _ => Lack::Nothing,
         }
     }

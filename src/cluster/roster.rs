@@ -43,7 +43,7 @@ impl Roster {
         if self
             .0
             .get(&number)
-            .is_none_or(|known| known.state() != MemberState::Removed)
+            .is_none_or(|current| current.state() != MemberState::Removed)
         {
             self.0.insert(number, record.clone());
         }

@@ -100,20 +100,20 @@ impl<H: Handler> Server<H> {
             };
             let reply =
                 reply.inspect_err(|error| tracing::warn!("refused a request to join: {error}"));
-            return finish(&mut stream, reply).await;
+            return reply_and_close(&mut stream, reply).await;
         }
         let hello = match self.check_hello(&stream, kind, &body) {
             Ok(hello) => hello,
-            Err(error) => return finish(&mut stream, Err(error)).await,
+            Err(error) => return reply_and_close(&mut stream, Err(error)).await,
         };
         // A data link waits for the member's Raft link, and must not hold a slot that the Raft link needs.
         drop(slot);
         let key = tls::peer_key(&stream);
         let reply = match self.authorize(&hello, &key).await {
             Ok(reply) => reply,
-            Err(error) => return finish(&mut stream, Err(error)).await,
+            Err(error) => return reply_and_close(&mut stream, Err(error)).await,
         };
-        let own = Hello {
+        let own_hello = Hello {
             cluster: self.record.cluster.clone(),
             node: self.record.node.clone(),
             purpose: hello.purpose,
@@ -122,19 +122,19 @@ impl<H: Handler> Server<H> {
             number: self.record.number().into(),
             ..reply
         };
-        if own.duplicate {
-            return finish(&mut stream, Ok(encode(RpcKind::Hello, &own))).await;
+        if own_hello.duplicate {
+            return reply_and_close(&mut stream, Ok(encode(RpcKind::Hello, &own_hello))).await;
         }
         with_timeout(
             EXCHANGE_TIMEOUT,
-            stream.write_all(&encode(RpcKind::Hello, &own)),
+            stream.write_all(&encode(RpcKind::Hello, &own_hello)),
         )
         .await?;
         if hello.purpose != PURPOSE_CONTROL {
             self.handler.adopt(hello, stream);
             return Ok(());
         }
-        let caller = describe(&hello, &stream, &self.handler.members());
+        let caller = describe_caller(&hello, &stream, &self.handler.members());
         loop {
             let (kind, body) =
                 with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
@@ -149,7 +149,7 @@ impl<H: Handler> Server<H> {
             };
             match reply {
                 Ok(reply) => with_timeout(EXCHANGE_TIMEOUT, stream.write_all(&reply)).await?,
-                error => return finish(&mut stream, error).await,
+                error => return reply_and_close(&mut stream, error).await,
             }
         }
     }
@@ -199,7 +199,7 @@ impl<H: Handler> Server<H> {
 }
 
 /// Describes a caller: the user that it claims to be, the member whose certificate it has, and its address.
-fn describe(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
+fn describe_caller(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
     let member = members
         .members
         .values()
@@ -223,13 +223,13 @@ fn describe(hello: &Hello, stream: &Stream, members: &MemberList) -> String {
 }
 
 /// Sends the last response of a connection, and closes it.
-async fn finish(stream: &mut Stream, reply: RpcResult<Vec<u8>>) -> io::Result<()> {
+async fn reply_and_close(stream: &mut Stream, reply: RpcResult<Vec<u8>>) -> io::Result<()> {
     let reply = reply.unwrap_or_else(|error| encode(RpcKind::Error, &error));
-    let sent = async {
+    let send_and_close = async {
         stream.write_all(&reply).await?;
         stream.close().await
     };
-    with_timeout(EXCHANGE_TIMEOUT, sent).await
+    with_timeout(EXCHANGE_TIMEOUT, send_and_close).await
 }
 
 /// Awaits a future, or fails with [`io::ErrorKind::TimedOut`] after `limit`.

@@ -26,8 +26,8 @@ impl CpuList {
 impl fmt::Display for CpuList {
     /// Uses Linux's list format: `0-3,8`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, run) in self.0.chunk_by(|one, next| one + 1 == *next).enumerate() {
-            let comma = if at > 0 { "," } else { "" };
+        for (index, run) in self.0.chunk_by(|cpu, next| cpu + 1 == *next).enumerate() {
+            let comma = if index > 0 { "," } else { "" };
             match run {
                 [first, .., last] => write!(f, "{comma}{first}-{last}")?,
                 [only] => write!(f, "{comma}{only}")?,

@@ -17,7 +17,7 @@ pub const ACCESS_KEY_ID: &str = "HAMSTER_ACCESS_KEY_ID";
 /// The variable that holds the secret. With the suffix `_FILE`, it names a file that holds the secret.
 pub const SECRET_ACCESS_KEY: &str = "HAMSTER_SECRET_ACCESS_KEY";
 /// The variables of the previous credential, which a node also accepts during a credential rotation.
-const OLD: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
+const OLD_VARIABLES: [&str; 2] = ["HAMSTER_OLD_ACCESS_KEY_ID", "HAMSTER_OLD_SECRET_ACCESS_KEY"];
 const QUICKSTART_FILE: &str = "quickstart.env";
 
 /// An access key and its secret.
@@ -95,14 +95,14 @@ pub fn accepted(
     root: Credentials,
     variable: impl Fn(&str) -> Option<String>,
 ) -> Result<Vec<Credentials>> {
-    let old = read_pair(&variable, OLD)?;
+    let old = read_pair(&variable, OLD_VARIABLES)?;
     if old
         .as_ref()
         .is_some_and(|old| old.access_key_id == root.access_key_id)
     {
         return Err(Error::usage(format!(
             "{ACCESS_KEY_ID} equals {}: give the new credential a new access key id",
-            OLD[0]
+            OLD_VARIABLES[0]
         )));
     }
     Ok([root].into_iter().chain(old).collect())

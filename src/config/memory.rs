@@ -33,54 +33,60 @@ pub struct MemoryPlan {
 }
 
 impl MemoryPlan {
-    /// Divides `given` bytes, or else the default, which takes at most half of the `machine`'s bytes if that suffices.
+    /// Divides the `requested` bytes, or else the default budget. The default is capped at half of
+    /// `machine_bytes`, but is never below the minimum that the cores need.
     ///
     /// # Errors
-    /// `given` or the machine has too little for this many cores, or `given` is more than the machine has.
-    pub fn new(given: Option<u64>, cores: u16, machine: Option<u64>) -> Result<MemoryPlan> {
+    /// `requested` or the machine has too little for this many cores, or `requested` is more than
+    /// the machine has.
+    pub fn new(
+        requested: Option<u64>,
+        cores: u16,
+        machine_bytes: Option<u64>,
+    ) -> Result<MemoryPlan> {
         let cores = u64::from(cores);
-        let machine = machine.unwrap_or(u64::MAX);
-        let least = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
-        let total = match given {
-            Some(given) if given < least => {
+        let machine_bytes = machine_bytes.unwrap_or(u64::MAX);
+        let min_bytes = OVERHEAD_BYTES + METADATA_MIN_BYTES + cores * CoreMemory::MIN_BYTES as u64;
+        let total = match requested {
+            Some(requested) if requested < min_bytes => {
                 return Err(Error::usage(format!(
                     "--memory {} is too little with --cores {cores}: give at least {}MiB, or use \
                      fewer cores",
-                    if given < MIB {
-                        format!("{given} (bytes)")
+                    if requested < MIB {
+                        format!("{requested} (bytes)")
                     } else {
-                        format!("{}MiB", given / MIB)
+                        format!("{}MiB", requested / MIB)
                     },
-                    least.div_ceil(MIB)
+                    min_bytes.div_ceil(MIB)
                 )));
             }
-            Some(given) if given > machine => {
+            Some(requested) if requested > machine_bytes => {
                 return Err(Error::usage(format!(
                     "--memory {}MiB exceeds the {}MiB of this machine or container: give less",
-                    given / MIB,
-                    machine / MIB
+                    requested / MIB,
+                    machine_bytes / MIB
                 )));
             }
-            Some(given) => given,
-            None if least > machine => {
+            Some(requested) => requested,
+            None if min_bytes > machine_bytes => {
                 return Err(Error::refused(format!(
                     "with --cores {cores} this node needs {}MiB of memory, but this machine or \
                      container has {}MiB: give it more, or use fewer cores",
-                    least.div_ceil(MIB),
-                    machine / MIB
+                    min_bytes.div_ceil(MIB),
+                    machine_bytes / MIB
                 )));
             }
             None => ((cores + 1) * DEFAULT_BYTES_PER_CORE)
-                .min(machine / 2)
-                .max(least),
+                .min(machine_bytes / 2)
+                .max(min_bytes),
         };
-        if total > machine / 3 * 2 {
+        if total > machine_bytes / 3 * 2 {
             tracing::warn!(
                 "buffers and caches may take {} of the {} MiB of this machine or container, which \
                  leaves little for the index and for connections: give it more memory, or lower \
                  --memory or --cores",
                 total / MIB,
-                machine / MIB
+                machine_bytes / MIB
             );
         }
         let available = total - OVERHEAD_BYTES;

@@ -252,9 +252,12 @@ pub fn check_health(path: &str, over_bucket: bool) -> Result<HealthPath> {
 pub fn check_ports<'a>(ports: impl Iterator<Item = (&'a str, SocketAddr)>) -> Result<()> {
     let mut seen: Vec<(&str, SocketAddr)> = Vec::new();
     for (flag, address) in ports.filter(|(_, address)| address.port() != 0) {
-        if let Some((other, _)) = seen.iter().find(|(_, taken)| *taken == address) {
+        if let Some((other_flag, _)) = seen
+            .iter()
+            .find(|(_, used_address)| *used_address == address)
+        {
             return Err(Error::usage(format!(
-                "{other} and {flag} both use {address}: give them different addresses"
+                "{other_flag} and {flag} both use {address}: give them different addresses"
             )));
         }
         seen.push((flag, address));

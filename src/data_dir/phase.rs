@@ -19,8 +19,8 @@ use crate::error::Result;
 const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
 const RESYNCING: &str = "resync";
-/// It is outside `identity/`, so that a restored identity cannot create a second group. It holds its
-/// own file identity, so that a copy of the directory cannot either.
+/// This marker is outside `identity/`, so that a restored identity cannot create a second group. It
+/// holds its own file identity, so that a copy of the directory cannot either.
 const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`StartHistory::Keep`].
@@ -35,7 +35,7 @@ pub enum Phase {
     Founding,
     /// The next start moves the log and the store to `replaced/`.
     ResyncRequested(StartHistory),
-    /// They have moved, and the node gets the metadata from the leader again.
+    /// The log and the store have moved, and the node gets the metadata from the leader again.
     Resyncing,
     /// `recover` has begun and not finished. The node must not start.
     Recovering,

@@ -17,17 +17,17 @@ use crate::error::{Error, Result, note};
 pub(super) struct Owner {
     uid: u32,
     gid: u32,
-    /// The file that shows it.
+    /// The file from which the owner was read.
     path: PathBuf,
 }
 
 impl Owner {
     /// Returns the owner of a file; `None` if it cannot be examined, which its first use then reports.
     pub(super) fn of(path: &Path) -> Option<Owner> {
-        let found = path.metadata().ok()?;
+        let metadata = path.metadata().ok()?;
         Some(Owner {
-            uid: found.uid(),
-            gid: found.gid(),
+            uid: metadata.uid(),
+            gid: metadata.gid(),
             path: path.to_owned(),
         })
     }
@@ -55,7 +55,7 @@ fn other_user(data_dir: &Path, drive_paths: &[PathBuf]) -> Option<Owner> {
 /// Checks that this process is not root, or that the node with this data directory and these drives belongs to root.
 ///
 /// # Errors
-/// It belongs to another user.
+/// This process is root, and the node belongs to another user.
 pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     let Some(Owner { uid, path, .. }) = other_user(data_dir, drive_paths) else {
         return Ok(());
@@ -70,7 +70,8 @@ pub fn refuse_root(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
 
 /// If this process is root and the node belongs to another user, becomes that user for good.
 ///
-/// It changes only the calling thread and those that it starts later. Open the files that only root may read before.
+/// The change affects only the calling thread and threads that it starts later. Open any file that
+/// only root may read before calling this.
 ///
 /// # Errors
 /// The system refuses the change, a missing data directory cannot be created, or the data directory belongs to root.
@@ -110,7 +111,8 @@ pub fn become_owner(data_dir: &Path, drive_paths: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Says so if root is about to create the data directory in a directory of another user, who may be meant to run the node.
+/// Prints a note if root is about to create the data directory in a directory of another user, who
+/// may be meant to run the node.
 fn note_new_directory_of_root(data_dir: &Path) {
     if !geteuid().is_root() || data_dir.exists() {
         return;

@@ -24,6 +24,13 @@ pub struct Applicant<'a> {
     pub record: NodeRecord,
 }
 
+/// Which node id to use if an earlier attempt to join has stored a different id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IdChoice {
+    ReuseEarlier,
+    KeepGiven,
+}
+
 impl<'a> Applicant<'a> {
     /// Prepares a node to join the cluster that `record` names. Reuses the id and key of an earlier attempt to join
     /// that cluster.
@@ -32,23 +39,27 @@ impl<'a> Applicant<'a> {
     /// The data directory already holds a node.
     pub fn new(data: &'a DataDir, record: &NodeRecord) -> Result<Applicant<'a>> {
         refuse_used(data.path())?;
-        Applicant::resume(data, complete_record(record), true)
+        Applicant::resume(data, complete_record(record), IdChoice::ReuseEarlier)
     }
 
     /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost.
     pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
         if !super::exists(data.path()) {
-            return Applicant::resume(data, record, false);
+            return Applicant::resume(data, record, IdChoice::KeepGiven);
         }
         let key = super::load(data.path())?.node_key;
         Ok(Applicant { data, key, record })
     }
 
-    fn resume(data: &'a DataDir, mut record: NodeRecord, reuses_id: bool) -> Result<Applicant<'a>> {
+    fn resume(
+        data: &'a DataDir,
+        mut record: NodeRecord,
+        id_choice: IdChoice,
+    ) -> Result<Applicant<'a>> {
         let directory = joining_dir(data.path());
         if let Ok((earlier, key)) = read(&directory)
             && earlier.cluster == record.cluster
-            && (reuses_id || earlier.node == record.node)
+            && (id_choice == IdChoice::ReuseEarlier || earlier.node == record.node)
         {
             record.node = earlier.node;
             return Ok(Applicant { data, key, record });

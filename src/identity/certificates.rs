@@ -136,8 +136,8 @@ impl Identity {
 
 /// Verifies an Ed25519 signature.
 pub fn verify(key: &[u8], message: &[u8], signature: &[u8]) -> bool {
-    let known = provider().signature_verification_algorithms.mapping;
-    let ed25519 = known
+    let schemes = provider().signature_verification_algorithms.mapping;
+    let ed25519 = schemes
         .iter()
         .find(|(scheme, _)| *scheme == SignatureScheme::ED25519);
     ed25519.is_some_and(|(_, algorithms)| {
@@ -245,7 +245,7 @@ fn ca_params(cluster: ClusterId, key: &KeyPair) -> CertificateParams {
         hex::encode(&key.public_key_raw()[..4])
     );
     params.distinguished_name.push(DnType::CommonName, name);
-    // It may sign end-entity certificates and no intermediate CAs.
+    // The CA may sign end-entity certificates, but no intermediate CAs.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     set_validity(&mut params);

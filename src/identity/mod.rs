@@ -155,7 +155,7 @@ impl NodeRecord {
     ) -> BTreeMap<u32, MemberRecord> {
         let mut roster = BTreeMap::new();
         for Member { number, record } in members {
-            let kept = MemberRecord {
+            let entry = MemberRecord {
                 node_id: record.node_id,
                 name: record.name.clone(),
                 address: record.address.clone(),
@@ -164,7 +164,7 @@ impl NodeRecord {
                 is_detached: record.is_detached,
                 ..MemberRecord::default()
             };
-            roster.insert(u32::from(*number), kept);
+            roster.insert(u32::from(*number), entry);
         }
         roster
     }

@@ -27,29 +27,33 @@ impl Identity {
         }
     }
 
-    /// Returns this identity once it has completed a phase of the rotation to `new`. The node's key stays the same.
-    pub fn after(&self, phase: CaPhase, new: &Ca) -> Result<Identity> {
-        let others = self
+    /// Returns this identity once it has completed a phase of the rotation to `new_ca`. The node's
+    /// key stays the same.
+    pub fn after(&self, phase: CaPhase, new_ca: &Ca) -> Result<Identity> {
+        let old_certificates = self
             .trusted()
-            .filter(|certificate| *certificate != new.certificate);
+            .filter(|certificate| *certificate != new_ca.certificate);
         if phase <= CaPhase::Trust {
             // Keep only the CA that issued this node's certificate. Any other is from an abandoned
             // round.
-            let ca_certificate = others.take(1).chain([&new.certificate[..]]).collect();
+            let ca_certificate = old_certificates
+                .take(1)
+                .chain([&new_ca.certificate[..]])
+                .collect();
             return Ok(Identity {
                 ca_certificate,
-                ..self.with_next(new)
+                ..self.with_next(new_ca)
             });
         }
-        let mut ca_certificate = new.certificate.clone();
+        let mut ca_certificate = new_ca.certificate.clone();
         if phase == CaPhase::Reissue {
             // Other members may still have certificates from the old CA.
-            ca_certificate.extend(others);
+            ca_certificate.extend(old_certificates);
         }
         Ok(Identity {
             ca_certificate,
-            node_certificate: new.certify(self.record.node_id(), &self.key_pair()?)?,
-            ca: Some(new.clone()),
+            node_certificate: new_ca.certify(self.record.node_id(), &self.key_pair()?)?,
+            ca: Some(new_ca.clone()),
             next_ca_key: None,
             ..self.clone()
         })

@@ -165,11 +165,11 @@ impl StoredFiles<'_> {
     /// Reads a file; `None` if it is absent.
     fn read_optional(&self, name: &str, secrecy: Secrecy) -> Result<Option<Zeroizing<Vec<u8>>>> {
         if let Some(contents) = &self.updated {
-            let found = contents
+            let entry = contents
                 .files()
                 .into_iter()
                 .find(|(file, bytes)| *file == name && !bytes.is_empty());
-            return Ok(found.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
+            return Ok(entry.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
         }
         let path = self.directory.join(name);
         // A file in a directory that this user may not search is not missing.

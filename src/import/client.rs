@@ -182,7 +182,7 @@ impl Call<'_> {
         self
     }
 
-    /// Allows the time for transferring so many bytes.
+    /// Extends the request's time limit to allow for a transfer of `bytes`.
     pub fn transferring(self, bytes: u64) -> Self {
         Call { bytes, ..self }
     }
@@ -215,7 +215,8 @@ impl Call<'_> {
     /// Like [`Call::fetch`], but ignores the body of the response.
     pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
         retry(Failure::is_transient, || {
-            Ok(self.send()?.into_parts().0.headers)
+            let (head, _) = self.send()?.into_parts();
+            Ok(head.headers)
         })
     }
 
@@ -226,10 +227,13 @@ impl Call<'_> {
             .into_with_config()
             .limit(DOCUMENT_BYTES_MAX)
             .read_to_string();
-        Ok((head.headers, text.map_err(|error| self.broken(&error))?))
+        Ok((
+            head.headers,
+            text.map_err(|error| self.transport_failure(&error))?,
+        ))
     }
 
-    fn broken(&self, error: &dyn fmt::Display) -> Failure {
+    fn transport_failure(&self, error: &dyn fmt::Display) -> Failure {
         Failure::Transport(format!(
             "a {} at {} failed: {error}",
             self.method, self.client.endpoint
@@ -272,7 +276,9 @@ impl Call<'_> {
             .configure_request(request)
             .timeout_global(Some(limit))
             .build();
-        let response = agent.run(request).map_err(|error| self.broken(&error))?;
+        let response = agent
+            .run(request)
+            .map_err(|error| self.transport_failure(&error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);

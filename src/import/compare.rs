@@ -1,6 +1,6 @@
 //! Pairs the versions of a key at the source with their copies in Hamster. Does no I/O.
 //!
-//! A copy has another id than its original, but the same time, size and kind.
+//! A copy has a different id from its original, but the same time, size and kind.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,19 +13,28 @@ pub struct Comparison<'a> {
     pub pairs: Vec<(&'a Version, &'a Version)>,
     /// The source's versions after the last one that has a copy, oldest first.
     pub new: Vec<&'a Version>,
-    /// Its earlier versions without a copy. A history can only be appended to.
+    /// The source's earlier versions without a copy. A history can only be appended to.
     pub gaps: Vec<&'a Version>,
     /// The versions that only Hamster has.
     pub extra: Vec<&'a Version>,
 }
 
-fn identity(version: &Version) -> (u64, u64, bool, bool) {
-    (
-        version.modified_ms,
-        version.size,
-        version.is_marker,
-        version.id == NULL,
-    )
+/// The properties that a version shares with its copy.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct MatchKey {
+    modified_ms: u64,
+    size: u64,
+    is_marker: bool,
+    is_null: bool,
+}
+
+fn match_key(version: &Version) -> MatchKey {
+    MatchKey {
+        modified_ms: version.modified_ms,
+        size: version.size,
+        is_marker: version.is_marker,
+        is_null: version.id == NULL,
+    }
 }
 
 /// Compares two histories, each oldest first.
@@ -33,14 +42,14 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
     let mut unpaired: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
     for (index, version) in source.iter().enumerate() {
         unpaired
-            .entry(identity(version))
+            .entry(match_key(version))
             .or_default()
             .push_back(index);
     }
     let mut comparison = Comparison::default();
     let mut has_copy = vec![false; source.len()];
     for copy in target {
-        let original = unpaired.get_mut(&identity(copy)).and_then(|candidates| {
+        let original = unpaired.get_mut(&match_key(copy)).and_then(|candidates| {
             // The ETag tells versions of the same second apart, but does not survive every copy.
             let same_etag = candidates
                 .iter()
@@ -55,17 +64,17 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
             None => comparison.extra.push(copy),
         }
     }
-    let end = has_copy
+    let first_new = has_copy
         .iter()
-        .rposition(|has| *has)
+        .rposition(|is_copied| *is_copied)
         .map_or(0, |last| last + 1);
-    comparison.gaps = source[..end]
+    comparison.gaps = source[..first_new]
         .iter()
         .zip(has_copy)
-        .filter(|(_, has)| !has)
+        .filter(|(_, is_copied)| !is_copied)
         .map(|(version, _)| version)
         .collect();
-    comparison.new = source[end..].iter().collect();
+    comparison.new = source[first_new..].iter().collect();
     comparison
 }
 

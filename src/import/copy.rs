@@ -46,7 +46,8 @@ const STORAGE_CLASSES: [&str; 6] = [
 /// The size of the parts of an object whose own parts are unknown, bytes. 10,000 of them hold 10 TB.
 const PART_BYTES: u64 = 1 << 30;
 const ENCRYPTION: &str = "x-amz-server-side-encryption";
-/// From this size on, in bytes, Hamster can refuse a body before it is sent, so that its reason is not lost in a broken pipe.
+/// Bodies of at least this many bytes use `Expect: 100-continue`, so that the reason for a refusal
+/// is not lost in a broken pipe.
 const EXPECT_BYTES: u64 = 256 << 10;
 
 /// Splits an ETag into its digest and its number of parts.
@@ -75,22 +76,22 @@ pub(super) fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
 struct Transfer<'a, R> {
     body: R,
     md5: Md5,
-    left: u64,
+    bytes_left: u64,
     importer: &'a Importer,
 }
 
 impl<R: Read> Read for Transfer<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let count = self.body.read(into)?;
-        let is_too_long = count as u64 > self.left;
-        let is_too_short = count == 0 && self.left > 0 && !into.is_empty();
+        let is_too_long = count as u64 > self.bytes_left;
+        let is_too_short = count == 0 && self.bytes_left > 0 && !into.is_empty();
         if is_too_long || is_too_short {
             return Err(io::Error::other(
                 "the body's length differs from the source's Content-Length",
             ));
         }
         self.md5.update(&into[..count]);
-        self.left -= count as u64;
+        self.bytes_left -= count as u64;
         self.importer.send(Event::Sent(count as u64));
         Ok(count)
     }
@@ -149,13 +150,21 @@ fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> St
     hex::encode(&Md5::digest(encoded)[..7])
 }
 
-/// The copy of one version.
-struct Copy<'a> {
+/// The job of copying one version.
+struct VersionCopy<'a> {
     bucket: &'a Bucket<'a>,
     key: &'a str,
     version: &'a Version,
     /// The value of [`IMPORT_HEADER`] in the request that commits.
     import: String,
+}
+
+/// The result of copying a version.
+struct CopyResult {
+    source_headers: HeaderMap,
+    target_headers: HeaderMap,
+    /// The ETag of the copy.
+    etag: String,
 }
 
 impl Bucket<'_> {
@@ -176,15 +185,15 @@ impl Bucket<'_> {
             if version.id == NULL { "&null" } else { "" }
         );
         if version.is_marker {
-            let marked = self
+            let response = self
                 .importer
                 .target
                 .call("DELETE", self.name, key, &[])
                 .headers([(IMPORT_HEADER, import)])
                 .send()?;
-            return Ok(version_id_of(marked.headers()).to_owned());
+            return Ok(version_id_of(response.headers()).to_owned());
         }
-        let copy = Copy {
+        let copy = VersionCopy {
             bucket: self,
             key,
             version,
@@ -192,10 +201,14 @@ impl Bucket<'_> {
         };
         let mut notes = Vec::new();
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
-        let (original, stored, etag) = if parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX {
-            copy.in_parts(parts, &mut notes)?
+        let CopyResult {
+            source_headers,
+            target_headers,
+            etag,
+        } = if parts.is_some() || version.size > OBJECT_PUT_BYTES_MAX {
+            copy.copy_multipart(parts, &mut notes)?
         } else {
-            copy.at_once(&mut notes)?
+            copy.copy_with_put(&mut notes)?
         };
         if etag != version.etag {
             notes.push(format!("its ETag changes from {} to {etag}", version.etag));
@@ -205,8 +218,8 @@ impl Bucket<'_> {
                 .into_iter()
                 .map(|note| (Severity::Differs, version.id.clone(), note)),
         );
-        if original.contains_key(ENCRYPTION)
-            && !stored.contains_key(ENCRYPTION)
+        if source_headers.contains_key(ENCRYPTION)
+            && !target_headers.contains_key(ENCRYPTION)
             && !self.has_reported_encryption.swap(true, Ordering::Relaxed)
         {
             self.report(
@@ -217,18 +230,18 @@ impl Bucket<'_> {
                     .to_owned(),
             );
         }
-        Ok(version_id_of(&stored).to_owned())
+        Ok(version_id_of(&target_headers).to_owned())
     }
 
     /// Returns the key and id of the open uploads that imports have begun, of one key or of all.
-    fn uploads(&self, only: Option<&str>) -> Outcome<Vec<Upload>> {
-        let mut found = Vec::new();
+    fn uploads(&self, only_key: Option<&str>) -> Outcome<Vec<Upload>> {
+        let mut uploads = Vec::new();
         let mut last = Upload::default();
         loop {
             let query = [
                 ("uploads", ""),
                 ("encoding-type", "url"),
-                ("prefix", only.unwrap_or("")),
+                ("prefix", only_key.unwrap_or("")),
                 ("key-marker", &last.key),
                 ("upload-id-marker", &last.upload_id),
             ];
@@ -239,12 +252,12 @@ impl Bucket<'_> {
                 let key = decode_str(key.as_bytes(), Plus::Space)
                     .map_err(|error| Failure::Invalid(error.to_string()))?
                     .into_owned();
-                if only.is_some_and(|only| only != key) {
-                    return Ok(found);
+                if only_key.is_some_and(|only_key| only_key != key) {
+                    return Ok(uploads);
                 }
                 let is_from_import = upload_id.get(16..18) == Some("ff");
                 if is_from_import {
-                    found.push(Upload {
+                    uploads.push(Upload {
                         key: key.clone(),
                         upload_id: upload_id.clone(),
                     });
@@ -252,7 +265,7 @@ impl Bucket<'_> {
                 last = Upload { key, upload_id };
             }
             if !page.is_truncated {
-                return Ok(found);
+                return Ok(uploads);
             }
         }
     }
@@ -278,7 +291,7 @@ impl Bucket<'_> {
     }
 }
 
-impl Copy<'_> {
+impl VersionCopy<'_> {
     fn source(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
         let call = self.bucket.call_version(
             &self.bucket.importer.source,
@@ -299,13 +312,13 @@ impl Copy<'_> {
     }
 
     /// Returns the headers that give a new object the metadata, tags and lock of the original.
-    fn describe(
+    fn headers_for_copy(
         &self,
-        original: &HeaderMap,
+        source_headers: &HeaderMap,
         notes: &mut Vec<String>,
     ) -> Outcome<Vec<(String, String)>> {
         let mut headers = Vec::new();
-        for (name, value) in original
+        for (name, value) in source_headers
             .iter()
             .map(|(name, value)| (name.as_str(), str::from_utf8(value.as_bytes())))
         {
@@ -353,38 +366,38 @@ impl Copy<'_> {
     /// Sends the body of a response to Hamster. Returns the headers of Hamster's response, and the MD5 of the bytes.
     fn transfer(
         &self,
-        from: Response<Body>,
+        response: Response<Body>,
         length: u64,
-        to: Call<'_>,
+        put: Call<'_>,
     ) -> Outcome<(HeaderMap, [u8; 16])> {
-        let body = from.into_body().into_reader();
+        let body = response.into_body().into_reader();
         let mut transfer = Transfer {
             body,
             md5: Md5::new(),
-            left: length,
+            bytes_left: length,
             importer: self.bucket.importer,
         };
-        let to = to
+        let put = put
             .transferring(length)
             .headers((length >= EXPECT_BYTES).then_some(("expect", "100-continue")));
-        let (headers, _) = to.read(to.send_stream(&mut transfer, length)?)?;
+        let (headers, _) = put.read(put.send_stream(&mut transfer, length)?)?;
         Ok((headers, transfer.md5.finalize().into()))
     }
 
-    /// Copies the version with one PUT. Returns the headers of both servers, and the new ETag.
-    fn at_once(&self, notes: &mut Vec<String>) -> Outcome<(HeaderMap, HeaderMap, String)> {
+    /// Copies the version with one PUT.
+    fn copy_with_put(&self, notes: &mut Vec<String>) -> Outcome<CopyResult> {
         let get = self
             .source("GET", &[])
             .headers([("x-amz-checksum-mode", "ENABLED")])
             .transferring(self.version.size);
         let response = get.send()?;
-        let original = response.headers().clone();
-        if length_of(&original)? != self.version.size {
+        let source_headers = response.headers().clone();
+        if length_of(&source_headers)? != self.version.size {
             return Err(Failure::Invalid(
                 "the source's Content-Length differs from the size in its listing".to_owned(),
             ));
         }
-        let expected = if keeps_etag(self.version, &original) {
+        let expected_digest = if keeps_etag(self.version, &source_headers) {
             split_etag(&self.version.etag)
         } else {
             None
@@ -393,68 +406,74 @@ impl Copy<'_> {
             .into_iter()
             .find_map(|algorithm| {
                 let name = format!("x-amz-checksum-{algorithm}");
-                header(&original, &name).map(|value| (name, value))
+                header(&source_headers, &name).map(|value| (name, value))
             });
         let put = self
             .target("PUT", &[])
-            .headers(self.describe(&original, notes)?)
+            .headers(self.headers_for_copy(&source_headers, notes)?)
             .headers(checksum);
         let put = put
             .headers([(IMPORT_HEADER, &self.import)])
-            .headers(expected.map(|(md5, _)| ("content-md5", STANDARD.encode(md5))));
-        let (stored, md5) = self.transfer(response, self.version.size, put)?;
-        if etag_of(&stored) != hex::encode(md5) {
-            let id = version_id_of(&stored);
+            .headers(expected_digest.map(|(md5, _)| ("content-md5", STANDARD.encode(md5))));
+        let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
+        if etag_of(&target_headers) != hex::encode(md5) {
+            let id = version_id_of(&target_headers);
             let delete = self.target("DELETE", &[("versionId", id)]).fetch();
-            let left = delete
+            let cleanup_note = delete
                 .err()
                 .map(|why| format!(", and the copy {id} cannot be deleted: {why}"))
                 .unwrap_or_default();
             return Err(Failure::Invalid(format!(
-                "the bytes were damaged on their way to Hamster{left}"
+                "the bytes were damaged on their way to Hamster{cleanup_note}"
             )));
         }
-        Ok((original, stored, hex::encode(md5)))
+        Ok(CopyResult {
+            source_headers,
+            target_headers,
+            etag: hex::encode(md5),
+        })
     }
 
-    /// Copies the version as a multipart upload; with the source's `count` parts if the source can send them singly.
-    fn in_parts(
+    /// Copies the version as a multipart upload. Keeps the source's part boundaries if the source
+    /// can send each part separately.
+    fn copy_multipart(
         &self,
-        count: Option<u32>,
+        source_parts: Option<u32>,
         notes: &mut Vec<String>,
-    ) -> Outcome<(HeaderMap, HeaderMap, String)> {
+    ) -> Outcome<CopyResult> {
         let size = self.version.size;
         // Unlike a HEAD, a GET states why it is refused.
-        let original = self
+        let source_headers = self
             .source("GET", &[])
             .headers((size > 0).then_some(("range", "bytes=0-0")))
             .fetch_headers()?;
-        let count = match count {
-            Some(count @ 2..) => self.has_parts(count)?.then_some(count),
-            Some(count) if size <= OBJECT_PUT_BYTES_MAX => Some(count),
+        let source_parts = match source_parts {
+            Some(source_parts @ 2..) => self.has_parts(source_parts)?.then_some(source_parts),
+            Some(source_parts) if size <= OBJECT_PUT_BYTES_MAX => Some(source_parts),
             _ => None,
         };
-        let (upload_id, mut present) = self.open_upload(self.describe(&original, notes)?)?;
+        let (upload_id, mut uploaded_parts) =
+            self.open_upload(self.headers_for_copy(&source_headers, notes)?)?;
         let mut offset = 0;
         let mut digests = Md5::new();
-        let mut list = String::new();
-        let total = count.unwrap_or(size.div_ceil(PART_BYTES).max(1) as u32);
-        for number in 1..=total {
-            let (length, md5) = match present.remove(&number) {
+        let mut parts_xml = String::new();
+        let part_count = source_parts.unwrap_or(size.div_ceil(PART_BYTES).max(1) as u32);
+        for number in 1..=part_count {
+            let (length, md5) = match uploaded_parts.remove(&number) {
                 Some(part) => part,
                 None => retry(Failure::is_transient, || {
-                    self.copy_part(&upload_id, number, count, offset)
+                    self.copy_part(&upload_id, number, source_parts, offset)
                 })?,
             };
             offset += length;
             digests.update(md5);
-            list += &format!(
+            parts_xml += &format!(
                 "<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>",
                 hex::encode(md5)
             );
         }
-        let etag = format!("{}-{total}", hex::encode(digests.finalize()));
-        let must_keep_etag = count.is_some() && keeps_etag(self.version, &original);
+        let etag = format!("{}-{part_count}", hex::encode(digests.finalize()));
+        let must_keep_etag = source_parts.is_some() && keeps_etag(self.version, &source_headers);
         if offset != size || (must_keep_etag && etag != self.version.etag) {
             self.bucket.abort(self.key, &upload_id)?;
             return Err(Failure::Invalid(format!(
@@ -464,10 +483,14 @@ impl Copy<'_> {
         let complete = self
             .target("POST", &[("uploadId", &upload_id)])
             .headers([(IMPORT_HEADER, &self.import)]);
-        let (stored, _) = complete.send_document(&format!(
-            "<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"
+        let (target_headers, _) = complete.send_document(&format!(
+            "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         ))?;
-        Ok((original, stored, etag))
+        Ok(CopyResult {
+            source_headers,
+            target_headers,
+            etag,
+        })
     }
 
     /// Whether the source sends the parts of the version by the numbers 1 to `count`.
@@ -477,14 +500,15 @@ impl Copy<'_> {
             .fetch()
         {
             Ok((headers, _)) => {
-                let ends = header(&headers, "content-range").is_none_or(|range| {
+                let ends_object = header(&headers, "content-range").is_none_or(|range| {
                     range.ends_with(&format!(
                         "-{}/{}",
                         self.version.size.saturating_sub(1),
                         self.version.size
                     ))
                 });
-                Ok(ends && header(&headers, "x-amz-mp-parts-count") == Some(&count.to_string()))
+                Ok(ends_object
+                    && header(&headers, "x-amz-mp-parts-count") == Some(&count.to_string()))
             }
             Err(failure) if matches!(failure.status(), Some(400 | 416 | 501)) => Ok(false),
             Err(failure) => Err(failure),
@@ -533,25 +557,30 @@ impl Copy<'_> {
         &self,
         upload_id: &str,
         number: u32,
-        count: Option<u32>,
+        source_parts: Option<u32>,
         offset: u64,
     ) -> Outcome<(u64, [u8; 16])> {
-        let text = number.to_string();
-        let left = self.version.size.saturating_sub(offset);
-        let put = self.target("PUT", &[("partNumber", &text), ("uploadId", upload_id)]);
-        if left == 0 {
+        let number_text = number.to_string();
+        let bytes_left = self.version.size.saturating_sub(offset);
+        let put = self.target(
+            "PUT",
+            &[("partNumber", &number_text), ("uploadId", upload_id)],
+        );
+        if bytes_left == 0 {
             put.send()?;
             return Ok((0, Md5::digest([]).into()));
         }
-        let get = match count {
+        let get = match source_parts {
             Some(1) => self.source("GET", &[]),
-            Some(_) => self.source("GET", &[("partNumber", &text)]),
+            Some(_) => self.source("GET", &[("partNumber", &number_text)]),
             None => self.source("GET", &[]).headers([(
                 "range",
-                format!("bytes={offset}-{}", offset + left.min(PART_BYTES) - 1),
+                format!("bytes={offset}-{}", offset + bytes_left.min(PART_BYTES) - 1),
             )]),
         };
-        let response = get.transferring(left.min(OBJECT_PUT_BYTES_MAX)).send()?;
+        let response = get
+            .transferring(bytes_left.min(OBJECT_PUT_BYTES_MAX))
+            .send()?;
         let length = length_of(response.headers())?;
         let starts_at_offset = match header(response.headers(), "content-range") {
             Some(range) => range.starts_with(&format!("bytes {offset}-")),
@@ -562,8 +591,8 @@ impl Copy<'_> {
                 "the source sent the wrong byte range for part {number}"
             )));
         }
-        let (stored, md5) = self.transfer(response, length, put)?;
-        if etag_of(&stored) != hex::encode(md5) {
+        let (target_headers, md5) = self.transfer(response, length, put)?;
+        if etag_of(&target_headers) != hex::encode(md5) {
             self.bucket.abort(self.key, upload_id)?;
             return Err(Failure::Invalid(format!(
                 "part {number} was damaged on its way to Hamster"

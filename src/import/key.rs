@@ -59,8 +59,9 @@ enum Update {
     Unchanged,
     /// The copy's tags or lock were changed.
     Changed,
-    /// It is not a copy after all: the original was replaced in the same second, with the same size.
-    OtherBytes,
+    /// Hamster's version is not a copy after all: the original was replaced in the same second,
+    /// with the same size.
+    ContentDiffers,
 }
 
 /// Whether comparing the key again may help: a server was busy, or the key has changed since it was listed.
@@ -136,7 +137,7 @@ impl Bucket<'_> {
             Err(failure) if matches!(failure.status(), Some(400 | 404)) => {
                 Ok(failure.is(DELETE_MARKER))
             }
-            found => found.map(|_| true),
+            response => response.map(|_| true),
         }
     }
 
@@ -166,12 +167,12 @@ impl Bucket<'_> {
         } = compare(source, &target);
         for (original, copy) in pairs {
             match self.update(key, original, copy, attempt) {
-                Ok(Update::OtherBytes)
+                Ok(Update::ContentDiffers)
                     if original.id == NULL && source.last() == Some(original) =>
                 {
                     new.push(original)
                 }
-                Ok(Update::OtherBytes) => attempt.fail(
+                Ok(Update::ContentDiffers) => attempt.fail(
                     original,
                     format!(
                         "Hamster's version {} has the same time and size, but different content",
@@ -194,11 +195,11 @@ impl Bucket<'_> {
                  them, then run the import again",
             );
         }
-        let mut newest = target.last().map(|version| version.id.clone());
+        let mut newest_id = target.last().map(|version| version.id.clone());
         for version in new {
             if extra
                 .last()
-                .is_some_and(|own| own.modified_ms > version.modified_ms)
+                .is_some_and(|extra_version| extra_version.modified_ms > version.modified_ms)
             {
                 attempt.fail(
                     version,
@@ -207,10 +208,10 @@ impl Bucket<'_> {
                 );
                 continue;
             }
-            match self.copy(key, version, newest.as_deref(), attempt) {
+            match self.copy(key, version, newest_id.as_deref(), attempt) {
                 Ok(id) => {
                     extra.retain(|replaced| replaced.id != id);
-                    newest = Some(id);
+                    newest_id = Some(id);
                     self.importer.send(Event::Copied);
                 }
                 // Later versions must wait for this one, unless it is encrypted with a client's key or archived.
@@ -344,7 +345,8 @@ impl Bucket<'_> {
         Ok(attributes)
     }
 
-    /// Gives a copy the attributes of its original. Without `deletes`, it weakens no lock: an operator may have set that in Hamster.
+    /// Gives a copy the attributes of its original. Without `deletes`, no lock is weakened, because
+    /// an operator may have set the lock in Hamster.
     fn update(
         &self,
         key: &str,
@@ -362,32 +364,32 @@ impl Bucket<'_> {
             let head = self.call_version(source, "HEAD", (key, original), &[]);
             let (headers, _) = head.fetch()?;
             if super::copy::keeps_etag(original, &headers) {
-                return Ok(Update::OtherBytes);
+                return Ok(Update::ContentDiffers);
             }
         }
-        let mut wanted = self.attributes(source, (key, original))?;
-        let mut found = self.attributes(target, (key, copy))?;
+        let mut desired_attributes = self.attributes(source, (key, original))?;
+        let mut copy_attributes = self.attributes(target, (key, copy))?;
         // A retention that has ended counts as none.
-        for attributes in [&mut wanted, &mut found] {
+        for attributes in [&mut desired_attributes, &mut copy_attributes] {
             attributes
                 .retention
                 .take_if(|(_, until_ms)| *until_ms <= unix_ms());
         }
-        if !self.importer.deletes && wanted.keep_lock_of(&found) {
+        if !self.importer.deletes && desired_attributes.keep_stronger_lock(&copy_attributes) {
             let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
             attempt
                 .findings
                 .push((Severity::Differs, original.id.clone(), reason.to_owned()));
         }
         let mut changes = Vec::new();
-        if wanted.tags != found.tags {
-            changes.push(("tagging", wanted.tagging_xml()));
+        if desired_attributes.tags != copy_attributes.tags {
+            changes.push(("tagging", desired_attributes.tagging_xml()));
         }
-        if wanted.has_hold != found.has_hold {
-            changes.push(("legal-hold", wanted.legal_hold_xml()));
+        if desired_attributes.has_hold != copy_attributes.has_hold {
+            changes.push(("legal-hold", desired_attributes.legal_hold_xml()));
         }
-        if wanted.retention != found.retention {
-            changes.push(("retention", wanted.retention_xml()));
+        if desired_attributes.retention != copy_attributes.retention {
+            changes.push(("retention", desired_attributes.retention_xml()));
         }
         for (name, xml) in &changes {
             let put = self.call_version(target, "PUT", (key, copy), &[(name, "")]);
@@ -429,8 +431,9 @@ impl Attributes {
         format!("<Retention>{fields}</Retention>")
     }
 
-    /// Takes over the parts of another lock that protect more. Returns whether there were any.
-    fn keep_lock_of(&mut self, other: &Attributes) -> bool {
+    /// Adopts the retention and the legal hold of `other` where they are stronger. Returns whether
+    /// anything changed.
+    fn keep_stronger_lock(&mut self, other: &Attributes) -> bool {
         let is_shorter = match (&self.retention, &other.retention) {
             (_, None) => false,
             (None, Some(_)) => true,

@@ -77,7 +77,7 @@ pub struct Lister<'a> {
     /// Whether the server is the Hamster that is written to. Other servers may refuse its parameter for exact times.
     is_target: bool,
     /// Lists only this key, if it is not empty.
-    only: &'a str,
+    only_key: &'a str,
     /// The parameters for the next page; `None` after the last.
     next: Option<Vec<(&'static str, String)>>,
     /// The versions that were listed and not yet returned.
@@ -108,7 +108,7 @@ impl<'a> Lister<'a> {
             bucket,
             lists_versions,
             is_target: false,
-            only: "",
+            only_key: "",
             next: Some(Vec::new()),
             listed: VecDeque::new(),
         }
@@ -124,7 +124,12 @@ impl<'a> Lister<'a> {
 
     /// Returns the versions of one key, oldest first.
     pub fn versions_of(self, key: &'a str) -> Outcome<Vec<Version>> {
-        let first = Lister { only: key, ..self }.next().transpose()?;
+        let first = Lister {
+            only_key: key,
+            ..self
+        }
+        .next()
+        .transpose()?;
         Ok(first
             .filter(|history| history.key == key)
             .map(|history| history.versions)
@@ -138,7 +143,7 @@ impl<'a> Lister<'a> {
             ("list-type", "2")
         };
         // Most keys have few versions, and many other keys may begin with the same text.
-        let count = if self.only.is_empty() || !markers.is_empty() {
+        let count = if self.only_key.is_empty() || !markers.is_empty() {
             "1000"
         } else {
             "10"
@@ -147,7 +152,7 @@ impl<'a> Lister<'a> {
             kind,
             ("encoding-type", "url"),
             ("max-keys", count),
-            ("prefix", self.only),
+            ("prefix", self.only_key),
         ];
         if self.is_target {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
@@ -233,7 +238,7 @@ impl<'a> Lister<'a> {
         let (Some(first), Some(last)) = (self.listed.front(), self.listed.back()) else {
             return true;
         };
-        let is_wanted = self.only.is_empty() || first.key == self.only;
+        let is_wanted = self.only_key.is_empty() || first.key == self.only_key;
         is_wanted && first.key == last.key
     }
 }
@@ -257,12 +262,16 @@ impl Iterator for Lister<'_> {
             .iter()
             .take_while(|listed| listed.key == key)
             .count();
-        let mut own: Vec<_> = self.listed.drain(..count).collect();
+        let mut key_versions: Vec<_> = self.listed.drain(..count).collect();
         // Some servers list all delete markers of a page after its versions.
-        own.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
+        key_versions.sort_by_key(|listed| Reverse((listed.is_latest, listed.version.modified_ms)));
         Some(Ok(History {
             key,
-            versions: own.into_iter().rev().map(|listed| listed.version).collect(),
+            versions: key_versions
+                .into_iter()
+                .rev()
+                .map(|listed| listed.version)
+                .collect(),
         }))
     }
 }
@@ -292,7 +301,8 @@ pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
     let mut token = None;
     loop {
         let query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
-        let page: BucketList = parse(&client.call("GET", "", "", &query).fetch()?.1)?;
+        let (_, xml) = client.call("GET", "", "", &query).fetch()?;
+        let page: BucketList = parse(&xml)?;
         names.extend(page.buckets.all.into_iter().map(|bucket| bucket.name));
         token = page
             .continuation_token

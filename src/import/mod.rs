@@ -104,22 +104,24 @@ impl Importer {
 impl Bucket<'_> {
     fn import(&self) -> Outcome<()> {
         let Importer { source, target, .. } = self.importer;
-        let mut seen = BTreeSet::new();
+        let mut source_key_hashes = BTreeSet::new();
         let keys = Lister::new(source, self.name, self.is_versioned).inspect(|listed| {
             if let Ok(history) = listed {
-                seen.insert(FixedState.hash_one(&history.key));
+                source_key_hashes.insert(FixedState.hash_one(&history.key));
             }
         });
         self.for_each(keys, |history| {
             self.import_key(&history.key, Some(history.versions))
         })?;
         // The source is asked again about each of these keys before anything is reported or deleted.
-        let others = Lister::of_target(target, self.name).filter(|listed| {
+        let target_only_keys = Lister::of_target(target, self.name).filter(|listed| {
             !listed
                 .as_ref()
-                .is_ok_and(|history| seen.contains(&FixedState.hash_one(&history.key)))
+                .is_ok_and(|history| source_key_hashes.contains(&FixedState.hash_one(&history.key)))
         });
-        self.for_each(others, |history| self.import_key(&history.key, None))?;
+        self.for_each(target_only_keys, |history| {
+            self.import_key(&history.key, None)
+        })?;
         if !self.is_incomplete.load(Ordering::Relaxed) {
             self.abort_uploads()?;
         }

@@ -14,7 +14,7 @@ pub enum Event {
     Responded,
     /// A request has failed for this reason, and may succeed later.
     Retrying(String),
-    /// So many more bytes were sent to Hamster.
+    /// This many more bytes were sent to Hamster.
     Sent(u64),
     /// A version or a delete marker was copied.
     Copied,

@@ -126,20 +126,17 @@ impl Bucket<'_> {
 
     /// Copies the other settings.
     pub(super) fn finish(&self) -> Outcome<()> {
-        for setting in UNSUPPORTED.into_iter().chain(SETTINGS) {
+        for setting @ (name, _) in UNSUPPORTED.into_iter().chain(SETTINGS) {
             let reason = match self.copy_setting(setting) {
                 Ok(None) => continue,
                 Ok(Some(reason)) => reason.to_owned(),
                 Err(failure) if failure.is_transient() => return Err(failure),
                 // An earlier policy may allow more than the source does now, and earlier rules may delete more.
-                Err(failure) if self.has_own(setting)? => {
+                Err(failure) if self.target_has_setting(setting)? => {
                     self.report(
                         Severity::Failed,
                         None,
-                        format!(
-                            "its earlier {} setting stays in force in Hamster: {failure}",
-                            setting.0
-                        ),
+                        format!("its earlier {name} setting stays in force in Hamster: {failure}"),
                     );
                     continue;
                 }
@@ -148,14 +145,14 @@ impl Bucket<'_> {
             self.report(
                 Severity::Differs,
                 None,
-                format!("its {} setting was not carried over: {reason}", setting.0),
+                format!("its {name} setting was not carried over: {reason}"),
             );
         }
         Ok(())
     }
 
     /// Whether the bucket in Hamster has a setting that can be absent. Hamster reports a default for the others.
-    fn has_own(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
+    fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
         Ok(["tagging", "cors", "lifecycle", "policy"].contains(&name)
             && self.setting(&self.importer.target, setting)?.is_some())
     }
@@ -175,7 +172,7 @@ impl Bucket<'_> {
                 Some("its rules would treat the incomplete histories as complete"),
             ),
             Some(document) => self.set(name, &document).map(|()| None),
-            None if !self.has_own(setting)? => Ok(None),
+            None if !self.target_has_setting(setting)? => Ok(None),
             None if self.importer.deletes => target
                 .call("DELETE", self.name, "", &[(name, "")])
                 .fetch()

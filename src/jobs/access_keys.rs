@@ -110,7 +110,7 @@ impl Job for KeySecrets {
         if let Some(root) = &agreed {
             for old in &keys {
                 let mut new = None;
-                for (at, pair) in old.pairs.iter().enumerate() {
+                for (index, pair) in old.pairs.iter().enumerate() {
                     if secrets::decrypt(root, pair).is_some() {
                         continue;
                     }
@@ -121,9 +121,9 @@ impl Job for KeySecrets {
                         Some(secret) => {
                             let encrypted = secrets::encrypt(root, &pair.access_key_id, &secret);
                             let record = new.get_or_insert_with(|| KeyRecord::clone(old));
-                            record.pairs[at].encrypted_secret = encrypted;
+                            record.pairs[index].encrypted_secret = encrypted;
                         }
-                        None if at == 0 => unusable.push(&old.name),
+                        None if index == 0 => unusable.push(&old.name),
                         None => {}
                     }
                 }
@@ -152,7 +152,7 @@ impl Job for KeySecrets {
 pub struct IssuerKeys {
     metadata: Metadata,
     group: raft::Node,
-    refreshed: Instant,
+    refreshed_at: Instant,
 }
 
 impl IssuerKeys {
@@ -161,7 +161,7 @@ impl IssuerKeys {
         IssuerKeys {
             metadata,
             group,
-            refreshed: now(),
+            refreshed_at: now(),
         }
     }
 }
@@ -170,10 +170,10 @@ impl Job for IssuerKeys {
     const NAME: &'static str = "oidc-keys";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if self.refreshed.elapsed() < REFRESH_INTERVAL || !self.group.is_leader() {
+        if self.refreshed_at.elapsed() < REFRESH_INTERVAL || !self.group.is_leader() {
             return Ok(Next::Idle);
         }
-        self.refreshed = now();
+        self.refreshed_at = now();
         let keys = self.metadata.keys().all();
         let sources: BTreeSet<_> = keys.iter().filter_map(|key| issuer_and_ca(key)).collect();
         let mut fetched = BTreeMap::new();
@@ -207,7 +207,8 @@ impl Job for IssuerKeys {
     }
 }
 
-/// Returns the issuer and the CA from which a role's keys are fetched; `None` if they are not.
+/// Returns the issuer and the CA from which a role's keys are fetched; `None` if the key is not
+/// such a role, or its issuer's keys are static.
 fn issuer_and_ca(key: &KeyRecord) -> Option<(String, String)> {
     let trust = key.web_identity.as_ref()?;
     if trust.is_static {

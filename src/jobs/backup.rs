@@ -23,13 +23,13 @@ use crate::telemetry::metrics::JobProgress;
 /// The directory of the backups on a drive.
 const BACKUP_DIR: &str = "backups";
 /// The number of backups that a node keeps on all of its drives together.
-const KEPT: usize = 4;
+const BACKUPS_KEPT: usize = 4;
 /// The name of a backup, with the time in UTC.
 const NAME_FORMAT: &str = "metadata-%Y%m%dT%H%M%SZ.backup";
 /// The job first looks at the drives this long after the start, and waits this long after a failure, unless the interval is
 /// shorter.
 const DELAY: Duration = Duration::from_secs(60);
-/// The minimum time between a backup and one that follows moves of shards.
+/// The minimum time between two backups when the second is due to moved shards.
 const MOVES_DELAY: Duration = Duration::from_secs(10);
 /// A backup is outdated once one object in this many has new shards. Repairs of single shards must not displace older backups.
 const OBJECTS_PER_MOVE: u64 = 100;
@@ -52,7 +52,7 @@ pub fn describe(node: &NodeRecord) -> BackupRecord {
 /// Lists the backups on these drives with their times in milliseconds since 1970, oldest first. A time in the future
 /// comes from a wrong clock, and counts as the oldest. Blocks.
 pub fn list(drives: &[PathBuf]) -> Vec<(u64, PathBuf)> {
-    let mut found = Vec::new();
+    let mut backups = Vec::new();
     for drive in drives {
         let Ok(entries) = std::fs::read_dir(drive.join(BACKUP_DIR)) else {
             continue;
@@ -60,13 +60,13 @@ pub fn list(drives: &[PathBuf]) -> Vec<(u64, PathBuf)> {
         for entry in entries.flatten() {
             let path = entry.path();
             if let Some(time) = time_in_name(&path) {
-                found.push((time, path));
+                backups.push((time, path));
             }
         }
     }
     let now_ms = unix_ms();
-    found.sort_by_key(|(time, _)| (*time <= now_ms + CLOCK_SKEW_MS, *time));
-    found
+    backups.sort_by_key(|(time, _)| (*time <= now_ms + CLOCK_SKEW_MS, *time));
+    backups
 }
 
 /// Returns the time in a backup's file name, in milliseconds since 1970.
@@ -83,8 +83,8 @@ pub struct Backup {
     group: raft::Node,
     node: NodeRecord,
     /// When the job last looked at the drives.
-    checked: Instant,
-    /// The time of the latest backup, as of that look or of this job's last write.
+    checked_at: Instant,
+    /// The time of the latest backup, as last seen on the drives or written by this job.
     latest_ms: Option<u64>,
     /// The census's count of moves before this job's latest backup.
     moves: u64,
@@ -97,7 +97,7 @@ impl Backup {
             context,
             group,
             node,
-            checked: now(),
+            checked_at: now(),
             latest_ms: None,
             moves: 0,
         }
@@ -123,8 +123,8 @@ impl Backup {
         let name = jiff::Timestamp::from_millisecond(backup.taken_ms.cast_signed())?
             .strftime(NAME_FORMAT)
             .to_string();
-        let all = drives.clone();
-        let (draft, file) = blocking(FILE_TIMEOUT, move || create_draft(&all)).await?;
+        let drive_paths = drives.clone();
+        let (draft, file) = blocking(FILE_TIMEOUT, move || create_draft(&drive_paths)).await?;
         let export = self.group.export(backup, Box::new(file.try_clone()?));
         let exported = match timeout(WRITE_TIMEOUT, export).await {
             Ok(result) => result.map(drop),
@@ -153,13 +153,13 @@ fn sync_and_measure(file: &File) -> std::io::Result<u64> {
     Ok(file.metadata()?.len())
 }
 
-/// Deletes all but [`KEPT`] backups. The `newest` stays, whatever the time in its name.
+/// Deletes all but [`BACKUPS_KEPT`] backups. The `newest` stays, whatever the time in its name.
 fn remove_oldest(drives: &[PathBuf], newest: &Path) -> Result<()> {
     let others = list(drives)
         .into_iter()
         .rev()
         .filter(|(_, path)| path != newest);
-    for (_, path) in others.skip(KEPT - 1) {
+    for (_, path) in others.skip(BACKUPS_KEPT - 1) {
         files::remove(&path)?;
     }
     Ok(())
@@ -211,20 +211,20 @@ impl Job for Backup {
         // Until a recovery is confirmed, the operator may still want a backup from before it.
         if settings.is_recovering
             || (!is_outdated && is_recent(self.latest_ms, interval))
-            || self.checked.elapsed() < delay
+            || self.checked_at.elapsed() < delay
         {
             return Ok(Next::Idle);
         }
-        self.checked = now();
-        let working = bytes
+        self.checked_at = now();
+        let working_drives = bytes
             .drives()
             .filter(|drive| drive.disk().fault().is_none() && !drive.shared().is_gone());
-        let drives: Vec<PathBuf> = working
+        let drives: Vec<PathBuf> = working_drives
             .map(|drive| drive.disk().path().to_owned())
             .collect();
-        let all = drives.clone();
+        let drive_paths = drives.clone();
         self.latest_ms = blocking(FILE_TIMEOUT, move || {
-            Ok(list(&all).pop().map(|(time, _)| time))
+            Ok(list(&drive_paths).pop().map(|(time, _)| time))
         })
         .await?;
         if !is_outdated && is_recent(self.latest_ms, interval) {

@@ -1,8 +1,8 @@
 //! Changes the drives of a running node: adds one for an operator, closes those that are missing or removed so that they can be
 //! unmounted, and takes back one that is mounted again.
 //!
-//! A new drive is recorded in the data directory first, then opened, and then reported to the metadata, from which on it gets
-//! shards. After a crash in between, the next start reports it.
+//! A new drive is recorded in the data directory first, then opened, and then reported to the
+//! metadata. Only then does it get shards. After a crash in between, the next start reports it.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use crate::telemetry::metrics::JobProgress;
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit of checking whether a missing drive is mounted again. After it, a new thread
 /// tries.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The longest pause before taking back a drive that keeps going missing. The back-off is reset
@@ -61,14 +61,14 @@ struct KeeperState {
 struct Absence {
     /// Whether its files are closed, and its directory is unlocked.
     is_released: bool,
-    /// Whether a task is checking if it is mounted again.
-    is_sought: bool,
-    /// The number of times that it was taken back recently, and the time of the last.
+    /// Whether a task is checking if the drive is mounted again.
+    is_checking_mount: bool,
+    /// The number of times that the drive was taken back recently.
     returns: u32,
     returned_at: Instant,
-    /// How often it was opened again since the node's start.
+    /// How often the drive was opened again since the node's start.
     openings: u32,
-    /// When it was first seen as removed.
+    /// When the drive was first seen as removed.
     removed_at: Option<Instant>,
 }
 
@@ -101,10 +101,10 @@ impl DriveKeeper {
     /// The numbers of this node's drives that the metadata shows as removed.
     fn removed(&self) -> Vec<u32> {
         let members = self.context.metadata.members();
-        let own = members
+        let own_member = members
             .iter()
             .filter(|member| member.number == self.context.cluster.number());
-        let drives = own.flat_map(|member| &member.record.drives);
+        let drives = own_member.flat_map(|member| &member.record.drives);
         drives
             .filter(|drive| drive.state() == DriveState::Removed)
             .map(|drive| drive.number)
@@ -113,12 +113,12 @@ impl DriveKeeper {
 
     /// The numbers of the drives that this process may still write.
     fn in_use(&self) -> Vec<u16> {
-        let held = self
+        let open_drives = self
             .context
             .bytes
             .drives()
             .filter(|drive| !self.with_absence(drive, |absence| absence.is_released));
-        held.map(|drive| drive.id().number()).collect()
+        open_drives.map(|drive| drive.id().number()).collect()
     }
 
     /// See [`DriveSource::inspect`].
@@ -130,10 +130,10 @@ impl DriveKeeper {
         blocking(SOURCE_TIMEOUT, move || source.inspect(&path)).await
     }
 
-    /// Ends the retirement of a drive. It goes on if the caller stops waiting.
+    /// Ends the retirement of a drive. The work continues even if the caller stops waiting.
     ///
     /// # Errors
-    /// Those of [`DriveSource::reinstate`]; or the change is not reported yet.
+    /// [`DriveSource::reinstate`] fails, or the change is not reported yet.
     pub async fn reinstate(&self, number: u16) -> Result<(), JobError> {
         let keeper = self.clone();
         let task = spawn(async move {
@@ -146,10 +146,11 @@ impl DriveKeeper {
         task.await.ok_or("the node is stopping")?
     }
 
-    /// Makes a directory a drive of this node, and returns its number. It goes on if the caller stops waiting.
+    /// Makes a directory a drive of this node, and returns its number. The work continues even if
+    /// the caller stops waiting.
     ///
     /// # Errors
-    /// Those of [`DriveSource::add`]; or the drive was added, but is not in use or not reported yet.
+    /// [`DriveSource::add`] fails, or the drive was added, but is not in use or not reported yet.
     pub async fn add(&self, path: PathBuf, replaces: Option<u16>) -> Result<u16, JobError> {
         let keeper = self.clone();
         let task = spawn(async move {
@@ -158,11 +159,11 @@ impl DriveKeeper {
             let source = keeper.source.clone();
             let in_use = keeper.in_use();
             let removed = keeper.removed();
-            let found = blocking(SOURCE_TIMEOUT, move || {
+            let found_drive = blocking(SOURCE_TIMEOUT, move || {
                 source.add(&path, replaces, &in_use, &removed)
             })
             .await?;
-            let drive = keeper.open(found).await?;
+            let drive = keeper.open(found_drive).await?;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
                 format!(
@@ -262,9 +263,9 @@ impl DriveKeeper {
     }
 
     /// Starts to look for a missing drive that is closed, unless that is under way or the drive has only just returned.
-    fn seek(&self, drive: LocalDrive, progress: Arc<JobProgress>) {
+    fn start_mount_check(&self, drive: LocalDrive, progress: Arc<JobProgress>) {
         let is_due = self.with_absence(&drive, |absence| {
-            if absence.is_sought {
+            if absence.is_checking_mount {
                 return false;
             }
             let is_backing_off = absence.returns > 0
@@ -272,7 +273,7 @@ impl DriveKeeper {
             if is_backing_off {
                 return false;
             }
-            absence.is_sought = true;
+            absence.is_checking_mount = true;
             true
         });
         if !is_due {
@@ -283,7 +284,7 @@ impl DriveKeeper {
             if let Err(error) = keeper.take_back(&drive).await {
                 progress.fail(&format_args!("cannot take back {}: {error}", drive.id()));
             }
-            keeper.with_absence(&drive, |absence| absence.is_sought = false);
+            keeper.with_absence(&drive, |absence| absence.is_checking_mount = false);
         });
     }
 
@@ -294,9 +295,13 @@ impl DriveKeeper {
             stores: drive.shared().stores as u16,
         };
         let source = self.source.clone();
-        let looked = old.clone();
+        let config_to_check = old.clone();
         // A directory that hangs keeps only this task and its thread waiting.
-        if !blocking(LOOK_TIMEOUT, move || Ok(source.is_mounted(&looked))).await? {
+        if !blocking(MOUNT_CHECK_TIMEOUT, move || {
+            Ok(source.is_mounted(&config_to_check))
+        })
+        .await?
+        {
             return Ok(());
         }
         let _changing = self.state.changing.acquire(1).await;
@@ -324,12 +329,12 @@ impl DriveKeeper {
         let source = self.source.clone();
         let in_use = self.in_use();
         let removed = self.removed();
-        let found = blocking(SOURCE_TIMEOUT, move || {
+        let found_drive = blocking(SOURCE_TIMEOUT, move || {
             source.find_again(&old, &in_use, &removed)
         })
         .await?;
         engine::reach!("drive-taken-back");
-        self.open(found).await?;
+        self.open(found_drive).await?;
         Ok(())
     }
 }
@@ -348,7 +353,7 @@ impl Job for DriveKeeper {
             if is_removed || (drive.shared().is_gone() && !is_released) {
                 self.close(drive, is_removed).await?;
             } else if is_released {
-                self.seek(drive, progress.clone());
+                self.start_mount_check(drive, progress.clone());
             }
         }
         self.report().await?;

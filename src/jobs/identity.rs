@@ -60,7 +60,7 @@ impl IdentityUpdater {
     }
 
     /// Generates the CA of the next round. Its key is durable before any member hears of it.
-    async fn introduce(&self, state: &CaRecord) -> Result<Next, JobError> {
+    async fn introduce_ca(&self, state: &CaRecord) -> Result<Next, JobError> {
         let new = Ca::generate(self.keys.identity().record.cluster_id())?;
         let certificate = new.certificate.clone();
         self.update(move |identity| Ok(identity.with_next(&new)))
@@ -70,7 +70,7 @@ impl IdentityUpdater {
     }
 
     /// Returns the round's CA. If this node lacks its key, asks the other members for it.
-    async fn obtain(&self, state: &CaRecord) -> Option<Ca> {
+    async fn fetch_ca(&self, state: &CaRecord) -> Option<Ca> {
         if let Some(ca) = self.keys.identity().ca_of(&state.certificate) {
             return Some(ca);
         }
@@ -109,7 +109,7 @@ impl Job for IdentityUpdater {
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
         let metadata = &self.context.metadata;
-        let own = u32::from(self.context.cluster.number());
+        let own_number = u32::from(self.context.cluster.number());
         let members = NodeRecord::roster(metadata.members().iter());
         if members != self.keys.identity().record.members {
             self.update(move |old| {
@@ -136,18 +136,18 @@ impl Job for IdentityUpdater {
         state = metadata.local_ca().await?;
         let phase = state.phase();
         if phase == CaPhase::Idle && state.is_requested && self.group.is_leader() {
-            return self.introduce(&state).await;
+            return self.introduce_ca(&state).await;
         }
-        if phase == CaPhase::Idle || state.done.contains(&own) {
+        if phase == CaPhase::Idle || state.done.contains(&own_number) {
             return Ok(Next::Wait);
         }
-        match self.obtain(&state).await {
+        match self.fetch_ca(&state).await {
             Some(new) => {
                 self.update(move |identity| identity.after(phase, &new))
                     .await?
             }
-            None if phase == CaPhase::Trust && state.creator == own => {
-                return self.introduce(&state).await;
+            None if phase == CaPhase::Trust && state.creator == own_number => {
+                return self.introduce_ca(&state).await;
             }
             None => return Ok(Next::Wait),
         }

@@ -28,12 +28,13 @@ pub struct Inventory {
     context: Context,
     drives: Vec<DriveInventory>,
     /// When the writers of undecided shards were last asked.
-    asked: Instant,
+    writers_asked_at: Instant,
 }
 
 struct DriveInventory {
     drive: LocalDrive,
-    /// When its last inventory began, and its count of orphan events then; `None` before the first.
+    /// When the drive's last inventory began, and its count of orphan events then; `None` before
+    /// the first.
     last: Option<(Instant, u64)>,
     withholds_space: bool,
     /// The shards that no record named, and whose writes may still have been in flight.
@@ -46,7 +47,7 @@ struct DriveInventory {
 }
 
 impl DriveInventory {
-    fn works(&self) -> bool {
+    fn is_working(&self) -> bool {
         self.drive.disk().fault().is_none() && !self.drive.shared().is_gone()
     }
 
@@ -66,7 +67,7 @@ impl DriveInventory {
         } else {
             self.drive.unmarked().await?
         };
-        let (orphans, others): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
+        let (orphans, undecided): (Vec<_>, Vec<_>) = unmarked.into_iter().partition(is_orphan);
         let drive = self.drive.id();
         let missing = findings.missing;
         let blobs = orphans.len() as u64;
@@ -76,7 +77,7 @@ impl DriveInventory {
             .drive
             .end_withholding(findings.hidden.iter().copied())
             .await?;
-        self.undecided = others.into_iter().map(|(_, id)| id).collect();
+        self.undecided = undecided.into_iter().map(|(_, id)| id).collect();
         if missing > 0 {
             tracing::error!(%drive, shards = missing, "a drive lacks shards; repair rebuilds them where it can");
         }
@@ -92,7 +93,7 @@ impl DriveInventory {
 
     /// The time until the next inventory; `None` if it needs none.
     fn due_in(&self) -> Option<Duration> {
-        let Some((at, events)) = self.last else {
+        let Some((started_at, events)) = self.last else {
             return Some(Duration::ZERO);
         };
         let has_events = events != self.drive.disk().orphan_events();
@@ -103,7 +104,7 @@ impl DriveInventory {
         } else {
             return None;
         };
-        Some(delay.saturating_sub(at.elapsed()))
+        Some(delay.saturating_sub(started_at.elapsed()))
     }
 
     /// Whether the drive needs an inventory now. `ended` holds the writes that have ended.
@@ -139,7 +140,7 @@ impl Inventory {
         Inventory {
             drives: Vec::new(),
             context,
-            asked: now(),
+            writers_asked_at: now(),
         }
     }
 
@@ -175,10 +176,10 @@ impl Inventory {
         } = &self.context;
         let mut cursor = IndexCursor::new(cluster.number());
         while let Some(entries) = metadata.next_entries(&mut cursor).await? {
-            for (at, findings) in due.iter().zip(&mut *findings) {
+            for (index, findings) in due.iter().zip(&mut *findings) {
                 if findings.error.is_none() {
                     findings.error = self
-                        .mark_drive(&self.drives[*at].drive, &entries, findings)
+                        .mark_drive(&self.drives[*index].drive, &entries, findings)
                         .await
                         .err();
                 }
@@ -215,10 +216,14 @@ impl Inventory {
     ) -> Result<(), JobError> {
         let began: Vec<_> = due
             .iter()
-            .map(|at| (now(), self.drives[*at].drive.disk().orphan_events()))
+            .map(|index| (now(), self.drives[*index].drive.disk().orphan_events()))
             .collect();
         let mut findings: Vec<Findings> = due.iter().map(|_| Findings::default()).collect();
-        for (state, findings) in due.iter().map(|at| &self.drives[*at]).zip(&mut findings) {
+        for (state, findings) in due
+            .iter()
+            .map(|index| &self.drives[*index])
+            .zip(&mut findings)
+        {
             // Recovery leaves all shards unmarked. New shards are marked, but their writes may have been abandoned since.
             // A pass that only decides about earlier shards keeps the marks, or under load it would always find new ones.
             if state.drive.disk().orphan_events() != state.last.map_or(0, |(_, events)| events) {
@@ -227,9 +232,9 @@ impl Inventory {
         }
         let incarnations = self.context.metadata.incarnations().await?;
         self.mark(due, &mut findings, progress).await?;
-        for (at, findings) in due.iter().zip(&findings) {
+        for (index, findings) in due.iter().zip(&findings) {
             if findings.error.is_none() {
-                self.drives[*at].drive.shared().set_verified();
+                self.drives[*index].drive.shared().set_verified();
             }
         }
         // A core that lags may still hand out a record that names an unmarked shard.
@@ -240,8 +245,8 @@ impl Inventory {
             });
             ended.contains(id) || !writer_is_running
         };
-        for ((at, began), findings) in due.iter().zip(began).zip(findings) {
-            let state = &mut self.drives[*at];
+        for ((index, began), findings) in due.iter().zip(began).zip(findings) {
+            let state = &mut self.drives[*index];
             state.keeps_orphans = self.context.metadata.settings().is_recovering;
             match state.sweep(findings, is_orphan, progress).await {
                 Ok(()) => {
@@ -259,7 +264,8 @@ impl Inventory {
     }
 }
 
-/// Marks a drive's shards of these entries. Returns those whose presence contradicts their records.
+/// Marks a drive's shards of these entries. Returns the shards whose presence contradicts their
+/// records.
 async fn mark_entries(
     drive: &LocalDrive,
     entries: &[IndexEntry],
@@ -311,23 +317,24 @@ impl Job for Inventory {
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         self.update_drives();
         let working: Vec<usize> = (0..self.drives.len())
-            .filter(|at| self.drives[*at].works())
+            .filter(|index| self.drives[*index].is_working())
             .collect();
         let has_undecided = working
             .iter()
-            .any(|at| !self.drives[*at].undecided.is_empty());
+            .any(|index| !self.drives[*index].undecided.is_empty());
         let mut ended = BTreeSet::new();
-        if has_undecided && self.asked.elapsed() >= ORPHAN_GC_INTERVAL {
+        if has_undecided && self.writers_asked_at.elapsed() >= ORPHAN_GC_INTERVAL {
             let undecided = working
                 .iter()
-                .flat_map(|at| self.drives[*at].undecided.iter().copied());
+                .flat_map(|index| self.drives[*index].undecided.iter().copied());
             ended = self.context.ended_writes(undecided).await?;
-            self.asked = now();
+            self.writers_asked_at = now();
             // A write of this node that is still in flight deletes its shard itself, or reports that it could not.
-            let own = self.context.cluster.number();
+            let own_number = self.context.cluster.number();
             for state in &mut self.drives {
                 state.undecided.retain(|id| {
-                    let is_own = Origin::of(id.0).is_some_and(|(origin, _)| origin.node == own);
+                    let is_own =
+                        Origin::of(id.0).is_some_and(|(origin, _)| origin.node == own_number);
                     ended.contains(id) || !is_own
                 });
             }
@@ -336,10 +343,10 @@ impl Job for Inventory {
         let due: Vec<usize> = working
             .iter()
             .copied()
-            .filter(|at| self.drives[*at].is_due(is_recovering, &ended))
+            .filter(|index| self.drives[*index].is_due(is_recovering, &ended))
             .collect();
         if due.is_empty() {
-            let has_work = working.iter().any(|at| self.drives[*at].has_work());
+            let has_work = working.iter().any(|index| self.drives[*index].has_work());
             return Ok(if has_work { Next::Wait } else { Next::Idle });
         }
         let _busy = progress.busy();

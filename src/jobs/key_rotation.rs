@@ -26,10 +26,11 @@ pub struct KeyRotation {
     /// The master keys of this node.
     keys: Arc<KeyRing>,
     /// The settings at the last step.
-    seen: Option<EncryptionRecord>,
-    /// The row at which the current scan continues, and the keys that it has found; `None` between scans.
+    last_settings: Option<EncryptionRecord>,
+    /// The row at which the current scan continues, and the number of old data keys that it has
+    /// found; `None` between scans.
     scan: Option<(Vec<u8>, u64)>,
-    /// The keys that the last complete scan found.
+    /// The number of old data keys that the last complete scan found.
     pending: u64,
 }
 
@@ -40,7 +41,7 @@ impl KeyRotation {
             context,
             group,
             keys,
-            seen: None,
+            last_settings: None,
             scan: None,
             pending: 0,
         }
@@ -48,7 +49,7 @@ impl KeyRotation {
 
     /// Logs a change of the settings, and abandons a scan that began before it.
     fn observe(&mut self, record: Option<EncryptionRecord>) {
-        let before = std::mem::replace(&mut self.seen, record);
+        let before = std::mem::replace(&mut self.last_settings, record);
         let Some(record) = record else {
             return;
         };
@@ -150,7 +151,7 @@ impl Job for KeyRotation {
             self.pending = 0;
             return Ok(Next::Idle);
         };
-        let (start, found) = self.scan.clone().unzip();
+        let (start, old_key_count) = self.scan.clone().unzip();
         if start.is_none() {
             metadata.read_barrier().await?;
         }
@@ -160,15 +161,15 @@ impl Job for KeyRotation {
                 .as_ref()
                 .is_some_and(|key| key.master() == Some(old))
         });
-        let found = found.unwrap_or(0) + blobs.len() as u64;
+        let old_key_count = old_key_count.unwrap_or(0) + blobs.len() as u64;
         self.rewrap(blobs, old, master, progress).await;
-        self.scan = next.map(|next| (next, found));
+        self.scan = next.map(|next| (next, old_key_count));
         if self.scan.is_some() {
             return Ok(Next::Continue);
         }
-        engine::reach!("keys-replaced", found > 0);
-        self.pending = found;
-        if found == 0 {
+        engine::reach!("keys-replaced", old_key_count > 0);
+        self.pending = old_key_count;
+        if old_key_count == 0 {
             let to = EncryptionRecord {
                 master,
                 retiring: None,

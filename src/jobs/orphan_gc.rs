@@ -61,7 +61,7 @@ impl Context {
 /// The job that deletes abandoned arrivals.
 pub struct OrphanGc {
     context: Context,
-    checked: Instant,
+    checked_at: Instant,
     is_waiting: bool,
 }
 
@@ -70,7 +70,7 @@ impl OrphanGc {
     pub fn new(context: Context) -> OrphanGc {
         OrphanGc {
             context,
-            checked: now(),
+            checked_at: now(),
             is_waiting: false,
         }
     }
@@ -83,7 +83,7 @@ impl Job for OrphanGc {
         if self.context.metadata.settings().is_recovering {
             return Ok(Next::Idle);
         }
-        if self.checked.elapsed() < ORPHAN_GC_INTERVAL {
+        if self.checked_at.elapsed() < ORPHAN_GC_INTERVAL {
             return Ok(if self.is_waiting {
                 Next::Wait
             } else {
@@ -93,7 +93,7 @@ impl Job for OrphanGc {
         let context = &self.context;
         let arrivals = &self.context.bytes.node_drives().arrivals;
         let shards = arrivals.older_than(ORPHAN_GC_INTERVAL);
-        self.checked = now();
+        self.checked_at = now();
         self.is_waiting = !shards.is_empty();
         if shards.is_empty() {
             return Ok(Next::Idle);
@@ -107,11 +107,11 @@ impl Job for OrphanGc {
             if !ended.contains(&shard.data_id) {
                 continue;
             }
-            let found = context
+            let referenced_blob = context
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
                 .await?;
-            let is_referenced = found.is_some_and(|(_, blob)| {
+            let is_referenced = referenced_blob.is_some_and(|(_, blob)| {
                 blob.shards().any(|address| {
                     address.drive == shard.drive && address.stored_as == shard.data_id
                 })

@@ -37,8 +37,8 @@ async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     blobs.iter().map(|blob| blob.data_id).collect()
 }
 
-/// Returns whether the shards need no further attempt. Those on a faulty drive are left to its next
-/// inventory, so that they do not hold up the other drives.
+/// Returns whether the shards need no further attempt. Shards on a faulty drive are left to its
+/// next inventory, so that they do not hold up the other drives.
 async fn delete_from(drive: LocalDrive, shards: Vec<(Partition, DataId)>) -> bool {
     let Err(error) = drive.delete_all(shards).await else {
         return true;

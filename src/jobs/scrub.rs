@@ -4,8 +4,9 @@
 //! partitions evenly over the scrub interval. `hamster scrub` begins a new pass that runs at the scrub rate. The position
 //! is saved in the metadata, so a pass continues after a restart.
 //!
-//! Each drive has its own position, so one that is slow holds up no other. A shard that cannot be verified now is counted as
-//! skipped, and left to [`super::verify`]. A drive with a burst of corrupt shards begins its pass again, at the scrub rate.
+//! Each drive has its own position, so a slow drive holds up no other. A shard that cannot be
+//! verified now is counted as skipped, and left to [`super::verify`]. A drive with a burst of
+//! corrupt shards begins its pass again, at the scrub rate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -46,13 +47,13 @@ pub struct Scrub {
     record: Option<ScrubRecord>,
     /// The progress that was last saved, and when.
     saved: (ScrubRecord, Instant),
-    lanes: Lanes<Advance>,
+    lanes: Lanes<StepProgress>,
     /// The current pass on each drive. Results of steps from an earlier pass are ignored.
     passes: BTreeMap<DriveId, DrivePass>,
     /// The number of passes begun on all drives together, from which each takes its number.
-    begun: u64,
+    passes_begun: u64,
     /// The drives that began their pass again because of a burst of corrupt shards.
-    hurried: BTreeSet<DriveId>,
+    urgent_drives: BTreeSet<DriveId>,
     /// When the fault of each faulty drive was first seen.
     faulty_since: BTreeMap<DriveId, Instant>,
 }
@@ -66,11 +67,11 @@ struct DrivePass {
 }
 
 /// The result of one step on one drive.
-struct Advance {
+struct StepProgress {
     /// See [`DrivePass::number`].
     pass: u64,
     cursor: Vec<u8>,
-    found: ScrubFindings,
+    findings: ScrubFindings,
 }
 
 fn cursor_of(record: &ScrubRecord, drive: DriveId) -> &[u8] {
@@ -139,8 +140,8 @@ impl Scrub {
             saved: Default::default(),
             lanes: Lanes::new(),
             passes: BTreeMap::new(),
-            begun: 0,
-            hurried: BTreeSet::new(),
+            passes_begun: 0,
+            urgent_drives: BTreeSet::new(),
             faulty_since: BTreeMap::new(),
         }
     }
@@ -155,25 +156,26 @@ impl Scrub {
         } = &self.context;
         let settings = metadata.settings();
         let redundancy = registry.redundancy();
-        let own = redundancy
+        let own_drives = redundancy
             .drives
             .iter()
             .filter(|(drive, _)| drive.node() == cluster.number());
-        let stored: u64 = own
+        let stored_bytes: u64 = own_drives
             .map(|(_, count)| count.bytes + count.blobs * engine::io::ALIGNMENT as u64)
             .sum();
-        let needed = (2 * stored / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
+        let needed_rate =
+            (2 * stored_bytes / settings.scrub_interval().as_secs().max(1)).max(SLOWEST_RATE);
         let has_open_request =
             record.finished_request < settings.scrub_request && !settings.is_scrub_cancelled;
-        let rate = if has_open_request || !self.hurried.is_empty() {
+        let rate = if has_open_request || !self.urgent_drives.is_empty() {
             settings.scrub_rate()
         } else {
-            needed.min(settings.scrub_rate())
+            needed_rate.min(settings.scrub_rate())
         };
         self.limiter.set_rate(rate);
     }
 
-    /// Moves the position of one drive. The position of the whole pass is that of the slowest drive.
+    /// Moves the position of one drive. The slowest drive sets the position of the whole pass.
     fn set_cursor(&self, record: &mut ScrubRecord, moved: DriveId, cursor: Vec<u8>) {
         let drives = self.context.bytes.drives().map(|drive| drive.id());
         let mut cursors: BTreeMap<u32, Vec<u8>> = drives
@@ -186,7 +188,7 @@ impl Scrub {
     }
 
     /// Whether the pass should wait for a drive, because its fault is recent and may soon end.
-    fn is_awaited(&mut self, drive: &LocalDrive) -> bool {
+    fn should_wait(&mut self, drive: &LocalDrive) -> bool {
         if matches!(drive.disk().fault(), None | Some(DiskFault::Missing)) {
             self.faulty_since.remove(&drive.id());
             return false;
@@ -204,14 +206,14 @@ impl Scrub {
     ) -> bool {
         let id = drive.id();
         let history = drive.disk().history();
-        let is_awaited = self.is_awaited(&drive);
+        let should_wait = self.should_wait(&drive);
         if history.integrity() != Integrity::Suspect || drive.disk().fault().is_some() {
-            self.hurried.remove(&id);
+            self.urgent_drives.remove(&id);
         } else if !is_requested(record)
             || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS
         {
             // The part that was read before the burst may have been damaged since.
-            if self.hurried.insert(id) {
+            if self.urgent_drives.insert(id) {
                 self.set_cursor(record, id, Vec::new());
                 self.passes.remove(&id);
             }
@@ -221,18 +223,18 @@ impl Scrub {
         if key::partition_in_index(&cursor) >= end {
             return false;
         }
-        if self.lanes.is_ready(id) && !is_awaited {
+        if self.lanes.is_ready(id) && !should_wait {
             let pass = self.passes.entry(id).or_insert_with(|| {
-                self.begun += 1;
+                self.passes_begun += 1;
                 DrivePass {
-                    number: self.begun,
+                    number: self.passes_begun,
                     corrupt_before: cursor.is_empty().then_some(history.corrupt_shards),
                 }
             });
-            let step = Advance {
+            let step = StepProgress {
                 pass: pass.number,
                 cursor,
-                found: ScrubFindings::default(),
+                findings: ScrubFindings::default(),
             };
             let reader = DriveReader {
                 context: self.context.clone(),
@@ -245,14 +247,14 @@ impl Scrub {
     }
 
     /// Records the result of a step.
-    fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Advance) {
+    fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: StepProgress) {
         let Some(pass) = self.passes.get_mut(&id) else {
             return;
         };
         if pass.number != step.pass {
             return;
         }
-        if step.found.skipped + step.found.damaged > 0 {
+        if step.findings.skipped + step.findings.damaged > 0 {
             pass.corrupt_before = None;
         }
         let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
@@ -263,20 +265,20 @@ impl Scrub {
             drive.disk().update_history(|history| {
                 history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
             });
-            self.hurried.remove(&id);
+            self.urgent_drives.remove(&id);
         }
-        add(&mut record.current, step.found);
+        add(&mut record.current, step.findings);
         self.set_cursor(record, id, step.cursor);
     }
 
     async fn save(&mut self, record: &ScrubRecord) -> Result<(), JobError> {
-        let (saved, at) = &self.saved;
+        let (saved, saved_at) = &self.saved;
         let interval = if is_requested(record) {
             REQUESTED_SAVE_INTERVAL
         } else {
             CONTINUOUS_SAVE_INTERVAL
         };
-        let is_due = record.current != saved.current && at.elapsed() >= interval;
+        let is_due = record.current != saved.current && saved_at.elapsed() >= interval;
         if is_due || has_reached_milestone(record, saved) {
             let mut save = SaveScrub {
                 node: self.context.cluster.number().into(),
@@ -303,7 +305,7 @@ impl Scrub {
         let end = schedule(record, &self.context.metadata.settings());
         if record.started_request != request {
             self.passes.clear();
-            self.hurried.clear();
+            self.urgent_drives.clear();
         }
         let mut is_behind = false;
         for drive in self.context.bytes.clone().drives() {
@@ -313,10 +315,10 @@ impl Scrub {
         let is_running = self.lanes.is_running();
         for (drive, step) in self.lanes.collect(progress).await {
             progress.add(BlobCount {
-                blobs: step.found.shards,
-                bytes: step.found.bytes,
+                blobs: step.findings.shards,
+                bytes: step.findings.bytes,
             });
-            progress.add_traffic(step.found.bytes, 0);
+            progress.add_traffic(step.findings.bytes, 0);
             self.end_step(record, drive, step);
         }
         let position = key::partition_in_index(&record.cursor);
@@ -338,7 +340,7 @@ impl Scrub {
             self.passes.clear();
         }
         self.save(record).await?;
-        let has_more = position < end || !self.hurried.is_empty() || self.lanes.is_running();
+        let has_more = position < end || !self.urgent_drives.is_empty() || self.lanes.is_running();
         if is_running && has_more {
             Ok(Next::Continue)
         } else if !is_running && is_behind {
@@ -366,7 +368,11 @@ struct DriveReader {
 
 impl DriveReader {
     /// Continues the pass for about a second, up to the partition `end`.
-    async fn advance(self, mut step: Advance, end: Partition) -> Result<Advance, JobError> {
+    async fn advance(
+        self,
+        mut step: StepProgress,
+        end: Partition,
+    ) -> Result<StepProgress, JobError> {
         let began = now();
         let fault = self.drive.disk().fault();
         let start = step.cursor.clone().max(key::index_of_partition(0));
@@ -375,21 +381,21 @@ impl DriveReader {
             .metadata
             .entries_on(self.drive.id(), start, end)
             .await?;
-        for (number, some) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
+        for (number, batch) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
             if number > 0
                 && (began.elapsed() > JOB_POLL_INTERVAL || self.drive.disk().fault() != fault)
             {
                 return Ok(step);
             }
-            let tasks: Vec<_> = some
+            let tasks: Vec<_> = batch
                 .iter()
                 .map(|entry| spawn(self.clone().verify(entry.clone())))
                 .collect();
             for task in tasks {
                 let verified = task.await.ok_or("the node is stopping")?;
-                add(&mut step.found, verified?);
+                add(&mut step.findings, verified?);
             }
-            let last = &some[some.len() - 1];
+            let last = &batch[batch.len() - 1];
             step.cursor = [key::index(&last.group, last.data_id), vec![0]].concat();
         }
         step.cursor = next.unwrap_or(key::index_of_partition(end));
@@ -465,8 +471,9 @@ impl Job for Scrub {
                     .scrubs()
                     .await?
                     .remove(&self.context.cluster.number());
-                self.saved = (saved.unwrap_or_default(), now());
-                self.saved.0.clone()
+                let record = saved.unwrap_or_default();
+                self.saved = (record.clone(), now());
+                record
             }
         };
         let next = self.work(&mut record, progress).await;

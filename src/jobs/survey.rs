@@ -21,7 +21,7 @@ type Assessments = BTreeMap<Group, Assessment>;
 #[derive(Clone)]
 pub struct RedundancyCalculator {
     metadata: Metadata,
-    known: Rc<RefCell<Option<(Topology, Assessments)>>>,
+    assessments: Rc<RefCell<Option<(Topology, Assessments)>>>,
 }
 
 impl RedundancyCalculator {
@@ -29,15 +29,15 @@ impl RedundancyCalculator {
     pub fn new(metadata: Metadata) -> RedundancyCalculator {
         RedundancyCalculator {
             metadata,
-            known: Rc::default(),
+            assessments: Rc::default(),
         }
     }
 
     /// Returns the redundancy of all blobs in a topology, as far as this node has applied the log.
     pub async fn assess(&self, topology: &Topology) -> Redundancy {
         // The cache is taken out, so a concurrent call assesses all groups itself.
-        let mut known = match self.known.take() {
-            Some((cached_for, known)) if cached_for == *topology => known,
+        let mut assessments = match self.assessments.take() {
+            Some((cached_for, assessments)) if cached_for == *topology => assessments,
             _ => Assessments::new(),
         };
         let healthy = Topology::healthy(topology.layout.clone());
@@ -48,11 +48,11 @@ impl RedundancyCalculator {
             .for_each(
                 |_| true,
                 |group: Group, count| {
-                    let assessment = match known.get(&group) {
+                    let assessment = match assessments.get(&group) {
                         Some(assessment) => *assessment,
                         None => {
                             let assessment = topology.assess(&healthy, &group);
-                            known.insert(group.clone(), assessment);
+                            assessments.insert(group.clone(), assessment);
                             assessment
                         }
                     };
@@ -62,12 +62,12 @@ impl RedundancyCalculator {
             )
             .await;
         // Groups that no longer exist must not pile up.
-        let cache = if known.len() <= 2 * groups {
-            Some((topology.clone(), known))
+        let cache = if assessments.len() <= 2 * groups {
+            Some((topology.clone(), assessments))
         } else {
             None
         };
-        self.known.replace(cache);
+        self.assessments.replace(cache);
         redundancy
     }
 }

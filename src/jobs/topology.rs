@@ -38,7 +38,7 @@ impl TopologyMaintenance {
     }
 
     /// Returns the change that a drive's record needs, if any.
-    fn change_of(&mut self, id: DriveId, drive: &DriveRecord) -> Option<ChangeTopology> {
+    fn needed_change(&mut self, id: DriveId, drive: &DriveRecord) -> Option<ChangeTopology> {
         let Context {
             metadata,
             cluster,
@@ -52,7 +52,7 @@ impl TopologyMaintenance {
             ..ChangeTopology::default()
         };
         if drive.state() == DriveState::Draining && drive.is_retired {
-            // Apply checks again that it is empty.
+            // Apply checks again that the drive is empty.
             if registry.redundancy().drives.contains_key(&id) {
                 return None;
             }
@@ -134,7 +134,7 @@ impl Job for TopologyMaintenance {
         for member in members.iter().filter(|member| member.record.is_counted()) {
             for drive in &member.record.drives {
                 let id = DriveId::new(member.number, drive.number as u16);
-                if let Some(command) = self.change_of(id, drive) {
+                if let Some(command) = self.needed_change(id, drive) {
                     commands.push(command);
                 }
             }

@@ -37,7 +37,8 @@ impl BucketUsage {
     }
 }
 
-/// Orders buckets: those above half of a quota first, the fullest before the others, and then the largest.
+/// Returns a bucket's sort key. Buckets that use at least half of a quota come first, fullest
+/// first. The rest follow, largest first.
 fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
     let by_bytes = percent_if_half_full(record.usage.bytes(), record.quota.bytes);
     let by_objects = percent_if_half_full(record.usage.objects, record.quota.objects);

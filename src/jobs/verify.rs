@@ -31,19 +31,29 @@ const STALLS_MAX: u32 = 3;
 /// For each suspect, the number of times that its drive hung while verifying that shard alone.
 type Stalls = Rc<RefCell<BTreeMap<UnconfirmedShard, u32>>>;
 
+/// How a shard's state is determined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    /// Read the shard and verify its checksums.
+    Read,
+    /// Do not read the shard again, because reading it keeps hanging its drive.
+    AssumeDamaged,
+}
+
 impl Context {
     /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged; false
     /// if no record names it.
     pub(super) async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
-        self.verify_or_condemn(shard, false).await
+        self.record_verdict(shard, Method::Read).await
     }
 
-    /// Like [`Context::verify`]. If the shard `keeps_stalling`, it counts as damaged without being read again.
-    async fn verify_or_condemn(
+    /// Like [`Context::verify`], but `method` decides whether the shard is read.
+    async fn record_verdict(
         &self,
         shard: UnconfirmedShard,
-        keeps_stalling: bool,
+        method: Method,
     ) -> Result<bool, JobError> {
+        let keeps_stalling = method == Method::AssumeDamaged;
         for _ in 0..ATTEMPTS {
             let Some((row, old)) = self
                 .metadata
@@ -52,10 +62,10 @@ impl Context {
             else {
                 return Ok(false);
             };
-            let found = (0..)
+            let indexed_address = (0..)
                 .zip(old.shards())
                 .find(|(_, address)| address.drive == shard.drive);
-            let (Some((index, address)), Some(blob)) = (found, old.to_ref()) else {
+            let (Some((index, address)), Some(blob)) = (indexed_address, old.to_ref()) else {
                 return Ok(false);
             };
             let holder = self.cluster.holders([address].into_iter()).remove(0);
@@ -135,7 +145,7 @@ pub struct Verify {
     lanes: Lanes<()>,
     /// The suspect that was tried last on each drive. A suspect whose state stays unknown is tried
     /// again after all others.
-    tried: BTreeMap<DriveId, UnconfirmedShard>,
+    last_tried: BTreeMap<DriveId, UnconfirmedShard>,
     stalls: Stalls,
 }
 
@@ -145,14 +155,14 @@ impl Verify {
         Verify {
             context,
             lanes: Lanes::new(),
-            tried: BTreeMap::new(),
+            last_tried: BTreeMap::new(),
             stalls: Stalls::default(),
         }
     }
 }
 
 /// Verifies suspects, and removes those whose state is then known. Fails if no state is known.
-async fn settle(
+async fn verify_suspects(
     context: Context,
     shards: Vec<UnconfirmedShard>,
     stalls: Stalls,
@@ -169,7 +179,7 @@ async fn settle(
             let count = stalls.borrow().get(shard).unwrap_or(&0) + u32::from(shards.len() == 1);
             stalls.borrow_mut().insert(*shard, count);
             if count >= STALLS_MAX {
-                *result = context.verify_or_condemn(*shard, true).await;
+                *result = context.record_verdict(*shard, Method::AssumeDamaged).await;
             }
         }
         if result.is_ok() {
@@ -200,7 +210,7 @@ impl Job for Verify {
         for drive in drives.all().filter(|drive| drive.disk.fault().is_none()) {
             let mut shards = drives.suspects.next(
                 drive.id,
-                self.tried.get(&drive.id).copied(),
+                self.last_tried.get(&drive.id).copied(),
                 VERIFY_CONCURRENCY,
             );
             if shards
@@ -212,8 +222,8 @@ impl Job for Verify {
             if let Some(last) = shards.last()
                 && self.lanes.is_ready(drive.id)
             {
-                self.tried.insert(drive.id, *last);
-                let step = settle(
+                self.last_tried.insert(drive.id, *last);
+                let step = verify_suspects(
                     self.context.clone(),
                     shards,
                     self.stalls.clone(),

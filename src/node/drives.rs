@@ -54,11 +54,11 @@ pub(super) fn open(
     let system = DiskSpace::new(data.path());
     let members = read::members(rows)
         .map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
-    let own = members
+    let recorded_drives = members
         .iter()
         .filter(|member| member.number == record.number())
         .flat_map(|member| &member.record.drives);
-    let removed: Vec<u32> = own
+    let removed: Vec<u32> = recorded_drives
         .clone()
         .filter(|drive| drive.state() == DriveState::Removed)
         .map(|drive| drive.number)
@@ -83,9 +83,9 @@ pub(super) fn open(
         } else {
             system.clone()
         };
-        let has_served = own
+        let has_served = recorded_drives
             .clone()
-            .any(|known| known.number == u32::from(drive.number));
+            .any(|existing| existing.number == u32::from(drive.number));
         let is_only_copy = members.len() == 1 && drives.all.len() == 1;
         let created = match &drive.size {
             Ok(_) => create_stores(drive, has_served, is_only_copy),
@@ -191,7 +191,10 @@ impl HostDrives {
             removed,
         };
         let (drive, retired) = self.data.open_drive(options, in_use, origin)?;
-        let has_served = drives.all.iter().any(|known| known.number == drive.number);
+        let has_served = drives
+            .all
+            .iter()
+            .any(|existing| existing.number == drive.number);
         let disk = DiskSpace::new(&drive.path);
         let is_only_copy = has_served && drives.all.len() == 1;
         if let Err(cause) = create_stores(&drive, has_served, is_only_copy) {
@@ -199,7 +202,9 @@ impl HostDrives {
         }
         let config = configure(&drive, disk);
         drives.skipped.retain(|flag| !flag.is_for(&drive.path));
-        drives.all.retain(|known| known.number != drive.number);
+        drives
+            .all
+            .retain(|existing| existing.number != drive.number);
         drives.all.push(drive);
         for drive in &mut drives.all {
             drive.is_retired = retired.contains(&drive.number.into());
@@ -227,10 +232,11 @@ impl DriveSource for HostDrives {
             .find(|drive| drive.number == old.number)
             .and_then(|drive| drive.marker.clone());
         let path = old.disk.path();
-        let Ok(found) = files::read(&path.join(MARKER_FILE), files::Secrecy::Public) else {
+        let Ok(marker_on_disk) = files::read(&path.join(MARKER_FILE), files::Secrecy::Public)
+        else {
             return false;
         };
-        if marker.is_none_or(|marker| marker[..] != found[..]) {
+        if marker.is_none_or(|marker| marker[..] != marker_on_disk[..]) {
             return false;
         }
         if !store_paths(path, old.stores).all(|store| store.exists()) {
@@ -297,16 +303,16 @@ impl DriveSource for HostDrives {
 
     fn release(&self, number: u16, is_removed: bool) {
         let mut drives = lock(&self.drives);
-        let Some(at) = drives.all.iter().position(|drive| drive.number == number) else {
+        let Some(index) = drives.all.iter().position(|drive| drive.number == number) else {
             return;
         };
-        let drive = &mut drives.all[at];
+        let drive = &mut drives.all[index];
         drive.lock = None;
         // Another disk may get the same device number.
         drive.device = None;
         drive.size = Err("it is closed".to_owned());
         if is_removed {
-            let removed = drives.all.remove(at);
+            let removed = drives.all.remove(index);
             // Only the drive in the data directory has no marker.
             if removed.marker.is_none() {
                 self.data.remove_stores();
@@ -320,8 +326,8 @@ impl DriveSource for HostDrives {
     }
 }
 
-/// Creates the directories of a drive's stores, inaccessible to other users. One that was lost is created again and filled by
-/// repair, unless the drive has the only copy of all data.
+/// Creates the directories of a drive's stores, inaccessible to other users. A lost directory is
+/// created again and filled by repair, unless the drive has the only copy of all data.
 fn create_stores(
     drive: &Drive,
     has_served: bool,

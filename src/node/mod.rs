@@ -269,8 +269,8 @@ impl NodeContext {
 
     /// Returns the number of index entries on all cores; `None` until all have opened their segments.
     pub fn blobs_found(&self) -> Option<usize> {
-        let all = self.opened.load(Ordering::Acquire) == self.cores;
-        all.then(|| self.index_entries.load(Ordering::Acquire))
+        let all_opened = self.opened.load(Ordering::Acquire) == self.cores;
+        all_opened.then(|| self.index_entries.load(Ordering::Acquire))
     }
 
     /// Records that a core is serving. The last core marks the node ready.

@@ -156,7 +156,7 @@ impl BackupFile {
         Ok((backup, Summary::of(&rows)?))
     }
 
-    /// Returns a reader of the whole file. It shares its offset with the earlier ones.
+    /// Returns a reader of the whole file. All readers of this backup share one file offset.
     fn rewound(&self) -> Result<snapshot::Source> {
         let mut file = self
             .file
@@ -231,17 +231,17 @@ impl<'a> Recovery<'a> {
 
     /// Returns the node's id as its identity or its drives give it, and checks that they agree.
     fn node_id(&self) -> Result<Option<Vec<u8>>> {
-        let own = self
+        let identity_id = self
             .identity
             .as_ref()
             .map(|identity| identity.record.node.clone());
-        let owner = drives::owner(self.drives)?;
-        if own.is_some() && owner.is_some() && own != owner {
+        let drive_owner_id = drives::owner(self.drives)?;
+        if identity_id.is_some() && drive_owner_id.is_some() && identity_id != drive_owner_id {
             return Err(Error::usage(
                 "--drive and --data-dir belong to different nodes",
             ));
         }
-        Ok(own.or(owner))
+        Ok(identity_id.or(drive_owner_id))
     }
 
     fn read_local(&mut self) -> Result<()> {
@@ -290,13 +290,13 @@ impl<'a> Recovery<'a> {
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
-        let places = [
+        let directories = [
             self.drives,
             &self.data.drive_paths(),
             &[self.data.path().to_owned()],
         ]
         .concat();
-        let found = match backup::list(&places).pop() {
+        let backup_hint = match backup::list(&directories).pop() {
             Some((_, latest)) => {
                 format!(
                     "the latest backup on this node's drives is {}",
@@ -308,7 +308,7 @@ impl<'a> Recovery<'a> {
         Error::refused(format!(
             "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
              `hamster join --readmit`. Otherwise use another member, or give a backup with --from: \
-             {found}",
+             {backup_hint}",
             self.data.path().display()
         ))
     }
@@ -369,20 +369,21 @@ impl<'a> Recovery<'a> {
         let unclaimed = if self.data.has_started() {
             self.data.unclaimed_drives()
         } else {
-            let own = self
+            let own_member = self
                 .summary
                 .members
                 .iter()
                 .filter(|member| member.number == self.node.number());
-            own.flat_map(|member| &member.record.drives)
+            own_member
+                .flat_map(|member| &member.record.drives)
                 .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
                 .map(|drive| (drive.number, PathBuf::from(&drive.path)))
                 .collect()
         };
-        let named = drives::numbers(self.drives);
+        let given_numbers = drives::numbers(self.drives);
         unclaimed
             .into_iter()
-            .filter(|(number, _)| !named.contains(number))
+            .filter(|(number, _)| !given_numbers.contains(number))
             .map(|(_, path)| path)
             .collect()
     }
@@ -417,7 +418,7 @@ impl<'a> Recovery<'a> {
         let id = NodeId(member.node_id.to_bytes());
         self.identity
             .as_ref()
-            .is_some_and(|own| answers(own, &member.address, id))
+            .is_some_and(|identity| answers(identity, &member.address, id))
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.

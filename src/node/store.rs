@@ -92,9 +92,9 @@ pub(super) fn log_at(directory: &Path) -> WalConfig {
 
 /// Runs work on the log and the store, on an executor of its own.
 pub(super) fn offline_work<T>(work: impl Future<Output = raft::Result<T>>) -> Result<T> {
-    let done = block_on(work)
+    let result = block_on(work)
         .map_err(|error| Error::refused(format!("cannot start an executor: {error}")))?;
-    done.map_err(|error| Error::refused(error.to_string()))
+    result.map_err(|error| Error::refused(error.to_string()))
 }
 
 /// Returns the guard that records the cluster's generation in the data directory.

@@ -335,14 +335,15 @@ fn target(entry: &Entry<'_>) -> Option<String> {
     if entry.path.is_empty() {
         return None;
     }
-    let truncated = |bytes: &[u8]| {
-        String::from_utf8_lossy(&bytes[..bytes.len().min(TARGET_BYTES_MAX)]).into_owned()
-    };
-    let mut shown = truncated(entry.path);
+    let mut text = truncate_target(entry.path);
     if !entry.query.is_empty() {
-        push_masked_query(&truncated(entry.query), &mut shown);
+        push_masked_query(&truncate_target(entry.query), &mut text);
     }
-    Some(shown)
+    Some(text)
+}
+
+fn truncate_target(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(TARGET_BYTES_MAX)]).into_owned()
 }
 
 fn time(unix_ms: u64) -> String {
@@ -403,8 +404,8 @@ fn push_quoted(line: &mut String, text: Option<&str>) {
 /// Appends a query with its signature, session token and keys masked, however their names are
 /// encoded.
 fn push_masked_query(query: &str, out: &mut String) {
-    for (at, pair) in query.split('&').enumerate() {
-        out.push(if at == 0 { '?' } else { '&' });
+    for (index, pair) in query.split('&').enumerate() {
+        out.push(if index == 0 { '?' } else { '&' });
         match pair.split_once('=') {
             Some((name, _)) if is_secret(name) => {
                 out.push_str(name);

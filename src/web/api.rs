@@ -42,12 +42,12 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
     let caller = app.authenticate(&request, body.clone()).await?;
-    let described = format!("the key {} from {}", caller.name, app.address_of(&request));
+    let description = format!("the key {} from {}", caller.name, app.address_of(&request));
     let Some(level) = caller.level else {
         tracing::warn!(
             target: AUDIT,
             operation = row.name,
-            caller = described,
+            caller = description,
             result = "denied",
             "admin operation"
         );
@@ -67,19 +67,19 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     } else {
         (row.request_from_json)(&body).map_err(ApiError::invalid)?
     };
-    let called = app
+    let operation_call = app
         .port
         .gateway
         .run_operation(&caller.name, move |backend| {
             Box::pin(async move {
                 let caller = Caller {
-                    description: &described,
+                    description: &description,
                     level,
                 };
                 Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
             })
         });
-    let response = called.await?.split_off(HEAD_BYTES);
+    let response = operation_call.await?.split_off(HEAD_BYTES);
     let (kind, body) = if is_protobuf {
         (PROTOBUF, response)
     } else {

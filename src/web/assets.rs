@@ -31,13 +31,13 @@ pub(super) async fn page() -> Html<&'static str> {
 }
 
 pub(super) async fn file(Path(name): Path<String>) -> Response {
-    let kind = match name.rsplit('.').next() {
+    let content_type = match name.rsplit('.').next() {
         Some("js") => "text/javascript; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         _ => "image/svg+xml",
     };
-    match FILES.iter().find(|(known, _)| *known == name) {
-        Some((_, text)) => ([(header::CONTENT_TYPE, kind)], *text).into_response(),
+    match FILES.iter().find(|(file_name, _)| *file_name == name) {
+        Some((_, text)) => ([(header::CONTENT_TYPE, content_type)], *text).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }

@@ -2,7 +2,7 @@
 //! token of a console session.
 //!
 //! No credential travels in a cookie, so another site cannot make a browser send one. Each request
-//! checks its key anew: a revocation holds at once.
+//! checks its key anew: a revocation takes effect at once.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -170,7 +170,7 @@ impl App {
             ));
         }
         let turn = Arc::new(Mutex::new(Some(turn)));
-        let held = turn.clone();
+        let verifier_turn = turn.clone();
         let result = self
             .verify(request, move |verifier| {
                 let verified = verify(verifier);
@@ -184,7 +184,7 @@ impl App {
                     }
                 };
                 if waits_for_barrier {
-                    lock(&held).take();
+                    lock(&verifier_turn).take();
                 }
                 verified
             })
@@ -265,16 +265,16 @@ fn to_head(request: &Parts) -> ApiResult<RequestHead> {
 /// Returns the buckets in a key's `--read` and `--write`, and in the statements of its policy that
 /// allow something.
 fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
-    fn each(value: &Value) -> &[Value] {
+    fn as_list(value: &Value) -> &[Value] {
         value
             .as_array()
             .map_or(std::slice::from_ref(value), Vec::as_slice)
     }
     let policy: Value = serde_json::from_str(&key.policy).unwrap_or_default();
-    let allowing = each(&policy["Statement"])
+    let allow_statements = as_list(&policy["Statement"])
         .iter()
         .filter(|statement| statement["Effect"] == "Allow");
-    let resources = allowing.flat_map(|statement| each(&statement["Resource"]));
+    let resources = allow_statements.flat_map(|statement| as_list(&statement["Resource"]));
     let in_policy =
         resources.filter_map(|arn| arn.as_str()?.strip_prefix(S3_ARN)?.split('/').next());
     let names = key

@@ -25,7 +25,7 @@ use crate::admin::Admin;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
 const QUEUE_LENGTH: usize = 256;
-/// The time limit of a call. It exceeds that of every operation.
+/// The time limit of a call, longer than any operation's own limit.
 const CALL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum number of operations that one key runs at a time.
 const OPERATIONS_PER_KEY: usize = 8;
@@ -37,12 +37,34 @@ type Call = Box<dyn FnOnce(Rc<Backend>) -> BoxedLocal<()> + Send>;
 /// The queues between the admin port and the cores. Clones share them.
 #[derive(Clone)]
 pub struct Gateway {
-    calls: (Sender<Call>, Receiver<Call>),
-    connections: (Sender<Forwarded>, Receiver<Forwarded>),
+    calls: Queue<Call>,
+    connections: Queue<Forwarded>,
     /// Set once core 0 takes calls.
     is_open: Arc<AtomicBool>,
     /// The permits of the keys that run operations, by name.
     permits: Arc<KeyedSemaphore<String>>,
+}
+
+/// Both ends of a bounded channel to the cores.
+struct Queue<T> {
+    sender: Sender<T>,
+    receiver: Receiver<T>,
+}
+
+impl<T> Queue<T> {
+    fn new() -> Self {
+        let (sender, receiver) = flume::bounded(QUEUE_LENGTH);
+        Queue { sender, receiver }
+    }
+}
+
+impl<T> Clone for Queue<T> {
+    fn clone(&self) -> Self {
+        Queue {
+            sender: self.sender.clone(),
+            receiver: self.receiver.clone(),
+        }
+    }
 }
 
 /// The state with which core 0 runs calls.
@@ -56,8 +78,8 @@ pub(super) struct Backend {
 impl Default for Gateway {
     fn default() -> Gateway {
         Gateway {
-            calls: flume::bounded(QUEUE_LENGTH),
-            connections: flume::bounded(QUEUE_LENGTH),
+            calls: Queue::new(),
+            connections: Queue::new(),
             is_open: Arc::default(),
             permits: Arc::new(KeyedSemaphore::new(OPERATIONS_PER_KEY)),
         }
@@ -84,7 +106,7 @@ impl Gateway {
             verifier,
             has_wrong_credential,
         });
-        let calls = self.calls.1.clone();
+        let calls = self.calls.receiver.clone();
         spawn_urgent(async move {
             while let Ok(call) = calls.recv_async().await {
                 spawn_urgent(call(backend.clone()));
@@ -95,7 +117,7 @@ impl Gateway {
 
     /// Serves a share of the console's S3 requests on this core from now on.
     pub(crate) fn serve_s3(&self, service: Rc<Service>) {
-        let connections = self.connections.1.clone();
+        let connections = self.connections.receiver.clone();
         spawn(async move {
             while let Ok(connection) = connections.recv_async().await {
                 s3::serve_forwarded(&service, connection);
@@ -149,7 +171,7 @@ impl Gateway {
                 let _ = sender.send(run(backend).await);
             })
         });
-        self.calls.0.try_send(call).map_err(|_| busy())?;
+        self.calls.sender.try_send(call).map_err(|_| busy())?;
         match tokio::time::timeout(CALL_TIMEOUT, result.recv_async()).await {
             Ok(Ok(result)) => result,
             _ => Err(ApiError::unavailable(
@@ -160,7 +182,10 @@ impl Gateway {
 
     /// Hands a connection to any core.
     pub(super) fn forward(&self, connection: Forwarded) -> ApiResult<()> {
-        self.connections.0.try_send(connection).map_err(|_| busy())
+        self.connections
+            .sender
+            .try_send(connection)
+            .map_err(|_| busy())
     }
 }
 
@@ -227,7 +252,10 @@ mod tests {
             let operation = gateway.run_operation(key, |_| Box::pin(async { Ok(()) }));
             drop(runtime.block_on(futures_lite::future::poll_once(operation)));
         }
-        assert_eq!(gateway.calls.1.drain().count(), OPERATIONS_PER_KEY + 1);
+        assert_eq!(
+            gateway.calls.receiver.drain().count(),
+            OPERATIONS_PER_KEY + 1
+        );
         assert!(runtime.block_on(gateway.admit("flood")).is_ok());
         assert_eq!(gateway.permits.key_count(), 1, "idle keys are forgotten");
     }

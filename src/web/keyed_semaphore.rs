@@ -35,13 +35,13 @@ impl<K: Ord> KeyedSemaphore<K> {
     }
 
     fn semaphore_of(&self, key: K) -> Arc<Semaphore> {
-        let mut all = lock(&self.semaphores);
-        if let Some(semaphore) = all.get(&key).and_then(Weak::upgrade) {
+        let mut semaphores = lock(&self.semaphores);
+        if let Some(semaphore) = semaphores.get(&key).and_then(Weak::upgrade) {
             return semaphore;
         }
-        all.retain(|_, semaphore| semaphore.strong_count() > 0);
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         let semaphore = Arc::new(Semaphore::new(self.permits_per_key));
-        all.insert(key, Arc::downgrade(&semaphore));
+        semaphores.insert(key, Arc::downgrade(&semaphore));
         semaphore
     }
 

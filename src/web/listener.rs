@@ -48,7 +48,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 pub(super) struct Client {
     pub(super) address: SocketAddr,
     pub(super) is_tls: bool,
-    /// The name of the first key that it has proved to hold.
+    /// The name of the first key that the client has proved to hold.
     key: Arc<OnceLock<String>>,
 }
 
@@ -90,7 +90,7 @@ async fn accept(
 ) {
     // Oldest first.
     let mut connections: Vec<(JoinHandle<()>, Client)> = Vec::new();
-    let mut warned: Option<Instant> = None;
+    let mut last_warning: Option<Instant> = None;
     loop {
         let (socket, address) = match listener.accept().await {
             Ok(accepted) => accepted,
@@ -107,30 +107,32 @@ async fn accept(
         };
         let tls = tls.clone();
         let router = router.clone();
-        let known = client.clone();
+        let tracked_client = client.clone();
         let task = tokio::spawn(async move {
             // An I/O error or a timeout affects only this client.
             if let Err(error) = handshake(socket, client, tls, router).await {
                 tracing::debug!("a connection to the {name} port from {address} ended: {error}");
             }
         });
-        connections.push((task, known));
+        connections.push((task, tracked_client));
         connections.retain(|(task, _)| !task.is_finished());
-        while let Some(index) = surplus(connections.iter().map(|(_, client)| client.key.get())) {
+        while let Some(index) =
+            connection_to_evict(connections.iter().map(|(_, client)| client.key.get()))
+        {
             let (task, _) = connections.remove(index);
             task.abort();
-            if warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
+            if last_warning.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL) {
                 tracing::warn!("the {name} port has too many connections; closing the oldest");
-                warned = Some(now());
+                last_warning = Some(now());
             }
         }
-        // A flood of connections must not displace one before its request was read.
+        // A flood of connections must not evict a client before its request is read.
         tokio::task::yield_now().await;
     }
 }
 
 /// Returns the index of a connection to close, given the key of each, oldest first.
-fn surplus<'a>(keys: impl Iterator<Item = Option<&'a String>>) -> Option<usize> {
+fn connection_to_evict<'a>(keys: impl Iterator<Item = Option<&'a String>>) -> Option<usize> {
     let mut by_key: BTreeMap<_, Vec<usize>> = BTreeMap::new();
     for (index, key) in keys.enumerate() {
         by_key.entry(key).or_default().push(index);
@@ -215,11 +217,12 @@ mod tests {
                 .chain(repeat_n(Some(&greedy), count))
         };
         assert_eq!(
-            [AUTHENTICATED_MAX - 1, AUTHENTICATED_MAX].map(|count| surplus(keys(count))),
+            [AUTHENTICATED_MAX - 1, AUTHENTICATED_MAX]
+                .map(|count| connection_to_evict(keys(count))),
             [None, Some(2)]
         );
         assert_eq!(
-            surplus(keys(0).chain(repeat_n(None, UNAUTHENTICATED_MAX))),
+            connection_to_evict(keys(0).chain(repeat_n(None, UNAUTHENTICATED_MAX))),
             Some(1)
         );
     }

@@ -35,7 +35,7 @@ pub(super) const DOWNLOAD: &str = "/api/console/download";
 /// The time limit of a request until its response begins. It includes an upload of one part, or a
 /// copy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The headers of a request that are passed on, beside those of S3.
+/// The headers of a request that are passed on, besides `x-amz-*`.
 const REQUEST_HEADERS: [&str; 7] = [
     "content-length",
     "content-type",
@@ -45,7 +45,7 @@ const REQUEST_HEADERS: [&str; 7] = [
     "x-forwarded-for",
     "x-forwarded-proto",
 ];
-/// The same for a response.
+/// The headers of a response that are passed on, besides `x-amz-*`.
 const RESPONSE_HEADERS: [&str; 3] = ["content-length", "etag", "last-modified"];
 
 /// One version of an object.
@@ -186,8 +186,8 @@ pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
     }))
 }
 
-/// Returns the headers of S3, and those in a list.
-fn select(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
+/// Returns the `x-amz-*` headers and the `listed` headers.
+fn forwarded_headers(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
     let is_selected = |name: &str| listed.contains(&name) || name.starts_with("x-amz-");
     headers
         .iter()
@@ -215,25 +215,26 @@ async fn send(
     let mut request = request.body(body).map_err(ApiError::invalid)?;
     request
         .headers_mut()
-        .extend(select(&original.headers, &REQUEST_HEADERS));
+        .extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
     Signer::new(pair, None, &app.port.settings.region)
         .sign(&mut request, Signing::S3)
         .map_err(ApiError::invalid)?;
 
-    let (near, far) = UnixStream::pair().map_err(s3_failed)?;
+    let (local_end, core_end) = UnixStream::pair().map_err(s3_failed)?;
     let client = Client::of(&original.extensions);
     let peer = Peer {
         address: client.map(|client| client.address),
         is_tls: client.is_some_and(|client| client.is_tls),
     };
     app.port.gateway.forward(Forwarded {
-        socket: far.into_std().map_err(s3_failed)?.into(),
+        socket: core_end.into_std().map_err(s3_failed)?.into(),
         peer,
     })?;
     let exchange = async {
         let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(near)).await?;
-        // Its errors also end the response or its body. It ends when they are dropped.
+            hyper::client::conn::http1::handshake(TokioIo::new(local_end)).await?;
+        // The task's result can be ignored: a connection error also fails the response or its body.
+        // The task ends when those are dropped.
         tokio::spawn(connection);
         sender.send_request(request).await
     };
@@ -243,7 +244,7 @@ async fn send(
     let (head, body) = response.map_err(s3_failed)?.into_parts();
 
     let mut response = Response::new(Body::new(body));
-    let mut headers = select(&head.headers, &RESPONSE_HEADERS);
+    let mut headers = forwarded_headers(&head.headers, &RESPONSE_HEADERS);
     // The real type goes in a header that browsers ignore, so that they never render the object.
     if let Some(content_type) = head.headers.get(header::CONTENT_TYPE) {
         headers.insert("x-content-type", content_type.clone());

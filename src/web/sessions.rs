@@ -36,14 +36,14 @@ const TICKET_LIFETIME: Duration = Duration::from_secs(30);
 const TICKETS_MAX: usize = 8;
 
 /// The SHA-256 of a token, so that the time of a comparison reveals nothing about the token.
-type Hashed = [u8; 32];
+type TokenHash = [u8; 32];
 
 /// The open sessions, oldest first.
 #[derive(Default)]
 pub(super) struct Sessions(Vec<Session>);
 
 struct Session {
-    token: Hashed,
+    token: TokenHash,
     pair: Credentials,
     began: Instant,
     tickets: Vec<Ticket>,
@@ -51,13 +51,13 @@ struct Session {
 
 /// The permission for one download. A browser cannot send a header when it follows a link.
 struct Ticket {
-    token: Hashed,
+    token: TokenHash,
     issued: Instant,
     /// The path and query of the S3 request.
     target: String,
 }
 
-fn hash(token: &str) -> Hashed {
+fn hash(token: &str) -> TokenHash {
     Sha256::digest(token).into()
 }
 
@@ -69,10 +69,14 @@ fn new_token() -> String {
 
 impl Sessions {
     fn open(&mut self, pair: Credentials) -> String {
-        let is_own = |session: &Session| session.pair.access_key_id == pair.access_key_id;
-        let own_count = self.0.iter().filter(|session| is_own(session)).count();
-        if own_count >= KEY_SESSIONS_MAX
-            && let Some(oldest) = self.0.iter().position(is_own)
+        let has_same_key = |session: &Session| session.pair.access_key_id == pair.access_key_id;
+        let key_session_count = self
+            .0
+            .iter()
+            .filter(|session| has_same_key(session))
+            .count();
+        if key_session_count >= KEY_SESSIONS_MAX
+            && let Some(oldest) = self.0.iter().position(has_same_key)
         {
             self.0.remove(oldest);
         } else if self.0.len() >= SESSIONS_MAX {

@@ -32,7 +32,7 @@ use crate::fatal;
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a data link waits for the Raft link to the same process.
 const RAFT_LINK_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How often it checks for that Raft link.
+/// How often a waiting data link checks for the Raft link.
 const RAFT_LINK_INTERVAL: Duration = Duration::from_millis(5);
 /// A starting process exits if a peer reports another process of its node for this long. The links of a dead process
 /// time out sooner.
@@ -203,7 +203,8 @@ impl PeerPool {
         self.verdict(peer) == Verdict::Member
     }
 
-    /// Whether another process of a member is connected, and `nonce` is not that of the member's committed incarnation.
+    /// Whether another process of a member is connected, and `nonce` does not belong to the
+    /// member's committed incarnation.
     fn is_duplicate(&self, member: u16, nonce: u64, last_seen: &LastSeen) -> bool {
         let connected = self.handshakes.nonces.borrow().get(&member).copied();
         let is_another =
@@ -253,7 +254,7 @@ impl PeerPool {
                 }
                 match self.verdict(peer) {
                     Verdict::Unknown | Verdict::OtherKey if since.elapsed() < GUEST_TIMEOUT => true,
-                    // It is no longer a guest, and keeps its link.
+                    // The peer is no longer a guest, and keeps its link.
                     Verdict::Member => false,
                     _ => {
                         self.raft_links.close(*number);
@@ -286,7 +287,7 @@ impl PeerPool {
             {
                 tracing::warn!("cannot open a data link to member {member} at {address}: {error}");
             }
-            return Ok(dialled?.0);
+            return dialled.map(|(stream, _)| stream);
         }
         let raft = self.raft()?;
         let dialled = async {

@@ -148,7 +148,7 @@ impl PeerPool {
     /// Returns the transport through which Raft calls the other members.
     pub fn peers(&self) -> Rc<dyn Peers> {
         Rc::new(RaftLinks {
-            own: self.number,
+            own_number: self.number,
             links: self.raft_links.clone(),
         })
     }
@@ -294,12 +294,12 @@ fn initial_roster(local: &LocalNode) -> Roster {
     for (number, member) in &record.members {
         roster.update(u16::try_from(*number).unwrap_or_default(), member);
     }
-    let own = MemberRecord {
+    let own_member = MemberRecord {
         node_id: record.node_id().0.into(),
         public_key: local.public_key.clone(),
         ..MemberRecord::default()
     };
-    roster.update(record.number(), &own);
+    roster.update(record.number(), &own_member);
     roster
 }
 
@@ -332,7 +332,7 @@ async fn handle_raft_request(handler: RpcHandler, member: u16, mut channel: Chan
 }
 
 struct RaftLinks {
-    own: u16,
+    own_number: u16,
     links: Links,
 }
 
@@ -363,7 +363,7 @@ impl Peers for RaftLinks {
     fn connected(&self) -> Vec<u64> {
         let peers = self.links.peers().into_iter();
         peers
-            .filter(|peer| peer.is_reachable && peer.node != self.own)
+            .filter(|peer| peer.is_reachable && peer.node != self.own_number)
             .map(|peer| peer.node.into())
             .collect()
     }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use raft::state::record::{DriveRecord, DriveState, MemberRecord};
 
 use super::probe::Marker;
-use super::{DataDir, DrivesRecord, Known, files, probe};
+use super::{DataDir, DriveEntry, DrivesRecord, files, probe};
 use crate::data_dir::user::Owner;
 use crate::error::{Error, Result, note};
 
@@ -36,7 +36,8 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     Ok(owner)
 }
 
-/// Returns the numbers of the drives in these directories. [`owner`] reports those that cannot be read.
+/// Returns the numbers of the drives in these directories. [`owner`] reports the directories that
+/// cannot be read.
 pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
     let markers = probe::for_each(paths.to_vec(), probe::read_marker);
     markers
@@ -47,7 +48,8 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
         .collect()
 }
 
-/// Returns the users who own the drives in these directories. [`owner`] reports those that cannot be read.
+/// Returns the users who own the drives in these directories. [`owner`] reports the directories
+/// that cannot be read.
 pub(in crate::data_dir) fn marker_owners(paths: &[PathBuf]) -> Vec<Owner> {
     let owners = probe::for_each(paths.to_vec(), |path| {
         Ok(Owner::of(&path.join(probe::MARKER_FILE)))
@@ -59,21 +61,21 @@ impl DataDir {
     /// The directories of the drives that a start uses without any `--drive`, except for the data directory; empty if the record
     /// cannot be read.
     pub fn drive_paths(&self) -> Vec<PathBuf> {
-        let known = self
-            .known_drives()
-            .filter(|known| !known.path.is_empty() && !known.is_unclaimed());
-        known.map(|known| known.path.into()).collect()
+        let entries = self
+            .drive_entries()
+            .filter(|entry| !entry.path.is_empty() && !entry.is_unclaimed());
+        entries.map(|entry| entry.path.into()).collect()
     }
 
     /// The numbers and directories of the drives that are on record, but not claimed; empty if the record cannot be read.
     pub fn unclaimed_drives(&self) -> Vec<(u32, PathBuf)> {
-        let unclaimed = self.known_drives().filter(Known::is_unclaimed);
+        let unclaimed = self.drive_entries().filter(DriveEntry::is_unclaimed);
         unclaimed
-            .map(|known| (known.number, known.path.into()))
+            .map(|entry| (entry.number, entry.path.into()))
             .collect()
     }
 
-    fn known_drives(&self) -> impl Iterator<Item = Known> {
+    fn drive_entries(&self) -> impl Iterator<Item = DriveEntry> {
         self.read_drives()
             .ok()
             .flatten()
@@ -125,7 +127,7 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
         }
         // Only the data directory is drive 0.
         let is_default = drive.number == 0;
-        list.drives.push(Known {
+        list.drives.push(DriveEntry {
             number: drive.number,
             path: if is_default {
                 String::new()
@@ -135,7 +137,7 @@ fn rebuild(drives: &[DriveRecord]) -> DrivesRecord {
             is_default,
             is_retired: drive.is_retired,
             had_replace_flag: true,
-            ..Known::default()
+            ..DriveEntry::default()
         });
     }
     list
@@ -163,17 +165,17 @@ fn claim(
         .display()
         .to_string();
     // The next start counts the stores.
-    let claimed = Known {
+    let claimed = DriveEntry {
         number,
         path,
         nonce: marker.nonce,
         had_replace_flag: true,
-        ..Known::default()
+        ..DriveEntry::default()
     };
-    match list.drives.iter_mut().find(|known| known.number == number) {
-        Some(known) if known.is_unclaimed() => {
-            *known = Known {
-                is_retired: known.is_retired,
+    match list.drives.iter_mut().find(|entry| entry.number == number) {
+        Some(entry) if entry.is_unclaimed() => {
+            *entry = DriveEntry {
+                is_retired: entry.is_retired,
                 ..claimed
             }
         }

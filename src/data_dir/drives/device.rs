@@ -15,20 +15,20 @@ pub fn describe(number: u64) -> Device {
 fn describe_under(root: &Path, number: u64) -> Device {
     let id = format!("{}:{}", major(number), minor(number));
     let sysfs = root.join("sys/dev/block").join(&id).canonicalize().ok();
-    let boot = read_text(&root.join("proc/sys/kernel/random/boot_id"));
+    let boot_id = read_text(&root.join("proc/sys/kernel/random/boot_id"));
     let udev = read_text(&root.join(format!("run/udev/data/b{id}"))).unwrap_or_default();
-    let known_to_udev = udev
+    let udev_serial = udev
         .lines()
         .find_map(|line| line.strip_prefix("E:ID_SERIAL_SHORT="));
     Device {
         name: sysfs
             .as_ref()
             .and_then(|path| Some(path.file_name()?.to_str()?.to_owned())),
-        serial: known_to_udev
+        serial: udev_serial
             .map(printable)
             .or_else(|| serial(sysfs.as_ref()?)),
-        file_system_id: boot.map_or(0, |boot| {
-            let digest = Sha256::digest(format!("{boot} {id}"));
+        file_system_id: boot_id.map_or(0, |boot_id| {
+            let digest = Sha256::digest(format!("{boot_id} {id}"));
             digest
                 .iter()
                 .take(8)
@@ -44,7 +44,7 @@ fn serial(device: &Path) -> Option<String> {
     } else {
         device
     };
-    // virtio and NVMe devices have it as text.
+    // virtio and NVMe devices expose the serial number as text.
     let text = ["serial", "device/serial"]
         .iter()
         .find_map(|name| read_text(&disk.join(name)));

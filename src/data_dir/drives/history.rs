@@ -17,7 +17,7 @@ const HISTORY_RECORD: RecordType = RecordType {
     tag: *b"drvh",
     version: 1,
 };
-/// Changed counts are saved this often. A crash loses the rest.
+/// Changed counts are saved this often. A crash loses the changes since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node that stops waits for the last save.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl HistoryKeeper {
         });
         for drive in drives.all() {
             if let Some(history) = saved.drives.get(&drive.id.number().into()) {
-                drive.disk.update_history(|own| *own = *history);
+                drive.disk.update_history(|current| *current = *history);
             }
         }
         let (stop, stopping) = flume::bounded(1);

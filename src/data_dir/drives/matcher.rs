@@ -25,25 +25,25 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{DrivesRecord, IgnoredFlag, Known};
+use super::{DriveEntry, DrivesRecord, IgnoredFlag};
 use crate::error::{Error, Result};
 
 /// What a directory holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Finding {
-    /// It does not exist.
+    /// The directory does not exist.
     Absent,
-    /// Nothing.
+    /// The directory is empty.
     Empty,
     /// A drive of this node, which this process has locked.
     Own { number: u32, nonce: u64 },
-    /// Anything else, or it cannot be used: the cause, as the end of a sentence.
+    /// The directory holds something else or cannot be used. The text gives the cause.
     Unusable(String),
 }
 
 /// What the operator has asked for, and what the metadata says.
 #[derive(Clone, Copy)]
-pub struct Wishes<'a> {
+pub struct MatchOptions<'a> {
     /// The absolute paths of the `--drive` flags, except for the data directory.
     pub given: &'a [String],
     /// Whether a `--drive` names the data directory.
@@ -54,7 +54,7 @@ pub struct Wishes<'a> {
     pub removed: &'a [u32],
     /// Who has named the paths.
     pub origin: Origin,
-    /// The directories in which that of a new drive may be created.
+    /// The parent directories in which a new drive's directory may be created.
     pub creates_in: &'a [PathBuf],
 }
 
@@ -80,12 +80,12 @@ pub enum Decision {
 
 /// Where a drive on record is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Whereabouts {
-    /// No directory was matched with it. The data directory needs none.
+pub enum Presence {
+    /// No directory was matched with the drive. The data directory needs none.
     Unmatched,
-    /// At its path.
+    /// The drive is at its path.
     Present,
-    /// Not at its path, for this cause.
+    /// The drive is not at its path. The text gives the cause.
     Missing(String),
 }
 
@@ -94,18 +94,19 @@ pub enum Whereabouts {
 pub struct Matching {
     /// The new record.
     pub record: DrivesRecord,
-    /// For each drive on that record.
-    pub whereabouts: Vec<Whereabouts>,
+    /// The presence of each drive, in the order of `record.drives`.
+    pub presence: Vec<Presence>,
     /// The flags that have no effect.
     pub skipped: Vec<IgnoredFlag>,
 }
 
 /// Returns the directories that must be examined. The remembered ones come first, so that a drive wins over its copy.
-pub fn paths_to_examine(record: &DrivesRecord, wishes: Wishes<'_>) -> Vec<String> {
-    let in_use = |known: &&Known| !wishes.removed.contains(&known.number) && !known.is_unclaimed();
-    let remembered = record.drives.iter().filter(in_use).map(|known| &known.path);
+pub fn paths_to_examine(record: &DrivesRecord, options: MatchOptions<'_>) -> Vec<String> {
+    let in_use =
+        |entry: &&DriveEntry| !options.removed.contains(&entry.number) && !entry.is_unclaimed();
+    let remembered = record.drives.iter().filter(in_use).map(|entry| &entry.path);
     let mut paths = Vec::new();
-    for path in remembered.chain(wishes.given) {
+    for path in remembered.chain(options.given) {
         if !path.is_empty() && !paths.contains(path) {
             paths.push(path.clone());
         }
@@ -118,52 +119,47 @@ pub fn paths_to_examine(record: &DrivesRecord, wishes: Wishes<'_>) -> Vec<String
 /// # Errors
 /// A new drive's directory does not exist, a drive to replace has never existed, or the node would have no drive.
 pub fn match_drives(
-    before: &DrivesRecord,
-    wishes: Wishes<'_>,
+    old_record: &DrivesRecord,
+    options: MatchOptions<'_>,
     findings: &[(String, Finding)],
 ) -> Result<Decision> {
-    let whereabouts = vec![Whereabouts::Unmatched; before.drives.len()];
+    let presence = vec![Presence::Unmatched; old_record.drives.len()];
     let mut matcher = Matcher {
-        before,
-        wishes,
-        new_paths: 0,
+        old_record,
+        options,
+        new_path_count: 0,
         matching: Matching {
-            record: before.clone(),
-            whereabouts,
+            record: old_record.clone(),
+            presence,
             skipped: Vec::new(),
         },
     };
-    let mut others = Vec::new();
+    let mut unrecognised = Vec::new();
     for (path, finding) in findings {
         match finding {
             Finding::Own { number, nonce } => {
-                others.extend(
-                    matcher
-                        .recognise(path, *number, *nonce)
-                        .err()
-                        .map(|cause| (path, Finding::Unusable(cause))),
-                );
+                if let Err(cause) = matcher.recognise(path, *number, *nonce) {
+                    unrecognised.push((path, Finding::Unusable(cause)));
+                }
             }
-            other => others.push((path, other.clone())),
+            other => unrecognised.push((path, other.clone())),
         }
     }
     let Matching {
-        record,
-        whereabouts,
-        ..
+        record, presence, ..
     } = &mut matcher.matching;
-    for (known, _) in record
+    for (entry, _) in record
         .drives
         .iter()
-        .zip(&*whereabouts)
-        .filter(|(_, it)| **it == Whereabouts::Present)
+        .zip(&*presence)
+        .filter(|(_, state)| **state == Presence::Present)
     {
-        record.vacated.retain(|path| *path != known.path);
+        record.vacated.retain(|path| *path != entry.path);
     }
-    matcher.new_paths = matcher.count_new_paths(&others);
-    matcher.check_flags(&others)?;
-    for (path, finding) in others {
-        if let Some(number) = matcher.explain(path, finding.clone()) {
+    matcher.new_path_count = matcher.count_new_paths(&unrecognised);
+    matcher.check_flags(&unrecognised)?;
+    for (path, finding) in unrecognised {
+        if let Some(number) = matcher.assign_number_or_skip(path, finding.clone()) {
             // Among drives that have traded places, a path may have become vacant only now.
             matcher.check_exists(path, &finding)?;
             return Ok(Decision::Format {
@@ -187,57 +183,57 @@ pub fn match_drives(
 }
 
 struct Matcher<'a> {
-    before: &'a DrivesRecord,
-    wishes: Wishes<'a>,
+    old_record: &'a DrivesRecord,
+    options: MatchOptions<'a>,
     /// The number of paths that hold, or may be meant to hold, a replacement away from the path of
     /// the drive that it replaces.
-    new_paths: usize,
+    new_path_count: usize,
     matching: Matching,
 }
 
 impl Matcher<'_> {
-    fn drives(&self) -> &[Known] {
+    fn drives(&self) -> &[DriveEntry] {
         &self.matching.record.drives
     }
 
-    fn is_removed(&self, at: usize) -> bool {
-        self.wishes.removed.contains(&self.drives()[at].number)
+    fn is_removed(&self, index: usize) -> bool {
+        self.options.removed.contains(&self.drives()[index].number)
     }
 
-    fn is_replaced(&self, at: usize) -> bool {
-        self.wishes.replaces.contains(&self.drives()[at].number)
+    fn is_replaced(&self, index: usize) -> bool {
+        self.options.replaces.contains(&self.drives()[index].number)
     }
 
-    /// Uses a drive of this node, or returns why not.
+    /// Marks the drive found at `path` as present, or returns why it cannot be used.
     fn recognise(
         &mut self,
         path: &str,
         number: u32,
         nonce: u64,
     ) -> std::result::Result<(), String> {
-        let found = self
+        let recorded_index = self
             .drives()
             .iter()
-            .position(|known| (known.number, known.nonce) == (number, nonce));
-        let is_taken = self.drives().iter().any(|known| known.number == number);
-        match found.filter(|at| !self.is_removed(*at)) {
-            Some(at) if self.matching.whereabouts[at] == Whereabouts::Present => {
+            .position(|entry| (entry.number, entry.nonce) == (number, nonce));
+        let is_number_taken = self.drives().iter().any(|entry| entry.number == number);
+        match recorded_index.filter(|index| !self.is_removed(*index)) {
+            Some(index) if self.matching.presence[index] == Presence::Present => {
                 return Err(format!("it holds a copy of drive {number}"));
             }
-            Some(at) => {
-                let former = self.drives()[at].path.clone();
-                self.matching.record.vacated.push(former);
-                self.settle(at, path, Whereabouts::Present);
+            Some(index) => {
+                let former_path = self.drives()[index].path.clone();
+                self.matching.record.vacated.push(former_path);
+                self.set_location(index, path, Presence::Present);
             }
-            None if number > self.before.last_number && !is_taken => {
+            None if number > self.old_record.last_number && !is_number_taken => {
                 self.add(
-                    Known {
+                    DriveEntry {
                         number,
                         path: path.to_owned(),
                         nonce,
-                        ..Known::default()
+                        ..DriveEntry::default()
                     },
-                    Whereabouts::Present,
+                    Presence::Present,
                 );
             }
             None => return Err(removed_cause(number)),
@@ -245,81 +241,90 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    fn settle(&mut self, at: usize, path: &str, whereabouts: Whereabouts) {
-        self.matching.record.drives[at].path = path.to_owned();
-        self.matching.whereabouts[at] = whereabouts;
+    fn set_location(&mut self, index: usize, path: &str, presence: Presence) {
+        self.matching.record.drives[index].path = path.to_owned();
+        self.matching.presence[index] = presence;
     }
 
-    fn add(&mut self, known: Known, whereabouts: Whereabouts) {
+    fn add(&mut self, entry: DriveEntry, presence: Presence) {
         let record = &mut self.matching.record;
-        record.last_number = record.last_number.max(known.number);
-        record.drives.push(known);
-        self.matching.whereabouts.push(whereabouts);
+        record.last_number = record.last_number.max(entry.number);
+        record.drives.push(entry);
+        self.matching.presence.push(presence);
     }
 
-    /// Returns the drive that belongs at a path: the last one that was there, or one that has traded places with that.
+    /// Returns the index of the drive expected at `path`: the drive that was there last or, if that
+    /// drive is already matched, a drive whose own path another drive has taken.
     fn expected_at(&self, path: &str) -> Option<usize> {
         let drives = self.drives();
-        let is_unmatched = |at: &usize| self.matching.whereabouts[*at] == Whereabouts::Unmatched;
-        let is_displaced = |at: &usize| {
-            let mut others = (0..drives.len())
-                .filter(|other| other != at && drives[*other].path == drives[*at].path);
-            !self.is_removed(*at)
-                && others.any(|other| self.matching.whereabouts[other] == Whereabouts::Present)
-        };
-        let mut were_here =
-            (0..self.before.drives.len()).filter(|at| self.before.drives[*at].path == path);
+        let is_unmatched = |index: &usize| self.matching.presence[*index] == Presence::Unmatched;
+        let mut were_here = (0..self.old_record.drives.len())
+            .filter(|index| self.old_record.drives[*index].path == path);
         // A drive that was taken back has its path again, although its replacement came later.
-        let live = were_here.clone().rfind(|at| self.is_live(*at));
+        let live = were_here.clone().rfind(|index| self.is_live(*index));
         let was_here = live.or_else(|| were_here.next_back())?;
-        Some(was_here)
-            .filter(is_unmatched)
-            .or_else(|| (0..drives.len()).filter(is_unmatched).find(is_displaced))
+        Some(was_here).filter(is_unmatched).or_else(|| {
+            (0..drives.len())
+                .filter(is_unmatched)
+                .find(|index| self.is_displaced(*index))
+        })
+    }
+
+    /// Whether this drive is not removed, and another drive is present at its path.
+    fn is_displaced(&self, index: usize) -> bool {
+        let drives = self.drives();
+        let mut at_same_path = (0..drives.len())
+            .filter(|other| *other != index && drives[*other].path == drives[index].path);
+        !self.is_removed(index)
+            && at_same_path.any(|other| self.matching.presence[other] == Presence::Present)
     }
 
     /// Whether `--replaces-drive` names this drive, and has not had its effect yet.
-    fn awaits_replacement(&self, at: usize) -> bool {
-        self.is_replaced(at) && self.is_live(at)
+    fn awaits_replacement(&self, index: usize) -> bool {
+        self.is_replaced(index) && self.is_live(index)
     }
 
-    fn is_live(&self, at: usize) -> bool {
-        !self.is_removed(at) && !self.drives()[at].is_retired
+    fn is_live(&self, index: usize) -> bool {
+        !self.is_removed(index) && !self.drives()[index].is_retired
     }
 
     /// Whether the drive's `--replaces-drive` is left over from an earlier start.
-    fn has_old_flag(&self, at: usize) -> bool {
-        self.wishes.origin == Origin::Flag
-            && self.is_replaced(at)
-            && self.drives()[at].had_replace_flag
+    fn has_old_flag(&self, index: usize) -> bool {
+        self.options.origin == Origin::Flag
+            && self.is_replaced(index)
+            && self.drives()[index].had_replace_flag
     }
 
     /// Records which drives this start's `--replaces-drive` flags name.
     fn remember_replace_flags(&mut self) {
-        if self.wishes.origin != Origin::Flag {
+        if self.options.origin != Origin::Flag {
             return;
         }
-        for known in &mut self.matching.record.drives {
-            known.had_replace_flag |= self.wishes.replaces.contains(&known.number);
+        for entry in &mut self.matching.record.drives {
+            entry.had_replace_flag |= self.options.replaces.contains(&entry.number);
         }
     }
 
-    /// Computes [`Matcher::new_paths`], once the drives of this node have been recognised.
+    /// Computes [`Matcher::new_path_count`], once the drives of this node have been recognised.
     ///
     /// A flag counts whatever its directory holds. If the new disk there cannot be used, the old
     /// drive's empty directory is still a bare mount point.
-    fn count_new_paths(&self, others: &[(&String, Finding)]) -> usize {
-        let added = self.drives()[self.before.drives.len()..].iter();
-        let unmatched = others
+    fn count_new_paths(&self, unrecognised: &[(&String, Finding)]) -> usize {
+        let added = self.drives()[self.old_record.drives.len()..].iter();
+        let unmatched = unrecognised
             .iter()
             .map(|(path, _)| *path)
-            .filter(|path| self.wishes.given.contains(path));
+            .filter(|path| self.options.given.contains(path));
         let paths = added
-            .map(|known| &known.path)
+            .map(|entry| &entry.path)
             .chain(unmatched)
-            .filter(|path| self.expected_at(path).is_none_or(|at| !self.is_live(at)));
+            .filter(|path| {
+                self.expected_at(path)
+                    .is_none_or(|index| !self.is_live(index))
+            });
         let uses_data_dir = (0..self.drives().len())
-            .any(|at| self.drives()[at].path.is_empty() && self.is_live(at));
-        let adds_data_dir = self.wishes.names_data_dir && !uses_data_dir;
+            .any(|index| self.drives()[index].path.is_empty() && self.is_live(index));
+        let adds_data_dir = self.options.names_data_dir && !uses_data_dir;
         paths.count() + usize::from(adds_data_dir)
     }
 
@@ -327,22 +332,22 @@ impl Matcher<'_> {
     fn is_vacant(&self, path: &String) -> bool {
         let is_free = match self.expected_at(path) {
             // A `--replaces-drive` for such a drive has had its effect, and was left in.
-            Some(at) if self.drives()[at].is_retired || self.is_removed(at) => {
-                self.wishes.origin == Origin::Command
+            Some(index) if self.drives()[index].is_retired || self.is_removed(index) => {
+                self.options.origin == Origin::Command
             }
             // Only a new flag says that the directory is a new disk, and not a bare mount point.
-            Some(at) if self.has_old_flag(at) => false,
+            Some(index) if self.has_old_flag(index) => false,
             // The replacement is at the new path if there is one.
-            Some(at) => self.is_replaced(at) && self.new_paths == 0,
+            Some(index) => self.is_replaced(index) && self.new_path_count == 0,
             None => !self.matching.record.vacated.contains(path),
         };
-        is_free && self.wishes.origin != Origin::TakeBack && self.wishes.given.contains(path)
+        is_free && self.options.origin != Origin::TakeBack && self.options.given.contains(path)
     }
 
     /// Refuses wrong flags before anything is written.
-    fn check_flags(&self, others: &[(&String, Finding)]) -> Result<()> {
+    fn check_flags(&self, unrecognised: &[(&String, Finding)]) -> Result<()> {
         if let Some(number) = self
-            .wishes
+            .options
             .replaces
             .iter()
             .find(|number| **number > self.matching.record.last_number)
@@ -352,8 +357,8 @@ impl Matcher<'_> {
                  the drives)"
             )));
         }
-        self.check_replacements(others)?;
-        for (path, finding) in others {
+        self.check_replacements(unrecognised)?;
+        for (path, finding) in unrecognised {
             if self.is_vacant(path) {
                 self.check_exists(path, finding)?;
             }
@@ -365,7 +370,7 @@ impl Matcher<'_> {
     fn check_exists(&self, path: &str, finding: &Finding) -> Result<()> {
         let parent = Path::new(path).parent();
         let may_create = self
-            .wishes
+            .options
             .creates_in
             .iter()
             .any(|place| parent == Some(place));
@@ -380,18 +385,18 @@ impl Matcher<'_> {
 
     /// Refuses to replace some drives in place and others at new paths. Nothing would show which of
     /// the old, empty directories have a new disk, and which are bare mount points.
-    fn check_replacements(&self, others: &[(&String, Finding)]) -> Result<()> {
-        let awaited = (0..self.before.drives.len())
-            .filter(|at| self.awaits_replacement(*at))
+    fn check_replacements(&self, unrecognised: &[(&String, Finding)]) -> Result<()> {
+        let awaited = (0..self.old_record.drives.len())
+            .filter(|index| self.awaits_replacement(*index))
             .count();
-        if self.new_paths == 0 || self.new_paths >= awaited {
+        if self.new_path_count == 0 || self.new_path_count >= awaited {
             return Ok(());
         }
-        for (path, finding) in others {
+        for (path, finding) in unrecognised {
             let is_old_path = self
                 .expected_at(path)
-                .is_some_and(|at| self.awaits_replacement(at));
-            if is_old_path && *finding == Finding::Empty && self.wishes.given.contains(path) {
+                .is_some_and(|index| self.awaits_replacement(index));
+            if is_old_path && *finding == Finding::Empty && self.options.given.contains(path) {
                 return Err(Error::usage(format!(
                     "cannot tell whether {path} has a new disk or is a bare mount point: start \
                      without --replaces-drive and the new paths, and run `hamster drive replace` \
@@ -402,8 +407,9 @@ impl Matcher<'_> {
         Ok(())
     }
 
-    /// Records why a directory is not used. Returns a number instead if it is to become that drive.
-    fn explain(&mut self, path: &String, finding: Finding) -> Option<u32> {
+    /// Returns a new drive number if the directory should be formatted. Otherwise records why the
+    /// directory is not used.
+    fn assign_number_or_skip(&mut self, path: &String, finding: Finding) -> Option<u32> {
         let expected = self.expected_at(path);
         let last_number = self.matching.record.last_number;
         let cause = match (finding, expected) {
@@ -412,33 +418,37 @@ impl Matcher<'_> {
                 return Some(last_number + 1);
             }
             _ if self.is_vacant(path) => "this node has used all of its drive numbers".to_owned(),
-            (_, Some(at)) if self.is_removed(at) => format!(
+            (_, Some(index)) if self.is_removed(index) => format!(
                 "drive {} was removed from there. Leave out its flag, or run `hamster drive add \
                  {path}` if this is a new disk",
-                self.drives()[at].number
+                self.drives()[index].number
             ),
-            (_, Some(at)) if self.is_live(at) && self.drives()[at].had_replace_flag => format!(
-                "its directory is empty or absent. Mount the drive, or run `hamster drive replace \
-                 {} {path}` if this is a new disk (--replaces-drive is ignored, because it may be \
-                 left over from an earlier start)",
-                self.drives()[at].number
-            ),
-            (_, Some(at)) if self.awaits_replacement(at) && self.new_paths > 0 => format!(
-                "its directory is empty or absent, and another --drive may be its replacement. \
+            (_, Some(index)) if self.is_live(index) && self.drives()[index].had_replace_flag => {
+                format!(
+                    "its directory is empty or absent. Mount the drive, or run `hamster drive \
+                     replace {} {path}` if this is a new disk (--replaces-drive is ignored, \
+                     because it may be left over from an earlier start)",
+                    self.drives()[index].number
+                )
+            }
+            (_, Some(index)) if self.awaits_replacement(index) && self.new_path_count > 0 => {
+                format!(
+                    "its directory is empty or absent, and another --drive may be its replacement. \
                  Leave out its flag, or run `hamster drive replace {} {path}` if the new disk is \
                  here",
-                self.drives()[at].number
-            ),
-            (_, Some(at)) if self.drives()[at].is_retired => {
+                    self.drives()[index].number
+                )
+            }
+            (_, Some(index)) if self.drives()[index].is_retired => {
                 format!(
                     "its directory is empty or absent, and another drive replaces it. Leave out \
                      its flag, or run `hamster drive add {path}` if this is a new disk"
                 )
             }
-            (_, Some(at)) => format!(
+            (_, Some(index)) => format!(
                 "its directory is empty or absent. Mount the drive. If this is a new disk, run \
                  `hamster drive replace {0} {path}` or restart with --replaces-drive {0}",
-                self.drives()[at].number
+                self.drives()[index].number
             ),
             (_, None) if self.matching.record.vacated.contains(path) => {
                 format!(
@@ -448,9 +458,9 @@ impl Matcher<'_> {
             }
             (_, None) => return None,
         };
-        match expected.filter(|at| !self.is_removed(*at)) {
-            Some(at) => self.settle(at, path, Whereabouts::Missing(cause)),
-            None if self.wishes.given.contains(path) => {
+        match expected.filter(|index| !self.is_removed(*index)) {
+            Some(index) => self.set_location(index, path, Presence::Missing(cause)),
+            None if self.options.given.contains(path) => {
                 self.matching.skipped.push(IgnoredFlag::Drive {
                     path: path.clone(),
                     cause,
@@ -462,67 +472,68 @@ impl Matcher<'_> {
     }
 
     fn match_data_dir(&mut self) {
-        let is_named = self.wishes.names_data_dir;
-        let has_no_other_flag = self.wishes.given.is_empty();
-        let last = self
+        let is_named = self.options.names_data_dir;
+        let has_no_other_flag = self.options.given.is_empty();
+        let data_dir_index = self
             .drives()
             .iter()
-            .rposition(|known| known.path.is_empty());
-        let has_others = self.matching.whereabouts.contains(&Whereabouts::Present);
-        if let Some(at) = last.filter(|at| !self.is_removed(*at)) {
-            let known = &mut self.matching.record.drives[at];
-            known.is_default &= !is_named;
-            known.is_retired = if known.is_default {
-                has_others || (known.is_retired && !has_no_other_flag)
+            .rposition(|entry| entry.path.is_empty());
+        let has_other_drives = self.matching.presence.contains(&Presence::Present);
+        if let Some(index) = data_dir_index.filter(|index| !self.is_removed(*index)) {
+            let entry = &mut self.matching.record.drives[index];
+            entry.is_default &= !is_named;
+            entry.is_retired = if entry.is_default {
+                has_other_drives || (entry.is_retired && !has_no_other_flag)
             } else {
-                known.is_retired && !is_named
+                entry.is_retired && !is_named
             };
         } else if is_named
-            && last.is_some_and(|at| !self.is_replaced(at) && !self.drives()[at].is_retired)
+            && data_dir_index
+                .is_some_and(|index| !self.is_replaced(index) && !self.drives()[index].is_retired)
         {
             self.matching.skipped.push(IgnoredFlag::RemovedDataDir);
         } else if is_named
-            || (has_no_other_flag && (0..self.drives().len()).all(|at| self.is_removed(at)))
+            || (has_no_other_flag && (0..self.drives().len()).all(|index| self.is_removed(index)))
         {
-            let number = if last.is_some() {
+            let number = if data_dir_index.is_some() {
                 self.matching.record.last_number + 1
             } else {
                 0
             };
             // The stores of an earlier drive may still be there.
-            let stores = last.map_or(0, |at| self.drives()[at].stores);
+            let stores = data_dir_index.map_or(0, |index| self.drives()[index].stores);
             self.add(
-                Known {
+                DriveEntry {
                     number,
                     stores,
                     is_default: !is_named,
-                    ..Known::default()
+                    ..DriveEntry::default()
                 },
-                Whereabouts::Unmatched,
+                Presence::Unmatched,
             );
         }
     }
 
     /// Retires one replaced drive for each new one.
     fn retire_replaced(&mut self) {
-        let added = self.drives().len() - self.before.drives.len();
-        let mut replaced: Vec<usize> = (0..self.before.drives.len())
-            .filter(|at| self.awaits_replacement(*at))
+        let added = self.drives().len() - self.old_record.drives.len();
+        let mut replaced: Vec<usize> = (0..self.old_record.drives.len())
+            .filter(|index| self.awaits_replacement(*index))
             .collect();
         // A new drive replaces the one whose path it has. The others are paired in order.
-        let new_drives = &self.drives()[self.before.drives.len()..];
-        replaced.sort_by_key(|at| {
+        let new_drives = &self.drives()[self.old_record.drives.len()..];
+        replaced.sort_by_key(|index| {
             new_drives
                 .iter()
-                .all(|new| new.path != self.drives()[*at].path)
+                .all(|new| new.path != self.drives()[*index].path)
         });
-        for (count, at) in replaced.into_iter().enumerate() {
-            let known = &mut self.matching.record.drives[at];
-            known.is_retired = count < added;
-            if !known.is_retired {
+        for (count, index) in replaced.into_iter().enumerate() {
+            let entry = &mut self.matching.record.drives[index];
+            entry.is_retired = count < added;
+            if !entry.is_retired {
                 self.matching
                     .skipped
-                    .push(IgnoredFlag::ReplacesDrive(known.number));
+                    .push(IgnoredFlag::ReplacesDrive(entry.number));
             }
         }
     }

@@ -22,7 +22,8 @@ pub use history::HistoryKeeper;
 pub use ignored::IgnoredFlag;
 pub use matcher::Origin;
 use matcher::{
-    Decision, Finding, Matching, Whereabouts, Wishes, match_drives, paths_to_examine, removed_cause,
+    Decision, Finding, MatchOptions, Matching, Presence, match_drives, paths_to_examine,
+    removed_cause,
 };
 pub use probe::{MARKER_FILE, device_and_free_bytes, with_deadline};
 use probe::{Marker, Opened};
@@ -44,11 +45,12 @@ pub const DRIVES_MAX: usize = 256;
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct DrivesRecord {
     #[prost(message, repeated, tag = "1")]
-    drives: Vec<Known>,
+    drives: Vec<DriveEntry>,
     /// The highest number that a drive has had.
     #[prost(uint32, tag = "2")]
     last_number: u32,
-    /// Whether it was rebuilt from metadata. Another data directory of the node may then exist, and add drives of its own.
+    /// Whether this record was rebuilt from metadata. Another data directory of the node may then
+    /// exist, and add drives of its own.
     #[prost(bool, tag = "3")]
     is_rebuilt: bool,
     /// The paths from which a drive has moved. A flag that still names one would otherwise fill a bare mount point.
@@ -58,19 +60,19 @@ struct DrivesRecord {
 
 impl DrivesRecord {
     /// The drives whose numbers are `in_use`, except for the data directory.
-    fn open_directories(&self, in_use: &[u16]) -> impl Iterator<Item = &Known> {
-        self.drives.iter().filter(move |known| {
+    fn open_directories(&self, in_use: &[u16]) -> impl Iterator<Item = &DriveEntry> {
+        self.drives.iter().filter(move |entry| {
             let is_in_use = in_use
                 .iter()
-                .any(|number| u32::from(*number) == known.number);
-            is_in_use && !known.path.is_empty()
+                .any(|number| u32::from(*number) == entry.number);
+            is_in_use && !entry.path.is_empty()
         })
     }
 
     /// Whether the drive of this node with this number, which is at `path`, may be in use by another data directory.
     fn is_unclaimed(&self, number: u32, path: &Path) -> bool {
-        match self.drives.iter().find(|known| known.number == number) {
-            Some(known) => known.is_unclaimed(),
+        match self.drives.iter().find(|entry| entry.number == number) {
+            Some(entry) => entry.is_unclaimed(),
             // A start records a new drive before it creates its stores, so a crash leaves none.
             None => {
                 self.is_rebuilt && !super::core_dirs(path).is_ok_and(|stores| stores.is_empty())
@@ -81,7 +83,7 @@ impl DrivesRecord {
 
 /// A drive on record. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct Known {
+struct DriveEntry {
     #[prost(uint32, tag = "1")]
     number: u32,
     /// Its directory at the last start; empty for the data directory.
@@ -92,22 +94,23 @@ struct Known {
     nonce: u64,
     #[prost(uint32, tag = "4")]
     stores: u32,
-    /// It is the data directory, and no `--drive` has named it.
+    /// Whether the drive is the data directory, and no `--drive` has named it.
     #[prost(bool, tag = "5")]
     is_default: bool,
     #[prost(bool, tag = "6")]
     is_retired: bool,
-    /// If it was missing at a start and has not been seen since: the data directory's probe count at the first such start. The
-    /// count goes on rising without the drive, and would hide that the drive is newer.
+    /// If the drive was missing at a start and has not been seen since: the data directory's probe
+    /// count at the first such start. The count goes on rising without the drive, and would hide
+    /// that the drive is newer.
     #[prost(uint64, optional, tag = "7")]
     missing_at_count: Option<u64>,
-    /// An earlier start had a `--replaces-drive` for it, or the record was rebuilt and cannot tell.
-    /// Such a flag may have been left in.
+    /// Whether an earlier start had a `--replaces-drive` for the drive, or the record was rebuilt
+    /// and cannot tell. Such a flag may have been left in.
     #[prost(bool, tag = "8")]
     had_replace_flag: bool,
 }
 
-impl Known {
+impl DriveEntry {
     /// Whether only restored metadata ties the drive to this data directory. Another directory of the node may still use it.
     fn is_unclaimed(&self) -> bool {
         self.nonce == 0 && !self.path.is_empty()
@@ -170,8 +173,8 @@ struct ExaminedDirs {
 
 impl ExaminedDirs {
     /// Sets the finding of a directory.
-    fn note(&mut self, path: &str, found: std::result::Result<probe::Found, String>) {
-        let finding = match found {
+    fn set_finding(&mut self, path: &str, contents: std::result::Result<probe::Found, String>) {
+        let finding = match contents {
             Ok(probe::Found::Absent) => Finding::Absent,
             Ok(probe::Found::Empty) => Finding::Empty,
             Ok(probe::Found::Own(Marker { number, nonce, .. }, opened)) => {
@@ -180,8 +183,12 @@ impl ExaminedDirs {
             }
             Err(cause) => Finding::Unusable(cause),
         };
-        match self.findings.iter_mut().find(|(known, _)| known == path) {
-            Some((_, known)) => *known = finding,
+        match self
+            .findings
+            .iter_mut()
+            .find(|(examined, _)| examined == path)
+        {
+            Some((_, old_finding)) => *old_finding = finding,
             None => self.findings.push((path.to_owned(), finding)),
         }
     }
@@ -191,7 +198,7 @@ impl ExaminedDirs {
         let node = options.node.to_vec();
         let record = record.clone();
         let removed = options.removed.to_vec();
-        let found = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
+        let contents = probe::for_each(paths.iter().map(PathBuf::from).collect(), move |path| {
             probe::examine(path, &node, |number| {
                 if !record.is_unclaimed(number, path) {
                     Ok(())
@@ -202,20 +209,20 @@ impl ExaminedDirs {
                 }
             })
         });
-        for (path, found) in paths.iter().zip(found) {
-            self.note(path, found);
+        for (path, contents) in paths.iter().zip(contents) {
+            self.set_finding(path, contents);
         }
     }
 
-    /// Matches the directories with the record, and makes drives of those that are new.
+    /// Matches the directories with the record, and formats the new directories as drives.
     fn match_with(
         &mut self,
         record: &DrivesRecord,
-        wishes: Wishes<'_>,
+        match_options: MatchOptions<'_>,
         node: &[u8],
     ) -> Result<Matching> {
         loop {
-            let (path, number) = match match_drives(record, wishes, &self.findings)? {
+            let (path, number) = match match_drives(record, match_options, &self.findings)? {
                 Decision::Matched(matching) => return Ok(matching),
                 Decision::Format { path, number } => (path, number),
             };
@@ -228,7 +235,7 @@ impl ExaminedDirs {
                 let opened = probe::format(path, &marker)?;
                 Ok(probe::Found::Own(marker.clone(), opened))
             });
-            self.note(&path, formatted);
+            self.set_finding(&path, formatted);
         }
     }
 }
@@ -240,12 +247,12 @@ impl DataDir {
     /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
     /// cannot be read or written.
     pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
-        let old = self.read_drives()?.unwrap_or_default();
+        let old_record = self.read_drives()?.unwrap_or_default();
         let (given, names_data_dir) = self.given_paths(options.paths)?;
         let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
         let removed = options.removed;
         let creates_in = &self.places_for_new_directories();
-        let wishes = Wishes {
+        let match_options = MatchOptions {
             given: &given,
             names_data_dir,
             replaces: &replaces,
@@ -254,13 +261,17 @@ impl DataDir {
             creates_in,
         };
         let mut examined = ExaminedDirs::default();
-        examined.examine(&paths_to_examine(&old, wishes), &old, options);
-        let mut matching = examined.match_with(&old, wishes, options.node)?;
-        let probe_count = self.begin_count(&mut matching, &examined)?;
+        examined.examine(
+            &paths_to_examine(&old_record, match_options),
+            &old_record,
+            options,
+        );
+        let mut matching = examined.match_with(&old_record, match_options, options.node)?;
+        let probe_count = self.initial_probe_count(&mut matching, &examined)?;
         let mut all = Vec::new();
-        for at in 0..matching.record.drives.len() {
-            if !removed.contains(&matching.record.drives[at].number) {
-                all.push(self.describe(&mut matching, at, &mut examined, options)?);
+        for index in 0..matching.record.drives.len() {
+            if !removed.contains(&matching.record.drives[index].number) {
+                all.push(self.describe(&mut matching, index, &mut examined, options)?);
             }
         }
         let Matching {
@@ -269,11 +280,11 @@ impl DataDir {
             ..
         } = matching;
         // A removed drive stays on record while a flag names its path, so that its bare mount point is not written.
-        record.drives.retain(|known| {
-            !removed.contains(&known.number) || known.path.is_empty() || given.contains(&known.path)
+        record.drives.retain(|entry| {
+            !removed.contains(&entry.number) || entry.path.is_empty() || given.contains(&entry.path)
         });
         record.vacated.retain(|path| given.contains(path));
-        if record != old {
+        if record != old_record {
             self.write_drives(&record)?;
         }
         let drives = Drives {
@@ -282,7 +293,7 @@ impl DataDir {
             probe_count,
         };
         Ok(Drives {
-            probe_count: self.count_start(&drives, probe_count),
+            probe_count: self.advance_probe_count(&drives, probe_count),
             ..drives
         })
     }
@@ -299,7 +310,7 @@ impl DataDir {
         in_use: &[u16],
         origin: Origin,
     ) -> Result<(Drive, Vec<u32>)> {
-        let mut old = self.read_drives()?.unwrap_or_default();
+        let mut old_record = self.read_drives()?.unwrap_or_default();
         let (given, _) = self.given_paths(options.paths)?;
         let [path] = &given[..] else {
             return Err(Error::usage(
@@ -307,22 +318,22 @@ impl DataDir {
                  --drive that names it",
             ));
         };
-        if let Some(known) = old
+        if let Some(entry) = old_record
             .open_directories(in_use)
-            .find(|known| overlap(Path::new(path), Path::new(&known.path)))
+            .find(|entry| overlap(Path::new(path), Path::new(&entry.path)))
         {
             return Err(Error::usage(format!(
                 "{path} overlaps the directory of drive {}, which is in use. If that drive has \
                  only just gone missing, try again. If it hangs, mount the new disk at another \
                  path",
-                known.number
+                entry.number
             )));
         }
         // The operator has named the path, so the drive that was removed from it does not hold it any more.
-        old.vacated.retain(|vacated| vacated != path);
+        old_record.vacated.retain(|vacated| vacated != path);
         let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
         let removed = options.removed;
-        let wishes = Wishes {
+        let match_options = MatchOptions {
             given: &given,
             names_data_dir: false,
             replaces: &replaces,
@@ -331,29 +342,28 @@ impl DataDir {
             creates_in: &[],
         };
         let mut examined = ExaminedDirs::default();
-        for known in old.open_directories(in_use) {
+        for entry in old_record.open_directories(in_use) {
             examined.findings.push((
-                known.path.clone(),
+                entry.path.clone(),
                 Finding::Own {
-                    number: known.number,
-                    nonce: known.nonce,
+                    number: entry.number,
+                    nonce: entry.nonce,
                 },
             ));
         }
-        examined.examine(&given, &old, options);
-        let mut matching = examined.match_with(&old, wishes, options.node)?;
-        let mut here = matching.record.drives.iter().zip(&matching.whereabouts);
-        let found = here.rposition(|(known, whereabouts)| {
-            known.path == *path && *whereabouts != Whereabouts::Unmatched
-        });
-        let at = match (
-            found.map(|at| (at, &matching.whereabouts[at])),
+        examined.examine(&given, &old_record, options);
+        let mut matching = examined.match_with(&old_record, match_options, options.node)?;
+        let mut entries = matching.record.drives.iter().zip(&matching.presence);
+        let matched_index = entries
+            .rposition(|(entry, presence)| entry.path == *path && *presence != Presence::Unmatched);
+        let index = match (
+            matched_index.map(|index| (index, &matching.presence[index])),
             matching.skipped.first(),
         ) {
-            (Some((_, Whereabouts::Missing(cause))), _) => {
+            (Some((_, Presence::Missing(cause))), _) => {
                 return Err(Error::refused(format!("cannot use {path}: {cause}")));
             }
-            (Some((at, _)), None) => at,
+            (Some((index, _)), None) => index,
             (_, ignored) => {
                 let message = ignored.map(IgnoredFlag::command_message);
                 return Err(Error::refused(message.unwrap_or_default()));
@@ -364,92 +374,94 @@ impl DataDir {
             &examined,
             probe::read_probe_count(&self.path),
         )?;
-        let drive = self.describe(&mut matching, at, &mut examined, options)?;
+        let drive = self.describe(&mut matching, index, &mut examined, options)?;
         let record = matching.record;
         self.write_drives(&record)?;
-        let retired = record.drives.iter().filter(|known| known.is_retired);
-        Ok((drive, retired.map(|known| known.number).collect()))
+        let retired = record.drives.iter().filter(|entry| entry.is_retired);
+        Ok((drive, retired.map(|entry| entry.number).collect()))
     }
 
-    /// Records that the node keeps a drive that it had given up for others.
+    /// Records that a retired drive is back in use.
     ///
     /// # Errors
     /// The file `drives` cannot be read or written.
     pub fn reinstate_drive(&self, number: u16) -> Result<()> {
         let mut record = self.read_drives()?.unwrap_or_default();
-        for known in record
+        for entry in record
             .drives
             .iter_mut()
-            .filter(|known| known.number == u32::from(number))
+            .filter(|entry| entry.number == u32::from(number))
         {
-            known.is_retired = false;
-            known.is_default = false;
+            entry.is_retired = false;
+            entry.is_default = false;
         }
         self.write_drives(&record)
     }
 
     /// Returns the directories in which a start creates a drive that does not exist: the data directory, and its parent if that
-    /// is on the same file system. Elsewhere, a typing error would fill the wrong one.
+    /// is on the same file system. Elsewhere, a typing error would fill the wrong file system.
     fn places_for_new_directories(&self) -> Vec<PathBuf> {
-        let own = std::path::absolute(&self.path).unwrap_or(self.path.clone());
-        let parent = own
+        let data_dir = std::path::absolute(&self.path).unwrap_or(self.path.clone());
+        let parent = data_dir
             .parent()
-            .filter(|parent| device_of(parent) == device_of(&own))
+            .filter(|parent| device_of(parent) == device_of(&data_dir))
             .map(Path::to_owned);
-        parent.into_iter().chain([own]).collect()
+        parent.into_iter().chain([data_dir]).collect()
     }
 
     /// Returns the probe count from which a start goes on, and records it for the drives that are missing.
-    fn begin_count(&self, matching: &mut Matching, examined: &ExaminedDirs) -> Result<u64> {
-        let own = probe::read_probe_count(&self.path);
-        if own.is_none() {
+    fn initial_probe_count(&self, matching: &mut Matching, examined: &ExaminedDirs) -> Result<u64> {
+        let data_dir_count = probe::read_probe_count(&self.path);
+        if data_dir_count.is_none() {
             // `recover` removes the probe file, so that newer drives are accepted.
-            for known in &mut matching.record.drives {
-                known.missing_at_count = None;
+            for entry in &mut matching.record.drives {
+                entry.missing_at_count = None;
             }
         }
-        self.check_age(matching, examined, own)?;
-        let newest = examined
+        self.check_age(matching, examined, data_dir_count)?;
+        let highest_drive_count = examined
             .opened
             .values()
             .filter_map(|opened| opened.probe_count)
             .max();
-        // Counts rise more slowly than seconds, so the time also exceeds those of the drives that are missing.
-        let count = own.unwrap_or((engine::io::unix_ms() / 1000).max(newest.unwrap_or(0)));
-        for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
-            if *whereabouts != Whereabouts::Present && !known.path.is_empty() {
-                known.missing_at_count.get_or_insert(count);
+        // A probe count rises less than once a second, so the Unix time also exceeds the counts of
+        // missing drives.
+        let count = data_dir_count
+            .unwrap_or((engine::io::unix_ms() / 1000).max(highest_drive_count.unwrap_or(0)));
+        for (entry, presence) in matching.record.drives.iter_mut().zip(&matching.presence) {
+            if *presence != Presence::Present && !entry.path.is_empty() {
+                entry.missing_at_count.get_or_insert(count);
             }
         }
         Ok(count)
     }
 
     /// Refuses a data directory that is older than a drive, because orphan collection would delete the shards that its
-    /// metadata does not name. `own` is the data directory's probe count.
+    /// metadata does not name. `data_dir_count` is the data directory's probe count.
     fn check_age(
         &self,
         matching: &mut Matching,
         examined: &ExaminedDirs,
-        own: Option<u64>,
+        data_dir_count: Option<u64>,
     ) -> Result<()> {
-        for (known, whereabouts) in matching.record.drives.iter_mut().zip(&matching.whereabouts) {
-            if *whereabouts != Whereabouts::Present {
+        for (entry, presence) in matching.record.drives.iter_mut().zip(&matching.presence) {
+            if *presence != Presence::Present {
                 continue;
             }
-            let Some(opened) = examined.opened.get(&known.path) else {
+            let Some(opened) = examined.opened.get(&entry.path) else {
                 continue;
             };
-            let highest = known.missing_at_count.take().or(own);
+            let expected_count = entry.missing_at_count.take().or(data_dir_count);
             // A crash may have lost the last count, after a restart had read it.
-            if let Some(highest) = highest
+            if let Some(expected_count) = expected_count
                 && let Some(count) = opened.probe_count
-                && count.saturating_sub(highest) > 1
+                && count.saturating_sub(expected_count) > 1
             {
                 return Err(Error::refused(format!(
                     "{} is an older copy of the data directory that used the drive {}, and would \
                      delete the newer objects: start with the current data directory, or {}",
                     self.path.display(),
-                    known.path,
+                    entry.path,
                     raft::RESTORE_ADVICE
                 )));
             }
@@ -461,39 +473,40 @@ impl DataDir {
     fn describe(
         &self,
         matching: &mut Matching,
-        at: usize,
+        index: usize,
         examined: &mut ExaminedDirs,
         options: DriveOptions<'_>,
     ) -> Result<Drive> {
-        let staying = matching
+        let active_drives = matching
             .record
             .drives
             .iter()
-            .filter(|known| !options.removed.contains(&known.number) && !known.is_retired)
+            .filter(|entry| !options.removed.contains(&entry.number) && !entry.is_retired)
             .count()
             .max(1);
-        let known = &mut matching.record.drives[at];
-        let path = if known.path.is_empty() {
+        let entry = &mut matching.record.drives[index];
+        let path = if entry.path.is_empty() {
             self.path.clone()
         } else {
-            PathBuf::from(&known.path)
+            PathBuf::from(&entry.path)
         };
-        if known.stores == 0 {
+        if entry.stores == 0 {
             // A drive that is newer than a restored record has its stores already.
             let stores = with_deadline(&path, |path| {
                 super::core_dirs(path).map_err(|error| error.to_string())
             })
             .map_err(Error::refused)?;
             let existing = stores.last().map(|last| *last as u32 + 1);
-            known.stores = existing.unwrap_or(u32::from(options.cores).div_ceil(staying as u32));
+            entry.stores =
+                existing.unwrap_or(u32::from(options.cores).div_ceil(active_drives as u32));
         }
         let mut lock = None;
-        let measured = match &matching.whereabouts[at] {
-            Whereabouts::Unmatched if known.path.is_empty() => probe::measure(&self.path),
-            Whereabouts::Unmatched if known.is_unclaimed() => Err(unclaimed_cause(&path)),
-            Whereabouts::Unmatched => Err("another drive is at its path".to_owned()),
-            Whereabouts::Missing(cause) => Err(cause.clone()),
-            Whereabouts::Present => match examined.opened.remove(&known.path) {
+        let measured = match &matching.presence[index] {
+            Presence::Unmatched if entry.path.is_empty() => probe::measure(&self.path),
+            Presence::Unmatched if entry.is_unclaimed() => Err(unclaimed_cause(&path)),
+            Presence::Unmatched => Err("another drive is at its path".to_owned()),
+            Presence::Missing(cause) => Err(cause.clone()),
+            Presence::Present => match examined.opened.remove(&entry.path) {
                 Some(opened) => {
                     lock = Some(opened.lock);
                     Ok((opened.size, opened.device))
@@ -503,14 +516,14 @@ impl DataDir {
         };
         let marker = Marker {
             node: options.node.to_vec(),
-            number: known.number,
-            nonce: known.nonce,
+            number: entry.number,
+            nonce: entry.nonce,
         };
         Ok(Drive {
-            number: known.number as u16,
-            stores: known.stores.clamp(1, super::CORES_MAX.into()) as u16,
-            is_retired: known.is_retired,
-            marker: (!known.path.is_empty()).then(|| marker.to_file()),
+            number: entry.number as u16,
+            stores: entry.stores.clamp(1, super::CORES_MAX.into()) as u16,
+            is_retired: entry.is_retired,
+            marker: (!entry.path.is_empty()).then(|| marker.to_file()),
             device: measured.as_ref().ok().map(|(_, device)| *device),
             size: measured.map(|(size, _)| size),
             path,
@@ -557,20 +570,20 @@ impl DataDir {
 
     /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns
     /// the count of the data directory.
-    fn count_start(&self, drives: &Drives, before: u64) -> u64 {
-        let others = drives
+    fn advance_probe_count(&self, drives: &Drives, old_count: u64) -> u64 {
+        let other_drives = drives
             .all
             .iter()
             .filter(|drive| drive.marker.is_some() && drive.size.is_ok());
-        let paths: Vec<_> = others.map(|drive| drive.path.clone()).collect();
+        let paths: Vec<_> = other_drives.map(|drive| drive.path.clone()).collect();
         // `check_age` tolerates a difference of 1.
-        let count = before + 2;
+        let count = old_count + 2;
         if paths.is_empty() {
-            return before;
+            return old_count;
         }
         if let Err(error) = probe::write_probe_count(&self.path, count) {
             tracing::warn!("{error}");
-            return before;
+            return old_count;
         }
         let results = probe::for_each(paths, move |path| probe::write_probe_count(path, count));
         for result in results {
@@ -581,7 +594,8 @@ impl DataDir {
         count
     }
 
-    /// Returns the absolute paths of the drives other than the data directory, and whether that is among them.
+    /// Returns the absolute paths of the drives other than the data directory, and whether `paths`
+    /// includes the data directory.
     fn given_paths(&self, paths: &[PathBuf]) -> Result<(Vec<String>, bool)> {
         if paths.len() > DRIVES_MAX {
             return Err(Error::usage(format!(
@@ -595,7 +609,7 @@ impl DataDir {
             let text = path
                 .to_str()
                 .ok_or_else(|| Error::usage(format!("--drive {} is not UTF-8", path.display())))?;
-            if normalise(&self.path).is_ok_and(|own| own == path) {
+            if normalise(&self.path).is_ok_and(|data_dir| data_dir == path) {
                 names_data_dir = true;
             } else if given
                 .iter()

@@ -61,9 +61,9 @@ pub struct Opened {
 /// What a directory holds.
 #[derive(Debug)]
 pub enum Found {
-    /// It does not exist.
+    /// The directory does not exist.
     Absent,
-    /// Nothing.
+    /// The directory is empty.
     Empty,
     /// A drive of this node.
     Own(Marker, Opened),

@@ -49,7 +49,7 @@ pub trait DriveSource: Send + Sync {
     /// Returns a missing drive that [is mounted](DriveSource::is_mounted).
     ///
     /// # Errors
-    /// It is no longer there. An empty directory is never made a drive.
+    /// The drive is no longer at its path. An empty directory is never made a drive.
     fn find_again(
         &self,
         _old: &DriveConfig,
@@ -59,7 +59,8 @@ pub trait DriveSource: Send + Sync {
         Err(Error::refused("this node cannot take drives back"))
     }
 
-    /// Makes an empty directory a new drive, or finds a missing drive in it. That is durable on return.
+    /// Makes an empty directory a new drive, or finds a missing drive in it. The change is durable
+    /// on return.
     ///
     /// # Errors
     /// The directory cannot be used, or is not new although it `replaces` a drive.

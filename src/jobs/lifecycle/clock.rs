@@ -12,12 +12,17 @@ const JUMP_MS: u64 = if LIFECYCLE_DAY_MS < 86_400_000 {
 };
 /// The saved time is renewed after this long, milliseconds.
 const SAVE_MS: u64 = 3_600_000;
-/// A longer gap since the saved time counts as a jump. A node cannot tell it from having been off.
+/// A longer gap since the saved time counts as a jump. A node cannot tell a jump from downtime.
 const GAP_MS: u64 = 6 * SAVE_MS;
 
-/// Returns the record to save for the time `now_ms`. `last` is the previous reading of this process, and when it was taken.
-pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) -> ClockRecord {
-    let expected_ms = last.map(|(ms, at)| ms + at.elapsed().as_millis() as u64);
+/// Returns the record to save for the time `now_ms`. `last_reading` is the previous reading of this
+/// process, and when it was taken.
+pub fn observe(
+    saved: ClockRecord,
+    last_reading: Option<(u64, Instant)>,
+    now_ms: u64,
+) -> ClockRecord {
+    let expected_ms = last_reading.map(|(ms, read_at)| ms + read_at.elapsed().as_millis() as u64);
     let jumped_while_running = expected_ms.is_some_and(|ms| now_ms.abs_diff(ms) > JUMP_MS);
     let plausible = saved.seen_ms.saturating_sub(JUMP_MS)..saved.seen_ms + GAP_MS;
     let jumped_since_save = saved.seen_ms != 0 && !plausible.contains(&now_ms);
@@ -34,18 +39,18 @@ pub fn observe(saved: ClockRecord, last: Option<(u64, Instant)>, now_ms: u64) ->
             saved
         };
     }
-    let left_ms = expected_ms.unwrap_or(saved.seen_ms);
-    if now_ms < left_ms {
+    let before_jump_ms = expected_ms.unwrap_or(saved.seen_ms);
+    if now_ms < before_jump_ms {
         let repeated = ClockSpan {
             from_ms: now_ms.saturating_sub(JUMP_MS),
-            to_ms: left_ms,
+            to_ms: before_jump_ms,
         };
         clock.behind = Some(cover(saved.behind, repeated));
         clock.corrected_ms = saved.corrected_ms.min(now_ms);
     } else if let Some(span) = saved.behind.filter(|span| now_ms >= span.to_ms) {
         // Objects from this span would otherwise look older than they are.
         let too_early = ClockSpan {
-            to_ms: left_ms + 2 * SAVE_MS,
+            to_ms: before_jump_ms + 2 * SAVE_MS,
             ..span
         };
         clock.too_early = Some(cover(saved.too_early, too_early));

@@ -64,7 +64,7 @@ impl Lifecycle {
         let mut running: BTreeMap<_, _> = self
             .passes
             .iter()
-            .map(|entry| (entry.0.clone(), entry.clone()))
+            .map(|entry @ (bucket, ..)| (bucket.clone(), entry.clone()))
             .collect();
         let mut passes = VecDeque::new();
         let mut after = String::new();
@@ -119,15 +119,19 @@ impl Lifecycle {
     }
 
     /// Returns the clock's record. Fails while the only voter's clock is in doubt, if that matters to any rule.
-    async fn check_clock(&mut self, now_ms: u64, at: Instant) -> Result<ClockRecord, JobError> {
+    async fn check_clock(
+        &mut self,
+        now_ms: u64,
+        read_at: Instant,
+    ) -> Result<ClockRecord, JobError> {
         let saved = self.metadata.saved_clock().await?;
-        let is_watched = self.group.stats().voters.len() == 1;
+        let is_only_voter = self.group.stats().voters.len() == 1;
         let last = if saved.seen_ms == 0 {
             None
         } else {
             self.last_reading
         };
-        let clock = if is_watched {
+        let clock = if is_only_voter {
             clock::observe(saved, last, now_ms)
         } else {
             ClockRecord::default()
@@ -139,7 +143,7 @@ impl Lifecycle {
             })
             .await?;
         }
-        self.last_reading = Some((now_ms, at));
+        self.last_reading = Some((now_ms, read_at));
         if now_ms >= clock.paused_until_ms || !self.has_rules {
             return Ok(clock);
         }
@@ -212,7 +216,7 @@ impl Job for Lifecycle {
         let clock = self.check_clock(now_ms, began).await?;
         // After a failure, this page is scanned again when the other buckets have had their turn.
         self.passes.rotate_left(self.passes.len().min(1));
-        let Some((bucket, mut pass, mut saved)) = self.passes.back().cloned() else {
+        let Some((bucket, mut pass, mut saved_at)) = self.passes.back().cloned() else {
             return Ok(Next::Idle);
         };
         for candidates in pass.scan(&self.metadata, now_ms, clock).await? {
@@ -220,18 +224,18 @@ impl Job for Lifecycle {
                 return Ok(Next::Wait);
             }
         }
-        if pass.progress.after_key.is_none() || saved.elapsed() >= SAVE_INTERVAL {
+        if pass.progress.after_key.is_none() || saved_at.elapsed() >= SAVE_INTERVAL {
             self.save(SaveLifecycle {
                 bucket: bucket.clone(),
                 progress: Some(pass.progress.clone()),
                 clock: None,
             })
             .await?;
-            saved = now();
+            saved_at = now();
         }
         self.passes.pop_back();
         if pass.progress.after_key.is_some() {
-            self.passes.push_back((bucket, pass, saved));
+            self.passes.push_back((bucket, pass, saved_at));
         } else if pass.progress.day != day {
             self.planned = None;
         }

@@ -39,8 +39,8 @@ const BYTES_PER_PERMIT: u64 = 512 << 10;
 pub struct Repair {
     repairer: Rc<Repairer>,
     permits: Semaphore,
-    /// Minor steps (see [`Repair::is_minor`]) need these permits too.
-    minor_permits: Semaphore,
+    /// Low-priority steps (see [`Repair::is_low_priority`]) need these permits too.
+    low_priority_permits: Semaphore,
     /// For each interrupted group, the row at which to resume.
     resume: BTreeMap<Group, Vec<u8>>,
     /// The topology for which `settled` and the back-off are valid.
@@ -61,6 +61,12 @@ struct Round {
     has_started: bool,
     /// Whether a group was interrupted, so that the plan must be renewed.
     is_over: bool,
+}
+
+/// A group and its step, shared by the tasks for the group's blobs.
+struct PlannedStep {
+    group: Group,
+    step: Step,
 }
 
 /// Takes the steps for single blobs. The job shares it with its tasks.
@@ -91,7 +97,7 @@ impl Repair {
                 done: RefCell::default(),
             }),
             permits: Semaphore::new(REPAIR_CONCURRENCY),
-            minor_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
+            low_priority_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
             resume: BTreeMap::new(),
             topology: None,
             settled: BTreeSet::new(),
@@ -140,7 +146,7 @@ impl Repair {
         // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
         steps.sort_by_cached_key(|(_, step)| {
             (
-                self.is_minor(step),
+                self.is_low_priority(step),
                 step.reason,
                 step.margin < 0,
                 step.priority(),
@@ -150,13 +156,13 @@ impl Repair {
             "most-endangered-repaired-first",
             steps
                 .windows(2)
-                .any(|two| two[0].1.margin < two[1].1.margin)
+                .any(|pair| pair[0].1.margin < pair[1].1.margin)
         );
         steps
     }
 
     /// Whether a step has low priority: it is optional, or writes to a slow or unstable drive.
-    fn is_minor(&self, step: &Step) -> bool {
+    fn is_low_priority(&self, step: &Step) -> bool {
         let targets = match &step.action {
             Action::Move { to, .. } => std::slice::from_ref(to),
             Action::Reencode { to, .. } => &to[..],
@@ -168,12 +174,12 @@ impl Repair {
     }
 
     /// Waits for the permits for a blob of this size; `None` if that takes longer than a plan lasts.
-    async fn admit(&self, size: u64, is_minor: bool) -> Option<(Permit, Option<Permit>)> {
+    async fn admit(&self, size: u64, is_low_priority: bool) -> Option<(Permit, Option<Permit>)> {
         let weight = usize::try_from(size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
         let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
-        let minor = if is_minor {
+        let low_priority_permit = if is_low_priority {
             Some(
-                self.minor_permits
+                self.low_priority_permits
                     .acquire_within(weight, PLAN_LIFETIME)
                     .await?,
             )
@@ -181,7 +187,7 @@ impl Repair {
             None
         };
         let permit = self.permits.acquire_within(weight, PLAN_LIFETIME).await?;
-        Some((permit, minor))
+        Some((permit, low_priority_permit))
     }
 
     /// Starts a task for each blob of a group, until the round is over.
@@ -197,17 +203,17 @@ impl Repair {
         } = &repairer.context;
         let limiter = &repairer.limiter;
         let in_flight = &repairer.in_flight;
-        let is_minor = self.is_minor(&step);
+        let is_low_priority = self.is_low_priority(&step);
         let mut start = self.resume.remove(&group);
-        let planned = Rc::new((group, step));
-        let mut checked = now();
+        let planned = Rc::new(PlannedStep { group, step });
+        let mut topology_checked_at = now();
         loop {
-            let (blobs, next) = metadata.blobs_of(&planned.0, start).await?;
+            let (blobs, next) = metadata.blobs_of(&planned.group, start).await?;
             for (entry, (row, blob)) in blobs {
                 if in_flight.borrow().contains(&entry.data_id) {
                     continue;
                 }
-                if is_minor {
+                if is_low_priority {
                     // Let the steps that were started join the limiter's queue, and start no more until it is served. A
                     // repair that comes up would have to wait behind all of them.
                     yield_now().await;
@@ -215,31 +221,35 @@ impl Repair {
                 }
                 let has_time = !round.has_started || now() <= round.ends;
                 let permits = if has_time {
-                    self.admit(blob.size, is_minor).await
+                    self.admit(blob.size, is_low_priority).await
                 } else {
                     None
                 };
                 if permits.is_some()
-                    && let Some(bytes) = step::charge_in_advance(&planned.1.action, blob.size)
+                    && let Some(bytes) = step::charge_in_advance(&planned.step.action, blob.size)
                 {
                     limiter.acquire(bytes).await;
                 }
                 round.is_over = permits.is_none();
-                if checked.elapsed() > JOB_POLL_INTERVAL / 4 {
-                    checked = now();
+                if topology_checked_at.elapsed() > JOB_POLL_INTERVAL / 4 {
+                    topology_checked_at = now();
                     round.is_over |= cluster.topology() != round.topology;
                 }
                 if round.is_over {
                     engine::reach!("repair-group-interrupted");
-                    self.resume
-                        .insert(planned.0.clone(), key::index(&planned.0, blob.data_id));
+                    self.resume.insert(
+                        planned.group.clone(),
+                        key::index(&planned.group, blob.data_id),
+                    );
                     return Ok(());
                 }
                 in_flight.borrow_mut().insert(blob.data_id);
                 let repairer = self.repairer.clone();
                 let planned = planned.clone();
                 spawn(async move {
-                    repairer.run(&planned.0, &planned.1, (row, blob)).await;
+                    repairer
+                        .run(&planned.group, &planned.step, (row, blob))
+                        .await;
                     drop(permits);
                 });
                 round.has_started = true;
@@ -250,7 +260,7 @@ impl Repair {
     }
 
     /// Logs the beginning and the end of a run of work.
-    fn announce(&mut self, first: Option<&Step>) {
+    fn log_start_or_finish(&mut self, first: Option<&Step>) {
         let core = self.repairer.context.bytes.core();
         let was_announced = std::mem::replace(&mut self.is_announced, first.is_some());
         match (was_announced, first) {
@@ -289,7 +299,7 @@ impl Job for Repair {
             return Ok(Next::Idle);
         }
         let steps = self.plan(&topology).await;
-        self.announce(steps.first().map(|(_, step)| step));
+        self.log_start_or_finish(steps.first().map(|(_, step)| step));
         if steps.is_empty() {
             self.idle_at = Some(version);
             return Ok(Next::Idle);
@@ -346,11 +356,11 @@ impl Repairer {
         let id = blob.data_id;
         let size = blob.size;
         let _busy = progress.busy();
-        let result = self.take(step, &row, blob.clone(), &progress).await;
+        let result = self.execute_step(step, &row, blob.clone(), &progress).await;
         if matches!(result, Ok(true)) {
             progress.add(BlobCount::one(size));
             *self.done.borrow_mut() += BlobCount::one(size);
-        } else if !self.has_left(group, &blob).await {
+        } else if !self.has_left_group(group, &blob).await {
             let cause = match result {
                 Ok(_) => "its record or the drives changed meanwhile".to_owned(),
                 Err(error) => error.to_string(),
@@ -370,7 +380,7 @@ impl Repairer {
     }
 
     /// Whether a blob is known to have left its group, so that a failed step no longer matters.
-    async fn has_left(&self, group: &Group, blob: &raft::state::record::BlobRecord) -> bool {
+    async fn has_left_group(&self, group: &Group, blob: &raft::state::record::BlobRecord) -> bool {
         let metadata = &self.context.metadata;
         if metadata.read_barrier().await.is_err() {
             return false;

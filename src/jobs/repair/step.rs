@@ -57,7 +57,7 @@ fn is_almost_full(drive: &LocalDrive, shard_bytes: u64) -> bool {
 
 impl Repairer {
     /// Takes a step for the blob that `row` references. Returns whether the new record was committed.
-    pub(super) async fn take(
+    pub(super) async fn execute_step(
         &self,
         step: &Step,
         row: &[u8],
@@ -65,8 +65,8 @@ impl Repairer {
         progress: &Arc<JobProgress>,
     ) -> Result<bool, JobError> {
         let blob = old.to_ref().ok_or("the blob's record is out of range")?;
-        let detour = self.detour(step, &old);
-        let action = detour.as_ref().unwrap_or(&step.action);
+        let fallback_action = self.fallback_action(step, &old);
+        let action = fallback_action.as_ref().unwrap_or(&step.action);
         let (durable, new) = match action {
             Action::Move { shard, to } => {
                 self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress)
@@ -115,7 +115,7 @@ impl Repairer {
 
     /// Returns another action for a blob whose new shards are too large for the drives of the `step`; `None` if they fit, or there
     /// is no other. The planner knows no sizes, and would choose those drives for ever.
-    fn detour(&self, step: &Step, blob: &BlobRecord) -> Option<Action> {
+    fn fallback_action(&self, step: &Step, blob: &BlobRecord) -> Option<Action> {
         let group = blob.group()?;
         let (profile, targets) = match &step.action {
             Action::Move { to, .. } => (group.profile, std::slice::from_ref(to)),
@@ -169,7 +169,7 @@ impl Repairer {
         if reason == Reason::Rebalance
             && bytes
                 .drive(to)
-                .is_some_and(|own| is_almost_full(&own, size))
+                .is_some_and(|local_drive| is_almost_full(&local_drive, size))
         {
             return Err(format!(
                 "{to} is almost full. Lower its node's capacity with `hamster tune`"
@@ -241,12 +241,12 @@ impl Repairer {
             Plan::default(),
         )?;
         // See `charge_in_advance`.
-        let mut paid = SMALL_BLOB_BYTES;
+        let mut prepaid_bytes = SMALL_BLOB_BYTES;
         while let Some((tag, mut rest)) = reader.next_as_stored().await? {
             writer.set_tag(tag);
             progress.add_traffic(rest.len() as u64, 0);
-            let covered = paid.min(rest.len());
-            paid -= covered;
+            let covered = prepaid_bytes.min(rest.len());
+            prepaid_bytes -= covered;
             if blob.size > SMALL_BLOB_BYTES as u64 && covered < rest.len() {
                 self.limiter.acquire(rest.len() - covered).await;
             }

@@ -16,7 +16,7 @@ use super::{JobStats, StatsRegistry};
 pub struct ClusterStats {
     /// The verdict: 0 for OK, 1 for WARN, 2 for ERROR.
     pub health: i32,
-    /// The same for each check that has a finding.
+    /// The verdict of each check that has a finding.
     pub checks: BTreeMap<String, i32>,
     /// The tolerated failures, by domain.
     pub tolerates: Vec<(&'static str, u32)>,
@@ -49,7 +49,7 @@ pub struct DriveStats {
     pub state: String,
     /// Whether it is missing, hung or failing.
     pub has_fault: bool,
-    /// Whether it takes much too long.
+    /// Whether the drive's operations take much too long.
     pub is_slow: bool,
     /// Whether it hangs or fails again and again.
     pub is_unstable: bool,

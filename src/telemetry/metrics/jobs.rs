@@ -46,45 +46,55 @@ struct Tally {
     samples: VecDeque<(Instant, u64)>,
 }
 
-/// Where a job reports its progress. Its instances on all cores share one.
-pub struct JobProgress(Mutex<Tally>);
+/// Where a job reports its progress. Shared by the job's instances on all cores.
+pub struct JobProgress {
+    tally: Mutex<Tally>,
+}
 
 /// Shows a job as busy until it is dropped.
-pub struct Busy(Arc<JobProgress>);
+pub struct Busy {
+    progress: Arc<JobProgress>,
+}
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        lock(&self.0.0).busy -= 1;
+        lock(&self.progress.tally).busy -= 1;
     }
 }
 
 impl JobProgress {
     pub(super) fn new(name: &'static str) -> JobProgress {
-        JobProgress(Mutex::new(Tally {
-            stats: JobStats {
-                name,
-                ..JobStats::default()
-            },
-            ..Tally::default()
-        }))
+        JobProgress {
+            tally: Mutex::new(Tally {
+                stats: JobStats {
+                    name,
+                    ..JobStats::default()
+                },
+                ..Tally::default()
+            }),
+        }
     }
 
     /// Shows the job as busy until the result is dropped.
     pub fn busy(self: &Arc<Self>) -> Busy {
-        lock(&self.0).busy += 1;
-        Busy(self.clone())
+        lock(&self.tally).busy += 1;
+        Busy {
+            progress: self.clone(),
+        }
     }
 
     /// Counts completed work.
     pub fn add(&self, done: BlobCount) {
-        let state = &mut *lock(&self.0);
+        let state = &mut *lock(&self.tally);
         let now = now();
         if state
             .samples
             .back()
-            .is_none_or(|(at, _)| now - *at >= Duration::from_secs(1))
+            .is_none_or(|(sampled_at, _)| now - *sampled_at >= Duration::from_secs(1))
         {
-            state.samples.retain(|(at, _)| now - *at <= RATE_WINDOW);
+            state
+                .samples
+                .retain(|(sampled_at, _)| now - *sampled_at <= RATE_WINDOW);
             state.samples.push_back((now, state.stats.done.bytes));
         }
         state.stats.done += done;
@@ -92,19 +102,19 @@ impl JobProgress {
 
     /// Counts bytes of shards that were read and written.
     pub fn add_traffic(&self, read_bytes: u64, written_bytes: u64) {
-        let stats = &mut lock(&self.0).stats;
+        let stats = &mut lock(&self.tally).stats;
         stats.read_bytes += read_bytes;
         stats.written_bytes += written_bytes;
     }
 
     /// Sets the completed part of the current pass.
     pub fn set_fraction(&self, fraction: Option<f64>) {
-        lock(&self.0).stats.fraction = fraction;
+        lock(&self.tally).stats.fraction = fraction;
     }
 
     /// Logs and counts an error.
     pub fn fail(&self, error: &dyn Display) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.tally);
         state.stats.errors += 1;
         state.stats.last_error = Some((error.to_string(), unix_ms()));
         let job = state.stats.name;
@@ -114,15 +124,15 @@ impl JobProgress {
 
     /// Returns a snapshot.
     pub fn stats(&self) -> JobStats {
-        let state = lock(&self.0);
+        let state = lock(&self.tally);
         let now = now();
         let oldest = state
             .samples
             .iter()
-            .find(|(at, _)| now - *at <= RATE_WINDOW);
+            .find(|(sampled_at, _)| now - *sampled_at <= RATE_WINDOW);
         let bytes_per_second = match oldest {
-            Some((at, bytes)) => {
-                (state.stats.done.bytes - bytes) as f64 / (now - *at).as_secs_f64().max(1.0)
+            Some((sampled_at, bytes)) => {
+                (state.stats.done.bytes - bytes) as f64 / (now - *sampled_at).as_secs_f64().max(1.0)
             }
             None => 0.0,
         };

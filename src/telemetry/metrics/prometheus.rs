@@ -22,9 +22,9 @@ const BATCH_BOUNDS: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 1024, 4096];
 /// Whether the node is ready, which the caller knows and the registry does not.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
-    /// It can serve S3.
+    /// The node can serve S3.
     Ready,
-    /// It waits for something.
+    /// The node cannot serve S3 now.
     NotReady,
 }
 
@@ -57,14 +57,14 @@ pub fn gather(registry: &StatsRegistry, readiness: Readiness) -> Families {
 type Cores = [(String, Arc<CoreStats>)];
 
 /// Adds one sample per core.
-fn each(family: &mut Family, cores: &Cores, value: impl Fn(&CoreStats) -> f64) {
+fn sample_cores(family: &mut Family, cores: &Cores, value: impl Fn(&CoreStats) -> f64) {
     for (core, stats) in cores {
         family.sample(&[core], value(stats));
     }
 }
 
 /// Adds one sample per core and name.
-fn each_named<'a>(
+fn sample_cores_by_name<'a>(
     family: &mut Family,
     cores: &'a Cores,
     values: impl Fn(&'a CoreStats) -> &'a [(&'static str, u64)],
@@ -106,18 +106,18 @@ fn requests(out: &mut Families, cores: &Cores) {
         "Request body bytes received",
         &["core"],
     );
-    each(family, cores, |stats| stats.bytes_in as f64);
+    sample_cores(family, cores, |stats| stats.bytes_in as f64);
     let family = out.counter(
         "hamster_sent_bytes_total",
         "Response bytes sent, with headers",
         &["core"],
     );
-    each(family, cores, |stats| stats.bytes_out as f64);
+    sample_cores(family, cores, |stats| stats.bytes_out as f64);
     let family = out.gauge("hamster_connections", "Open S3 connections", &["core"]);
-    each(family, cores, |stats| stats.connections_open as f64);
+    sample_cores(family, cores, |stats| stats.connections_open as f64);
     let help = "S3 connections refused because the core was at its connection limit";
     let family = out.counter("hamster_connections_refused_total", help, &["core"]);
-    each(family, cores, |stats| stats.connections_refused as f64);
+    sample_cores(family, cores, |stats| stats.connections_refused as f64);
     let help = "Requests refused with SlowDown because they had queued for a second";
     let family = out.counter("hamster_requests_shed_total", help, &["core", "class"]);
     for (core, stats) in cores {
@@ -131,24 +131,24 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help =
         "Writes refused with SlowDown because their key had too many commands in flight for 20 s";
     let family = out.counter("hamster_commands_shed_total", help, &["core"]);
-    each(family, cores, |stats| stats.commands_shed as f64);
+    sample_cores(family, cores, |stats| stats.commands_shed as f64);
     let help =
         "S3 requests with a wrong signature, access key id or token, other than the throttled ones";
     let family = out.counter("hamster_auth_failures_total", help, &["core"]);
-    each(family, cores, |stats| stats.auth_failures as f64);
+    sample_cores(family, cores, |stats| stats.auth_failures as f64);
     let help = "S3 requests refused with SlowDown because their address had sent too many wrong \
          credentials";
     let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
-    each(family, cores, |stats| stats.auth_throttled as f64);
+    sample_cores(family, cores, |stats| stats.auth_throttled as f64);
     let help = "Requests refused for lack of memory, or of disk space to reserve";
     let family = out.counter("hamster_memory_refused_total", help, &["core"]);
-    each(family, cores, |stats| stats.shortages.refused as f64);
+    sample_cores(family, cores, |stats| stats.shortages.refused as f64);
     let help = "Requests of slow clients that were made to release their buffers";
     let family = out.counter("hamster_memory_shrunk_total", help, &["core"]);
-    each(family, cores, |stats| stats.shortages.shrunk as f64);
+    sample_cores(family, cores, |stats| stats.shortages.shrunk as f64);
     let help = "Requests of slow clients that were aborted to free memory for other requests";
     let family = out.counter("hamster_memory_evicted_total", help, &["core"]);
-    each(family, cores, |stats| stats.shortages.evicted as f64);
+    sample_cores(family, cores, |stats| stats.shortages.evicted as f64);
 }
 
 fn commits(out: &mut Families, cores: &Cores) {
@@ -157,7 +157,7 @@ fn commits(out: &mut Families, cores: &Cores) {
         "Records written by group commits",
         &["core"],
     );
-    each(family, cores, |stats| stats.commit_records as f64);
+    sample_cores(family, cores, |stats| stats.commit_records as f64);
     let family = out.histogram(
         "hamster_commit_batch_records",
         "Records per group commit",
@@ -178,47 +178,47 @@ fn commits(out: &mut Families, cores: &Cores) {
     let help = "Group commits whose write or data sync failed; the affected segment accepts no more \
          writes";
     let family = out.counter("hamster_failed_commits_total", help, &["core"]);
-    each(family, cores, |stats| stats.failed_commits as f64);
+    sample_cores(family, cores, |stats| stats.failed_commits as f64);
 }
 
 fn storage(out: &mut Families, cores: &Cores) {
     let help = "Segments by class: log, extent, and free log segments kept for reuse";
     let family = out.gauge("hamster_segments", help, &["core", "class"]);
-    each_named(family, cores, |stats| &stats.segments);
+    sample_cores_by_name(family, cores, |stats| &stats.segments);
     let family = out.gauge(
         "hamster_live_bytes",
         "Bytes of stored records that are still needed",
         &["core"],
     );
-    each(family, cores, |stats| stats.live_bytes as f64);
+    sample_cores(family, cores, |stats| stats.live_bytes as f64);
     let help = "Bytes of log records that are no longer needed and not yet reclaimed";
     let family = out.gauge("hamster_dead_bytes", help, &["core"]);
-    each(family, cores, |stats| stats.dead_bytes as f64);
+    sample_cores(family, cores, |stats| stats.dead_bytes as f64);
     let help = "Allocated bytes in extent segments that are free for new extents";
     let family = out.gauge("hamster_extent_free_bytes", help, &["core"]);
-    each(family, cores, |stats| stats.extent_free_bytes as f64);
+    sample_cores(family, cores, |stats| stats.extent_free_bytes as f64);
     let help = "Log segments compacted to reclaim their dead bytes";
     let family = out.counter("hamster_compactions_total", help, &["core"]);
-    each(family, cores, |stats| stats.compactions as f64);
+    sample_cores(family, cores, |stats| stats.compactions as f64);
     let help =
         "Orphaned blobs, left by crashes or abandoned writes, that garbage collection deleted";
     let family = out.counter("hamster_orphans_deleted_total", help, &["core"]);
-    each(family, cores, |stats| stats.orphans_deleted as f64);
+    sample_cores(family, cores, |stats| stats.orphans_deleted as f64);
     let family = out.gauge(
         "hamster_index_entries",
         "Entries in the in-memory index",
         &["core"],
     );
-    each(family, cores, |stats| stats.index_entries as f64);
+    sample_cores(family, cores, |stats| stats.index_entries as f64);
     let family = out.gauge("hamster_index_bytes", "Memory used by the index", &["core"]);
-    each(family, cores, |stats| stats.index_bytes as f64);
+    sample_cores(family, cores, |stats| stats.index_bytes as f64);
     let help = "Blocks read with a checksum mismatch; the download is aborted unless other nodes have \
          the data";
     let family = out.counter("hamster_corrupt_reads_total", help, &["core"]);
-    each(family, cores, |stats| stats.corrupt_reads as f64);
+    sample_cores(family, cores, |stats| stats.corrupt_reads as f64);
     let help = "Damaged regions found in segments, at start-up or later";
     let family = out.gauge("hamster_damaged_regions", help, &["core"]);
-    each(family, cores, |stats| stats.damaged as f64);
+    sample_cores(family, cores, |stats| stats.damaged as f64);
 }
 
 /// Adds the peer metrics, aggregated over the cores to limit the number of series in large
@@ -235,7 +235,7 @@ fn peers(out: &mut Families, cores: &Cores) {
         };
         entry.and_modify(merge).or_insert(*peer);
     }
-    let each = |family: &mut Family, value: fn(&Peer) -> Option<f64>| {
+    let sample_peers = |family: &mut Family, value: fn(&Peer) -> Option<f64>| {
         for ((name, link), peer) in &peers {
             family.sample_if_known(&[name, link], value(peer));
         }
@@ -246,19 +246,19 @@ fn peers(out: &mut Families, cores: &Cores) {
         "1 when all cores have a link to the peer",
         LABELS,
     );
-    each(family, |peer| Some(peer.is_reachable.into()));
+    sample_peers(family, |peer| Some(peer.is_reachable.into()));
     let family = out.gauge(
         "hamster_peer_disk_fault",
         "1 when the peer reports a hung or failing disk",
         LABELS,
     );
-    each(family, |peer| Some(peer.disk_fault.is_some().into()));
+    sample_peers(family, |peer| Some(peer.disk_fault.is_some().into()));
     let family = out.gauge(
         "hamster_peer_round_trip_seconds",
         "Latest ping time, on the slowest core",
         LABELS,
     );
-    each(family, |peer| {
+    sample_peers(family, |peer| {
         peer.round_trip.map(|time| time.as_secs_f64())
     });
     let family = out.counter(
@@ -266,13 +266,13 @@ fn peers(out: &mut Families, cores: &Cores) {
         "Bytes sent to the peer",
         LABELS,
     );
-    each(family, |peer| Some(peer.traffic.sent as f64));
+    sample_peers(family, |peer| Some(peer.traffic.sent as f64));
     let family = out.counter(
         "hamster_peer_received_bytes_total",
         "Bytes received from the peer",
         LABELS,
     );
-    each(family, |peer| Some(peer.traffic.received as f64));
+    sample_peers(family, |peer| Some(peer.traffic.received as f64));
 }
 
 fn core_resources(out: &mut Families, cores: &Cores) {
@@ -281,43 +281,43 @@ fn core_resources(out: &mut Families, cores: &Cores) {
         "Entries waiting in each queue",
         &["core", "queue"],
     );
-    each_named(family, cores, |stats| &stats.queues);
+    sample_cores_by_name(family, cores, |stats| &stats.queues);
     let family = out.gauge(
         "hamster_buffers_used_bytes",
         "Body buffer memory in use",
         &["core"],
     );
-    each(family, cores, |stats| stats.buffers_used_bytes as f64);
+    sample_cores(family, cores, |stats| stats.buffers_used_bytes as f64);
     let family = out.gauge(
         "hamster_buffers_limit_bytes",
         "Body buffer memory limit",
         &["core"],
     );
-    each(family, cores, |stats| stats.buffers_limit_bytes as f64);
+    sample_cores(family, cores, |stats| stats.buffers_limit_bytes as f64);
     let help = "Memory used by incomplete request headers and queued pipelined requests";
     let family = out.gauge("hamster_input_used_bytes", help, &["core"]);
-    each(family, cores, |stats| stats.input_used_bytes as f64);
+    sample_cores(family, cores, |stats| stats.input_used_bytes as f64);
     let help = "Disk space reserved for uploads in progress and not yet written";
     let family = out.gauge("hamster_reserved_bytes", help, &["core"]);
-    each(family, cores, |stats| stats.reserved_bytes as f64);
+    sample_cores(family, cores, |stats| stats.reserved_bytes as f64);
     let family = out.counter(
         "hamster_core_busy_seconds_total",
         "Time the core spent running tasks",
         &["core"],
     );
-    each(family, cores, |stats| stats.busy.as_secs_f64());
+    sample_cores(family, cores, |stats| stats.busy.as_secs_f64());
     let family = out.counter(
         "hamster_metadata_cache_hits_total",
         "Rows found in the row cache",
         &["core"],
     );
-    each(family, cores, |stats| stats.cache_hits as f64);
+    sample_cores(family, cores, |stats| stats.cache_hits as f64);
     let help = "Rows read from the metadata store";
     let family = out.counter("hamster_metadata_cache_misses_total", help, &["core"]);
-    each(family, cores, |stats| stats.cache_misses as f64);
+    sample_cores(family, cores, |stats| stats.cache_misses as f64);
     let help = "Small objects served from the in-memory cache, without a disk read";
     let family = out.counter("hamster_blob_cache_hits_total", help, &["core"]);
-    each(family, cores, |stats| stats.blob_cache_hits as f64);
+    sample_cores(family, cores, |stats| stats.blob_cache_hits as f64);
 }
 
 fn raft(out: &mut Families, registry: &StatsRegistry) {
@@ -336,13 +336,13 @@ fn raft(out: &mut Families, registry: &StatsRegistry) {
     ] {
         family.sample(&[name], f64::from(raft.state == role));
     }
-    let known = f64::from(raft.leader.is_some());
+    let has_leader = f64::from(raft.leader.is_some());
     out.gauge(
         "hamster_raft_leader_known",
         "1 when this node reaches a leader with a quorum",
         &[],
     )
-    .sample(&[], known);
+    .sample(&[], has_leader);
     let help = "How far this node's clock is ahead of the median of the voters' clocks";
     out.gauge("hamster_clock_skew_seconds", help, &[])
         .sample(&[], raft.possible_clock_skew_ms as f64 / 1e3);

@@ -28,7 +28,7 @@ export function breadcrumbs(bucket, folder) {
   );
 }
 
-/** Lists one page. With `deleted` it has the keys whose latest version is a delete marker too. */
+/** Lists one page. With `deleted`, includes the keys whose latest version is a delete marker. */
 async function listPage({ bucket, prefix, deleted, after, afterVersion }) {
   const common = { bucket, prefix, delimiter: "/", "encoding-type": "url", "max-keys": PAGE_KEYS };
   const paging = deleted

@@ -226,7 +226,7 @@ export const select = (name, options, chosen) =>
     options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)),
   );
 
-/** A form that passes its values to `submit`, and shows the error of that above its buttons. */
+/** A form that passes its values to `submit`, and shows any error above its buttons. */
 export function form(content, buttons, submit) {
   const problem = h("div");
   const onsubmit = async (event) => {

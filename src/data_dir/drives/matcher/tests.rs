@@ -57,7 +57,7 @@ struct Machine {
 
 impl Machine {
     /// Matches and formats as a start does. Returns `None` if the start is refused.
-    fn start(&mut self, wishes: Wishes<'_>) -> Option<Matching> {
+    fn start(&mut self, wishes: MatchOptions<'_>) -> Option<Matching> {
         let paths = paths_to_examine(&self.record, wishes);
         loop {
             let findings: Vec<_> = paths
@@ -81,7 +81,7 @@ impl Machine {
         }
     }
 
-    fn holds(&self, path: &str, known: &Known) -> bool {
+    fn holds(&self, path: &str, known: &DriveEntry) -> bool {
         self.disks[path]
             == Finding::Own {
                 number: known.number,
@@ -89,7 +89,7 @@ impl Machine {
             }
     }
 
-    fn check_format(&self, wishes: Wishes<'_>, path: &String, number: u32) {
+    fn check_format(&self, wishes: MatchOptions<'_>, path: &String, number: u32) {
         assert_eq!(
             self.disks[path],
             Finding::Empty,
@@ -117,11 +117,9 @@ impl Machine {
 
     fn check(
         &self,
-        wishes: Wishes<'_>,
+        wishes: MatchOptions<'_>,
         Matching {
-            record,
-            whereabouts,
-            ..
+            record, presence, ..
         }: &Matching,
     ) {
         let identities = |record: &DrivesRecord| {
@@ -134,15 +132,15 @@ impl Machine {
         let numbers: BTreeSet<u32> = record.drives.iter().map(|known| known.number).collect();
         assert_eq!(numbers.len(), record.drives.len());
         let examined = paths_to_examine(&self.record, wishes);
-        for (known, whereabouts) in record
+        for (known, presence) in record
             .drives
             .iter()
-            .zip(whereabouts)
+            .zip(presence)
             .filter(|(it, _)| !it.path.is_empty())
         {
             let is_usable = !wishes.removed.contains(&known.number)
                 && examined.iter().any(|path| self.holds(path, known));
-            assert_eq!(*whereabouts == Whereabouts::Present, is_usable, "{known:?}");
+            assert_eq!(*presence == Presence::Present, is_usable, "{known:?}");
             assert!(
                 !is_usable || self.holds(&known.path, known),
                 "{known:?} is at another path"
@@ -203,7 +201,7 @@ fn run(steps: Vec<Step>) {
                 crashes,
             } => {
                 let given: Vec<String> = given.into_iter().map(path).collect();
-                let wishes = Wishes {
+                let wishes = MatchOptions {
                     given: &given,
                     names_data_dir,
                     replaces: replaces.as_slice(),
