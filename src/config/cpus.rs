@@ -26,8 +26,8 @@ impl CpuList {
 impl fmt::Display for CpuList {
     /// Uses Linux's list format: `0-3,8`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, run) in self.0.chunk_by(|one, next| one + 1 == *next).enumerate() {
-            let comma = if at > 0 { "," } else { "" };
+        for (index, run) in self.0.chunk_by(|cpu, next| cpu + 1 == *next).enumerate() {
+            let comma = if index > 0 { "," } else { "" };
             match run {
                 [first, .., last] => write!(f, "{comma}{first}-{last}")?,
                 [only] => write!(f, "{comma}{only}")?,
@@ -77,7 +77,8 @@ fn parse_number(text: &str) -> std::result::Result<usize, String> {
 /// # Errors
 /// The process is not allowed to use one of the CPUs.
 pub fn set_affinity(cpus: &CpuList) -> Result<()> {
-    let cannot = |error| Error::refused(format!("cannot run on CPUs {cpus}: {error}; omit --cpus"));
+    let cannot =
+        |error| Error::refused(format!("cannot run on CPUs {cpus} ({error}): omit --cpus"));
     let allowed = sched_getaffinity(None).map_err(cannot)?;
     if let Some(cpu) = cpus.0.iter().find(|cpu| !allowed.is_set(**cpu)) {
         let allowed = CpuList(

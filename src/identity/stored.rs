@@ -108,8 +108,8 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
             refuse_orphaned_data(data_dir)?;
             return Err(Error::refused(format!(
                 "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster \
-                 join` for an existing one; a node with --peer needs neither, and logs what it \
-                 waits for",
+                 join` for an existing one. If the node was started with --peer, its log says what \
+                 it is waiting for",
                 data_dir.display()
             )));
         }
@@ -165,11 +165,11 @@ impl StoredFiles<'_> {
     /// Reads a file; `None` if it is absent.
     fn read_optional(&self, name: &str, secrecy: Secrecy) -> Result<Option<Zeroizing<Vec<u8>>>> {
         if let Some(contents) = &self.updated {
-            let found = contents
+            let entry = contents
                 .files()
                 .into_iter()
                 .find(|(file, bytes)| *file == name && !bytes.is_empty());
-            return Ok(found.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
+            return Ok(entry.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
         }
         let path = self.directory.join(name);
         // A file in a directory that this user may not search is not missing.

@@ -269,8 +269,8 @@ impl NodeContext {
 
     /// Returns the number of index entries on all cores; `None` until all have opened their segments.
     pub fn blobs_found(&self) -> Option<usize> {
-        let all = self.opened.load(Ordering::Acquire) == self.cores;
-        all.then(|| self.index_entries.load(Ordering::Acquire))
+        let all_opened = self.opened.load(Ordering::Acquire) == self.cores;
+        all_opened.then(|| self.index_entries.load(Ordering::Acquire))
     }
 
     /// Records that a core is serving. The last core marks the node ready.
@@ -300,7 +300,9 @@ fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>
         }
     });
     spawned.map_err(|error| {
-        Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+        Error::refused(format!(
+            "cannot start a thread ({error}): check `ulimit -u`"
+        ))
     })?;
     Ok(closed)
 }
@@ -402,8 +404,8 @@ pub fn run(startup: Startup) -> Result<()> {
     });
     let executors = executors.map_err(|error| {
         Error::refused(format!(
-            "cannot start the cores: {error}; check the limits on threads (`ulimit -u`, TasksMax=) \
-             and locked memory (`ulimit -l`)"
+            "cannot start the cores ({error}): check the limits on threads (`ulimit -u`, \
+             TasksMax=) and locked memory (`ulimit -l`)"
         ))
     })?;
     executors

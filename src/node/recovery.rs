@@ -156,7 +156,7 @@ impl BackupFile {
         Ok((backup, Summary::of(&rows)?))
     }
 
-    /// Returns a reader of the whole file. It shares its offset with the earlier ones.
+    /// Returns a reader of the whole file. All readers of this backup share one file offset.
     fn rewound(&self) -> Result<snapshot::Source> {
         let mut file = self
             .file
@@ -231,17 +231,17 @@ impl<'a> Recovery<'a> {
 
     /// Returns the node's id as its identity or its drives give it, and checks that they agree.
     fn node_id(&self) -> Result<Option<Vec<u8>>> {
-        let own = self
+        let identity_id = self
             .identity
             .as_ref()
             .map(|identity| identity.record.node.clone());
-        let owner = drives::owner(self.drives)?;
-        if own.is_some() && owner.is_some() && own != owner {
+        let drive_owner_id = drives::owner(self.drives)?;
+        if identity_id.is_some() && drive_owner_id.is_some() && identity_id != drive_owner_id {
             return Err(Error::usage(
-                "--drive names drives of another node than that of --data-dir",
+                "--drive and --data-dir belong to different nodes",
             ));
         }
-        Ok(own.or(owner))
+        Ok(identity_id.or(drive_owner_id))
     }
 
     fn read_local(&mut self) -> Result<()> {
@@ -290,22 +290,25 @@ impl<'a> Recovery<'a> {
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
-        let places = [
+        let directories = [
             self.drives,
             &self.data.drive_paths(),
             &[self.data.path().to_owned()],
         ]
         .concat();
-        let found = match backup::list(&places).pop() {
+        let backup_hint = match backup::list(&directories).pop() {
             Some((_, latest)) => {
-                format!("the latest on this node's drives is {}", latest.display())
+                format!(
+                    "the latest backup on this node's drives is {}",
+                    latest.display()
+                )
             }
-            None => "look in the directory `backups` of the drives of all nodes".to_owned(),
+            None => "look in `backups/` on the drives of every node".to_owned(),
         };
         Error::refused(format!(
-            "cannot recover from {}, because {cause}: if the cluster still has a quorum, run \
-             `hamster join --readmit`; otherwise use another member, or give a backup with \
-             --from; {found}",
+            "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
+             `hamster join --readmit`. Otherwise use another member, or give a backup with --from: \
+             {backup_hint}",
             self.data.path().display()
         ))
     }
@@ -315,7 +318,7 @@ impl<'a> Recovery<'a> {
         self.summary = summary;
         if self.identity.is_some() && self.node.cluster != backup.cluster {
             return Err(Error::refused(format!(
-                "{} is a backup of another cluster than this node's",
+                "{} is a backup of another cluster: check --from and --data-dir",
                 file.path.display()
             )));
         }
@@ -339,7 +342,7 @@ impl<'a> Recovery<'a> {
         };
         if name.is_some_and(|name| name != member.record.name) {
             return Err(Error::usage(format!(
-                "--node differs from the owner of the data, {}",
+                "the data belongs to the node {}: correct or omit --node",
                 member.record.name
             )));
         }
@@ -366,20 +369,21 @@ impl<'a> Recovery<'a> {
         let unclaimed = if self.data.has_started() {
             self.data.unclaimed_drives()
         } else {
-            let own = self
+            let own_member = self
                 .summary
                 .members
                 .iter()
                 .filter(|member| member.number == self.node.number());
-            own.flat_map(|member| &member.record.drives)
+            own_member
+                .flat_map(|member| &member.record.drives)
                 .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
                 .map(|drive| (drive.number, PathBuf::from(&drive.path)))
                 .collect()
         };
-        let named = drives::numbers(self.drives);
+        let given_numbers = drives::numbers(self.drives);
         unclaimed
             .into_iter()
-            .filter(|(number, _)| !named.contains(number))
+            .filter(|(number, _)| !given_numbers.contains(number))
             .map(|(_, path)| path)
             .collect()
     }
@@ -414,7 +418,7 @@ impl<'a> Recovery<'a> {
         let id = NodeId(member.node_id.to_bytes());
         self.identity
             .as_ref()
-            .is_some_and(|own| answers(own, &member.address, id))
+            .is_some_and(|identity| answers(identity, &member.address, id))
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.

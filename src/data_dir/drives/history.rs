@@ -17,7 +17,7 @@ const HISTORY_RECORD: RecordType = RecordType {
     tag: *b"drvh",
     version: 1,
 };
-/// Changed counts are saved this often. A crash loses the rest.
+/// Changed counts are saved this often. A crash loses the changes since the last save.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a node that stops waits for the last save.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,12 +62,12 @@ impl HistoryKeeper {
     pub fn start(data_dir: &Path, drives: Arc<NodeDrives>) -> Result<HistoryKeeper> {
         let file = data_dir.join(HISTORY_FILE);
         let saved = HistoryRecord::read(&file).unwrap_or_else(|error| {
-            tracing::warn!("the counts of the drives' faults begin again at 0: {error}");
+            tracing::warn!("cannot load the drives' fault counts, so they restart at 0: {error}");
             HistoryRecord::default()
         });
         for drive in drives.all() {
             if let Some(history) = saved.drives.get(&drive.id.number().into()) {
-                drive.disk.update_history(|own| *own = *history);
+                drive.disk.update_history(|current| *current = *history);
             }
         }
         let (stop, stopping) = flume::bounded(1);
@@ -77,7 +77,9 @@ impl HistoryKeeper {
             drop(running);
         });
         spawned.map_err(|error| {
-            Error::refused(format!("cannot start a thread: {error}; check `ulimit -u`"))
+            Error::refused(format!(
+                "cannot start a thread ({error}): check `ulimit -u`"
+            ))
         })?;
         Ok(HistoryKeeper { stop, stopped })
     }
@@ -88,9 +90,7 @@ impl Drop for HistoryKeeper {
         if self.stop.send(()).is_ok()
             && self.stopped.recv_timeout(STOP_TIMEOUT) == Err(flume::RecvTimeoutError::Timeout)
         {
-            tracing::warn!(
-                "cannot save the counts of the drives' faults: the disk does not respond"
-            );
+            tracing::warn!("cannot save the drives' fault counts: the disk does not respond");
         }
     }
 }
@@ -107,7 +107,7 @@ fn keep_saving(file: PathBuf, drives: &NodeDrives, stopping: &flume::Receiver<()
                 Ok(()) => saved = current,
                 Err(_) if was_failing => {}
                 Err(error) => {
-                    tracing::warn!("cannot save the counts of the drives' faults: {error}")
+                    tracing::warn!("cannot save the drives' fault counts: {error}")
                 }
             }
             was_failing = result.is_err();
