@@ -28,6 +28,14 @@ pub enum Fault {
     Server,
 }
 
+/// A row of the table of error codes.
+struct CodeRow {
+    fault: Fault,
+    name: &'static str,
+    status: u16,
+    message: &'static str,
+}
+
 macro_rules! codes {
     ($($fault:ident { $($name:ident $status:literal $message:literal,)+ })+) => {
         /// An S3 error code, named as at AWS.
@@ -40,9 +48,14 @@ macro_rules! codes {
             /// Every code, in the table's order.
             pub const ALL: &'static [Code] = &[$($(Code::$name,)+)+];
 
-            const fn row(self) -> (Fault, &'static str, u16, &'static str) {
+            const fn row(self) -> CodeRow {
                 match self {
-                    $($(Code::$name => (Fault::$fault, stringify!($name), $status, $message),)+)+
+                    $($(Code::$name => CodeRow {
+                        fault: Fault::$fault,
+                        name: stringify!($name),
+                        status: $status,
+                        message: $message,
+                    },)+)+
                 }
             }
         }
@@ -151,22 +164,22 @@ codes! {
 impl Code {
     /// AWS's name for the error, as it appears in the body's `<Code>`.
     pub const fn name(self) -> &'static str {
-        self.row().1
+        self.row().name
     }
 
     /// The HTTP status of the response.
     pub const fn status(self) -> u16 {
-        self.row().2
+        self.row().status
     }
 
     /// The category of the error.
     pub const fn fault(self) -> Fault {
-        self.row().0
+        self.row().fault
     }
 
     /// The default message.
     pub const fn message(self) -> &'static str {
-        self.row().3
+        self.row().message
     }
 
     /// Creates an error with this code and a more specific message than the table's.

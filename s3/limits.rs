@@ -84,22 +84,22 @@ pub const UNCHARGED_REPLY_BYTES: usize = if cfg!(sim) {
 };
 /// The number of concurrent deletes per DeleteObjects request: enough to share group commits.
 pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
-/// The number of requests of one class that a core works on at the same time. It exceeds what fills
-/// the disks and the group commits, so that only overload queues.
+/// The number of requests of one class that a core works on at the same time. Fewer requests
+/// already saturate the disks and the group commits, so requests queue only under overload.
 pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
-/// A request that has waited this long for its turn is refused.
+/// A request that has waited this long for admission is refused.
 pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// A request that has waited this long for its first turn on the core is refused.
 pub const TURN_DELAY_MAX: Duration = Duration::from_secs(1);
 /// The scans of the metadata that the requests of one core have in flight. All cores share the
-/// scanning threads, so it bounds the queue that one key can put in front of the others.
+/// scanning threads, so this limit bounds the queue that one key can put in front of the others.
 pub const SCANS_IN_FLIGHT: usize = 8;
 /// The bytes of the long XML bodies that the requests of one core hold, at the full size of the
 /// memory budget. Their buffers take up to twice as much. The replies that these requests reserve
 /// have the same limit.
 pub const DOCUMENT_BYTES_IN_FLIGHT: usize = engine::limits::BODY_BUDGET_BYTES / 8;
-/// The bytes of the commands that the requests of one core have in flight. It bounds the backlog
-/// that one key can put in front of the others, in the Raft log and in apply.
+/// The bytes of the commands that the requests of one core have in flight. This limit bounds the
+/// backlog that one key can put in front of the others, in the Raft log and in apply.
 pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// Every command counts as at least this many bytes, so at most 1,024 are in flight. That is more
 /// than the small commands of all requests in progress, so only large commands and DeleteObjects
@@ -109,7 +109,7 @@ pub const COMMAND_BYTES_MIN: usize = 2 << 10;
 /// The number of failed authentications that one address may have at once. The simulator's clients
 /// share an address and a short secret, and expect the error of each wrong signature.
 pub const AUTH_FAILURE_BURST: u32 = if cfg!(sim) { 1_000_000 } else { 100 };
-/// After those, it may have one in each such interval.
+/// After the burst, an address is allowed one more failure per interval of this length.
 pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);
 /// Further attempts are answered after this long, which slows down a client that retries at once.
 pub const THROTTLED_DELAY: Duration = Duration::from_secs(1);

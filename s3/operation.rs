@@ -103,9 +103,9 @@ pub struct Row {
     /// The action that authorises the operation. `None` if the handler authenticates and authorises
     /// the request itself, because its credentials are in its body, or because it needs none.
     pub action: Option<Action>,
-    /// The class under which its latency is counted.
+    /// The class under which the operation's latency is counted.
     pub class: Class,
-    /// The features that it supports.
+    /// The features that the operation supports.
     pub features: &'static [Feature],
 }
 
@@ -291,7 +291,7 @@ impl Operation {
         self.row().name
     }
 
-    /// Whether its `versionId` parameter selects the version that it acts on.
+    /// Whether the `versionId` parameter selects the version that the operation acts on.
     pub fn takes_version(self) -> bool {
         let Row {
             target,
@@ -304,8 +304,8 @@ impl Operation {
             && !selectors.contains(&"uploadId")
     }
 
-    /// Whether its credentials are in its body, so that its caller is unknown when its handler
-    /// begins.
+    /// Whether authentication needs the request body, so that the caller is still unknown when the
+    /// handler starts.
     pub fn authenticates_late(self) -> bool {
         matches!(
             self,

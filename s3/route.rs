@@ -35,7 +35,7 @@ impl Route {
         let (bucket, key) = match host_bucket {
             Some(bucket) => (Some(bucket.as_bytes()), path),
             None => match memchr::memchr(b'/', path) {
-                Some(at) => (Some(&path[..at]), &path[at + 1..]),
+                Some(slash) => (Some(&path[..slash]), &path[slash + 1..]),
                 None => ((!path.is_empty()).then_some(path), &path[..0]),
             },
         };
@@ -112,16 +112,19 @@ fn has_selector(head: &RequestHead, query: Query<'_>, selector: &str) -> bool {
 /// The operation of the first row that matches the request, as if it were sent with `method`.
 fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operation, S3Error> {
     let query = head.query();
-    let found = rows_for(target, Some(method)).find(|row| {
+    let matching_row = rows_for(target, Some(method)).find(|row| {
         row.selectors
             .iter()
             .all(|selector| has_selector(head, query, selector))
     });
     if query.raw().is_empty() {
-        return found.map(|row| row.operation).ok_or_else(not_allowed);
+        return matching_row
+            .map(|row| row.operation)
+            .ok_or_else(not_allowed);
     }
     // A preflight announces another request, including its subresource.
-    let is_plain = method != Method::Options && found.is_none_or(|row| row.subresource().is_none());
+    let is_plain =
+        method != Method::Options && matching_row.is_none_or(|row| row.subresource().is_none());
     if is_plain && target == Target::Object && method == Method::Put {
         require_part_params(query)?;
     }
@@ -130,7 +133,7 @@ fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operatio
     if is_plain && subresources.any(|name| query.has(name)) {
         return Err(not_allowed());
     }
-    let operation = found.ok_or_else(not_allowed)?.operation;
+    let operation = matching_row.ok_or_else(not_allowed)?.operation;
     if operation == Operation::ListObjects
         && !matches!(query.get_raw("list-type"), None | Some(b"" | b"1"))
     {

@@ -42,22 +42,22 @@ pub struct SessionToken {
     /// The session's own access key id.
     #[prost(string, tag = "1")]
     pub access_key_id: String,
-    /// The access key id of the key whose permissions it has.
+    /// The access key id of the key whose permissions the session has.
     #[prost(string, tag = "2")]
     pub key_id: String,
-    /// The access key id of the key that asked for it, if that is another one.
+    /// The access key id of the key that requested the session, if it differs from `key_id`.
     #[prost(string, optional, tag = "3")]
     pub caller_id: Option<String>,
     /// The name that the client chose.
     #[prost(string, tag = "4")]
     pub name: String,
-    /// When it began, in milliseconds since 1970.
+    /// When the session began, in milliseconds since 1970.
     #[prost(uint64, tag = "5")]
     pub issued_ms: u64,
-    /// When it ends, in milliseconds since 1970.
+    /// When the session ends, in milliseconds since 1970.
     #[prost(uint64, tag = "6")]
     pub expires_ms: u64,
-    /// Its policy.
+    /// The session policy.
     #[prost(string, optional, tag = "7")]
     pub policy: Option<String>,
     /// The subject of the web identity token.
@@ -68,9 +68,9 @@ pub struct SessionToken {
 /// The holder of an access key id.
 #[derive(Clone, Debug)]
 pub struct Signer {
-    /// Its secret.
+    /// The secret access key.
     pub secret: Secret,
-    /// Its identity. Trust it only after the signature has been verified.
+    /// The signer's identity. Trust it only after the signature has been verified.
     pub principal: Principal,
 }
 
@@ -80,21 +80,21 @@ pub struct Identities {
     snapshot: Snapshot,
     keys: KeyTable,
     /// Identities, keyed by access key id or session token. They are valid while `keys` has the
-    /// version `cached_at`.
-    cache: LruCache<Cached>,
-    cached_at: u64,
+    /// version `cached_version`.
+    cache: LruCache<CachedIdentity>,
+    cached_version: u64,
     /// See [`Identities::take_guessable`].
     guessable: Cell<Option<u64>>,
 }
 
 #[derive(Clone)]
-struct Cached {
+struct CachedIdentity {
     secret: Secret,
     identity: Rc<Identity>,
     guessable: Option<u64>,
 }
 
-fn unknown(access_key: &str) -> S3Error {
+fn unknown_key(access_key: &str) -> S3Error {
     Code::InvalidAccessKeyId.field("AWSAccessKeyId", access_key)
 }
 
@@ -106,7 +106,7 @@ impl Identities {
             roots,
             keys,
             cache: LruCache::new(CACHE_BYTES),
-            cached_at: 0,
+            cached_version: 0,
             guessable: Cell::new(None),
         }
     }
@@ -116,9 +116,9 @@ impl Identities {
     pub(super) fn refresh(&mut self) -> Option<&CredentialTable> {
         let has_new_roots = self.roots.refresh(&mut self.snapshot);
         let version = self.keys.version();
-        if has_new_roots || version != self.cached_at {
+        if has_new_roots || version != self.cached_version {
             self.cache.clear();
-            self.cached_at = version;
+            self.cached_version = version;
         }
         has_new_roots.then_some(&self.snapshot.table)
     }
@@ -140,28 +140,28 @@ impl Identities {
                 principal: Principal::Root(access_key),
             });
         }
-        let name = token.unwrap_or(access_key.as_bytes());
-        let Cached {
+        let cache_key = token.unwrap_or(access_key.as_bytes());
+        let CachedIdentity {
             secret,
             identity,
             guessable,
-        } = match self.cache.get(name) {
-            Some(known) => known,
+        } = match self.cache.get(cache_key) {
+            Some(entry) => entry,
             None => {
-                let (secret, identity, bytes) = match token {
+                let (secret, identity, policy_bytes) = match token {
                     Some(token) => self.session(token)?,
                     None => self.key(access_key)?,
                 };
-                let found = Cached {
+                let entry = CachedIdentity {
                     secret,
                     identity: Rc::new(identity),
                     guessable: self.guessable.get(),
                 };
                 // An estimate: parsed policies are much larger than their text.
-                let memory_bytes = 1024 + 16 * bytes;
+                let memory_bytes = 1024 + 16 * policy_bytes;
                 self.cache
-                    .insert(name, found.clone(), memory_bytes, |_| true);
-                found
+                    .insert(cache_key, entry.clone(), memory_bytes, |_| true);
+                entry
             }
         };
         self.guessable.set(guessable);
@@ -171,7 +171,7 @@ impl Identities {
                 Err(Code::InvalidToken.into())
             }
             Some(_) if is_expired => Err(Code::ExpiredToken.into()),
-            None if identity.session.is_some() || identity.is_role => Err(unknown(access_key)),
+            None if identity.session.is_some() || identity.is_role => Err(unknown_key(access_key)),
             None if is_expired => Err(Code::InvalidAccessKeyId
                 .with("The access key has expired.")
                 .field("AWSAccessKeyId", access_key)),
@@ -215,12 +215,12 @@ impl Identities {
         let key = self
             .keys
             .with_id(access_key)
-            .ok_or_else(|| unknown(access_key))?;
+            .ok_or_else(|| unknown_key(access_key))?;
         let pair = key
             .pairs
             .iter()
             .find(|pair| pair.access_key_id == access_key)
-            .ok_or_else(|| unknown(access_key))?;
+            .ok_or_else(|| unknown_key(access_key))?;
         let mut roots = self.snapshot.table.iter();
         let Some(secret) = roots.find_map(|(_, root)| secrets::decrypt(root, pair)) else {
             return Err(Code::InvalidAccessKeyId.with(
@@ -240,7 +240,7 @@ impl Identities {
         let key = self
             .keys
             .with_id(access_key)
-            .ok_or_else(|| unknown(access_key))?;
+            .ok_or_else(|| unknown_key(access_key))?;
         // Each bucket of `--read` and `--write` adds about 64 bytes to the generated policy.
         let text_bytes = key.policy.len() + 64 * (key.read.len() + key.write.len());
         Ok((Identity::of_key(&key, access_key.into()), text_bytes))
@@ -249,8 +249,8 @@ impl Identities {
     /// Returns the secret and the identity of an access key, and the length of its policies' text.
     fn key(&self, access_key: &str) -> S3Result<(Secret, Identity, usize)> {
         let (secret, _) = self.secret(access_key)?;
-        let (identity, bytes) = self.identity(access_key)?;
-        Ok((secret, identity, bytes))
+        let (identity, policy_bytes) = self.identity(access_key)?;
+        Ok((secret, identity, policy_bytes))
     }
 
     /// Derives the key of one session from the encoded token, and from the keys on which it
@@ -258,7 +258,9 @@ impl Identities {
     fn session_key(&self, token: &SessionToken, encoded: &[u8]) -> S3Result<Zeroizing<[u8; 32]>> {
         let mut key = sign(b"hamster session", encoded);
         for id in [&token.key_id].into_iter().chain(&token.caller_id) {
-            let (secret, salt) = self.secret(id).map_err(|_| unknown(&token.access_key_id))?;
+            let (secret, salt) = self
+                .secret(id)
+                .map_err(|_| unknown_key(&token.access_key_id))?;
             key = sign(&sign(secret.expose(), &key[..])[..], &salt);
         }
         Ok(key)
@@ -280,25 +282,28 @@ impl Identities {
             .strip_prefix(&[TOKEN_VERSION])
             .and_then(|bytes| SessionToken::decode(bytes).ok());
         let token = token.ok_or(Code::InvalidToken)?;
-        // A stranger's token must not make the server parse policies.
+        // Verify the MAC first, so that a forged token cannot make the server parse policies.
         let key = self.session_key(&token, encoded)?;
         if !bool::from(sign(&key[..], b"token")[..MAC_BYTES].ct_eq(mac)) {
             return Err(Code::InvalidToken.into());
         }
         let (mut identity, bytes) = self.identity(&token.key_id)?;
         // The key that asked for the session, if that is not the key whose permissions it has.
-        let other = match &token.caller_id {
-            Some(id) => Some(self.identity(id)?.0),
+        let assuming_key = match &token.caller_id {
+            Some(id) => {
+                let (caller, _policy_bytes) = self.identity(id)?;
+                Some(caller)
+            }
             None => None,
         };
-        let caller = other.as_ref().unwrap_or(&identity);
+        let caller = assuming_key.as_ref().unwrap_or(&identity);
         // A session ends no later than either key.
-        let ends = [
+        let expiry_times = [
             identity.expires_ms,
             caller.expires_ms,
             Some(token.expires_ms),
         ];
-        let expires_ms = ends.into_iter().flatten().min();
+        let expires_ms = expiry_times.into_iter().flatten().min();
         let trust = self
             .keys
             .with_id(&token.key_id)
@@ -312,7 +317,7 @@ impl Identities {
             policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
         });
-        if let Some(caller) = other {
+        if let Some(caller) = assuming_key {
             identity.records.extend(caller.records);
         }
         identity.access_key = token.access_key_id.into();

@@ -157,11 +157,13 @@ impl PostPolicy {
             is_prefix,
         } in &self.conditions
         {
-            let sent = fields.get(field).map_or("", String::as_str);
-            let holds = match (is_prefix, &field[..]) {
-                (false, _) => sent == value,
-                (true, "content-type") => type_prefix.starts_with(value.as_bytes()),
-                (true, _) => sent.starts_with(value),
+            let form_value = fields.get(field).map_or("", String::as_str);
+            let holds = if !is_prefix {
+                form_value == value
+            } else if field == "content-type" {
+                type_prefix.starts_with(value.as_bytes())
+            } else {
+                form_value.starts_with(value)
             };
             if !holds {
                 let operator = if *is_prefix { "starts-with" } else { "eq" };

@@ -9,9 +9,10 @@
 //! unlisted parameter that would select another operation is rejected, so that the holder of a URL
 //! cannot add it.
 //!
-//! The string to sign does not escape its separators. A value that contains one could therefore
-//! swallow the fields after it, which would then be signed but have no effect. [`RequestHead`]
-//! refuses line feeds in headers, and this module refuses their counterpart in parameters.
+//! The string to sign does not escape its separators. A value that contains a separator could
+//! therefore swallow the fields after it, which would then be signed but have no effect.
+//! [`RequestHead`] refuses line feeds in headers, and this module refuses their counterpart in
+//! parameters.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;
@@ -109,14 +110,14 @@ fn missing_parameter() -> S3Error {
     )
 }
 
-/// Compares a signature in base64 with that of `text`, in constant time.
+/// Compares a signature in base64 with the signature computed for `text`, in constant time.
 pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
-    let signed = base64_decode(signature.as_bytes()).unwrap_or_default();
+    let claimed_mac = base64_decode(signature.as_bytes()).unwrap_or_default();
     let mut mac = Hmac::<Sha1>::new_from_slice(secret.expose())
         .unwrap_or_else(|_| unreachable!("HMAC takes keys of any length"));
     mac.update(text);
-    let ours: [u8; 20] = mac.finalize().into_bytes().into();
-    ours.as_slice().ct_eq(&signed).into()
+    let computed_mac: [u8; 20] = mac.finalize().into_bytes().into();
+    computed_mac.as_slice().ct_eq(&claimed_mac).into()
 }
 
 /// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers,
@@ -137,15 +138,15 @@ fn string_to_sign(
         out.extend_from_slice(part);
         out.push(b'\n');
     }
-    let mut amz: SmallVec<[(Vec<u8>, &[u8]); 8]> = head
+    let mut amz_headers: SmallVec<[(Vec<u8>, &[u8]); 8]> = head
         .headers()
         .filter(|(name, _)| name.len() > 6 && name[..6].eq_ignore_ascii_case(b"x-amz-"))
         .map(|(name, value)| (name.to_ascii_lowercase(), value))
         .collect();
-    amz.sort_by(|a, b| a.0.cmp(&b.0));
-    let mut last: &[u8] = b"";
-    for (name, value) in &amz {
-        if name.as_slice() == last {
+    amz_headers.sort_by(|(name, _), (other_name, _)| name.cmp(other_name));
+    let mut previous_name: &[u8] = b"";
+    for (name, value) in &amz_headers {
+        if name.as_slice() == previous_name {
             // A repeated header continues the previous line: replace its line feed with a comma.
             out.pop();
             out.push(b',');
@@ -155,7 +156,7 @@ fn string_to_sign(
         }
         out.extend_from_slice(value);
         out.push(b'\n');
-        last = name;
+        previous_name = name;
     }
     if let Some(bucket) = host_bucket {
         out.push(b'/');

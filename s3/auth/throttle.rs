@@ -1,8 +1,8 @@
 //! Limits the rate at which one address can try wrong credentials. The admin port and the S3 port
 //! each have a [`Throttle`].
 //!
-//! The limit always applies per address, so that a stranger elsewhere cannot lock out the owner of
-//! a key.
+//! The limit always applies per address, so that an attacker at another address cannot lock out the
+//! owner of a key.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -64,19 +64,19 @@ impl Throttle {
         let debt = self
             .sources
             .get(&source)
-            .map_or(Duration::ZERO, |until| *until - now);
+            .map_or(Duration::ZERO, |expiry| *expiry - now);
         debt.saturating_sub(self.interval * (self.burst - 1))
     }
 
     /// Counts a failure.
     pub fn fail(&mut self, source: Source, now: Instant) {
         if self.sources.len() >= SOURCES_MAX {
-            let mut ends: Vec<Instant> = self.sources.values().copied().collect();
-            let median = *ends.select_nth_unstable(SOURCES_MAX / 2).1;
-            self.sources.retain(|_, until| *until > median);
+            let mut expiry_times: Vec<Instant> = self.sources.values().copied().collect();
+            let (_, &mut median, _) = expiry_times.select_nth_unstable(SOURCES_MAX / 2);
+            self.sources.retain(|_, expiry| *expiry > median);
         }
-        let until = self.sources.entry(source).or_insert(now);
-        *until = now.max(*until) + self.interval;
+        let expiry = self.sources.entry(source).or_insert(now);
+        *expiry = now.max(*expiry) + self.interval;
     }
 }
 

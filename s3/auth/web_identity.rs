@@ -158,7 +158,7 @@ fn public_key(json: serde_json::Value) -> Option<(Jwk, DecodingKey)> {
 /// their certificates.
 ///
 /// # Errors
-/// It is not a key set, or has no such key, or too many.
+/// `jwks` is not a key set, or has no public signature keys, or has too many.
 pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     let mut keys: Vec<Jwk> = public_keys(jwks)?.into_iter().map(|(jwk, _)| jwk).collect();
     if !(1..=KEYS_MAX).contains(&keys.len()) {
@@ -177,7 +177,7 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
 /// The token is invalid, expired or for another issuer or audience, or the role does not accept its
 /// subject.
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
-    // It fails only if the provider is installed already.
+    // Installing fails only if the provider is installed already.
     let _ = PROVIDER.install_default();
 
     let header = jsonwebtoken::decode_header(token).map_err(invalid)?;

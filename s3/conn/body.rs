@@ -1,10 +1,9 @@
 //! Reads a request body from the connection ([`Wire`]) and decodes its framing, as a stream.
 //!
-//! There are two layers of framing, either of which may be absent: that of HTTP (a length, or
-//! chunked) and that of AWS (aws-chunked, signed or not, with or without trailers). Unless HTTP's
-//! chunks frame it, content goes from the socket straight into the buffer of the caller, within the
-//! chunks of aws-chunked too. A client that asked for `100 Continue` gets it before the first byte
-//! is awaited.
+//! There are two layers of framing, either of which may be absent: HTTP framing (Content-Length or
+//! chunked) and AWS framing (aws-chunked, signed or not, with or without trailers). If the body has
+//! a Content-Length, its content goes from the socket straight into the caller's buffer, even if it
+//! is aws-chunked. A client that asked for `100 Continue` gets it before the first byte is awaited.
 
 use super::wire::{Transfer, Wire};
 use crate::auth::sigv4::PayloadMode;
@@ -57,10 +56,12 @@ impl UnreadBody {
 
     /// Returns the state of a body of which nothing has been read.
     pub(crate) fn from_head(head: &RequestHead) -> UnreadBody {
-        match (head.expect_continue(), head.is_chunked()) {
-            (true, _) => UnreadBody::AwaitingContinue,
-            (false, true) => UnreadBody::Unknown,
-            (false, false) => UnreadBody::Bytes(head.content_length().unwrap_or(0)),
+        if head.expect_continue() {
+            UnreadBody::AwaitingContinue
+        } else if head.is_chunked() {
+            UnreadBody::Unknown
+        } else {
+            UnreadBody::Bytes(head.content_length().unwrap_or(0))
         }
     }
 }
@@ -77,7 +78,7 @@ pub(crate) struct Body<'a> {
     wire: &'a mut Wire,
     framing: Framing,
     /// How many bytes at the front of the input buffer are content, according to HTTP's framing.
-    front: usize,
+    buffered_content: usize,
     aws: Option<Box<AwsChunked>>,
     expects_continue: bool,
     declared_length: Option<u64>,
@@ -114,7 +115,7 @@ impl<'a> Body<'a> {
         let body = Body {
             wire,
             framing,
-            front: 0,
+            buffered_content: 0,
             aws,
             expects_continue: head.expect_continue(),
             declared_length,
@@ -139,8 +140,8 @@ impl<'a> Body<'a> {
         match &self.framing {
             _ if self.failed => UnreadBody::Unknown,
             _ if self.expects_continue => UnreadBody::AwaitingContinue,
-            Framing::Length(left) => UnreadBody::Bytes(*left + self.front as u64),
-            Framing::Chunked(decoder) if self.front == 0 && decoder.is_done() => {
+            Framing::Length(left) => UnreadBody::Bytes(*left + self.buffered_content as u64),
+            Framing::Chunked(decoder) if self.buffered_content == 0 && decoder.is_done() => {
                 UnreadBody::Bytes(0)
             }
             Framing::Chunked(_) => UnreadBody::Unknown,
@@ -180,8 +181,8 @@ impl<'a> Body<'a> {
         if self.aws.is_some() {
             return self.read_aws(dst).await;
         }
-        if let Some(piece) = self.read_direct(dst, u64::MAX).await? {
-            return Ok(piece);
+        if let Some(event) = self.read_direct(dst, u64::MAX).await? {
+            return Ok(event);
         }
         match self.fill_front().await? {
             Front::Content => {}
@@ -191,7 +192,7 @@ impl<'a> Body<'a> {
                 return Ok(BodyEvent::End);
             }
         }
-        let count = self.front.min(dst.len());
+        let count = self.buffered_content.min(dst.len());
         dst[..count].copy_from_slice(&self.wire.buffered()[..count]);
         self.take_front(count);
         Ok(BodyEvent::Data(count))
@@ -200,13 +201,13 @@ impl<'a> Body<'a> {
     /// Reads at most `max` bytes from the socket straight into `dst`. Returns `None` unless the
     /// body has a Content-Length, bytes remain and the input buffer is empty.
     async fn read_direct(&mut self, dst: &mut [u8], max: u64) -> S3Result<Option<BodyEvent>> {
-        let Framing::Length(left @ 1..) = &mut self.framing else {
+        let Framing::Length(body_bytes_left @ 1..) = &mut self.framing else {
             return Ok(None);
         };
-        if self.front > 0 || !self.wire.buffered().is_empty() {
+        if self.buffered_content > 0 || !self.wire.buffered().is_empty() {
             return Ok(None);
         }
-        let room = usize::try_from(max.min(*left))
+        let room = usize::try_from(max.min(*body_bytes_left))
             .unwrap_or(usize::MAX)
             .min(dst.len());
         let ends_chunk = room as u64 == max;
@@ -214,7 +215,7 @@ impl<'a> Body<'a> {
             Ok(Transfer::Shrink) => Ok(Some(BodyEvent::Shrink)),
             Ok(Transfer::Bytes(0)) => Err(self.fail(&std::io::ErrorKind::UnexpectedEof.into())),
             Ok(Transfer::Bytes(count)) => {
-                *left -= count as u64;
+                *body_bytes_left -= count as u64;
                 Ok(Some(BodyEvent::Data(count)))
             }
             Err(error) => Err(self.fail(&error)),
@@ -223,16 +224,17 @@ impl<'a> Body<'a> {
 
     /// Like [`Body::read`], for an aws-chunked body.
     async fn read_aws(&mut self, dst: &mut [u8]) -> S3Result<BodyEvent> {
-        if let Some(left @ 1..) = self.aws.as_ref().map(|decoder| decoder.content_left())
-            && let Some(piece) = self.read_direct(dst, left).await?
+        if let Some(chunk_bytes_left @ 1..) =
+            self.aws.as_ref().map(|decoder| decoder.content_left())
+            && let Some(event) = self.read_direct(dst, chunk_bytes_left).await?
         {
-            if let (Some(decoder), BodyEvent::Data(count)) = (self.aws.as_mut(), &piece) {
+            if let (Some(decoder), BodyEvent::Data(count)) = (self.aws.as_mut(), &event) {
                 decoder.skip_content(*count as u64);
             }
-            return Ok(piece);
+            return Ok(event);
         }
         loop {
-            let more = match self.fill_front().await? {
+            let has_more_input = match self.fill_front().await? {
                 Front::Shrink => return Ok(BodyEvent::Shrink),
                 Front::Content => true,
                 Front::End => false,
@@ -240,22 +242,22 @@ impl<'a> Body<'a> {
             let Some(decoder) = self.aws.as_mut() else {
                 return Ok(BodyEvent::End);
             };
-            let input = &self.wire.buffered()[..self.front];
+            let input = &self.wire.buffered()[..self.buffered_content];
             let step = decoder.feed(input, dst.len())?;
-            let used = step.consumed(self.front);
+            let consumed_bytes = step.consumed(self.buffered_content);
             match step {
                 Step::Data(range) => {
                     let count = range.len();
                     dst[..count].copy_from_slice(&input[range]);
-                    self.take_front(used);
+                    self.take_front(consumed_bytes);
                     return Ok(BodyEvent::Data(count));
                 }
                 Step::ChunkEnd(_) => {
-                    self.take_front(used);
+                    self.take_front(consumed_bytes);
                     return Ok(BodyEvent::ChunkEnd);
                 }
                 Step::Done(_) => {
-                    self.take_front(used);
+                    self.take_front(consumed_bytes);
                     // HTTP's framing must end here too.
                     loop {
                         match self.fill_front().await? {
@@ -268,8 +270,8 @@ impl<'a> Body<'a> {
                         }
                     }
                 }
-                Step::NeedMore if !more => return self.end_aws(),
-                Step::NeedMore => self.take_front(used),
+                Step::NeedMore if !has_more_input => return self.end_aws(),
+                Step::NeedMore => self.take_front(consumed_bytes),
             }
         }
     }
@@ -314,14 +316,15 @@ impl<'a> Body<'a> {
         // Buffer only the chunk header: the chunk's content is read straight into the caller's
         // buffer.
         let only_header = self.aws.is_some() && matches!(self.framing, Framing::Length(_));
-        while self.front == 0 {
+        while self.buffered_content == 0 {
             let buffered = self.wire.buffered().len();
             match &mut self.framing {
                 Framing::Length(0) => return Ok(Front::End),
-                Framing::Length(left) => {
-                    let count = buffered.min(usize::try_from(*left).unwrap_or(usize::MAX));
-                    *left -= count as u64;
-                    self.front = count;
+                Framing::Length(body_bytes_left) => {
+                    let count =
+                        buffered.min(usize::try_from(*body_bytes_left).unwrap_or(usize::MAX));
+                    *body_bytes_left -= count as u64;
+                    self.buffered_content = count;
                 }
                 Framing::Chunked(decoder) => {
                     if decoder.is_done() {
@@ -330,17 +333,17 @@ impl<'a> Body<'a> {
                     match decoder.feed(self.wire.buffered())? {
                         Step::Data(range) => {
                             self.wire.consume(range.start);
-                            self.front = range.len();
+                            self.buffered_content = range.len();
                         }
-                        Step::Done(used) | Step::ChunkEnd(used) => {
-                            self.wire.consume(used);
+                        Step::Done(consumed_bytes) | Step::ChunkEnd(consumed_bytes) => {
+                            self.wire.consume(consumed_bytes);
                             return Ok(Front::End);
                         }
                         Step::NeedMore => self.wire.consume(buffered),
                     }
                 }
             }
-            if self.front > 0 {
+            if self.buffered_content > 0 {
                 break;
             }
             match self.wire.fill_body(only_header).await {
@@ -356,7 +359,7 @@ impl<'a> Body<'a> {
     }
 
     fn take_front(&mut self, count: usize) {
-        self.front -= count;
+        self.buffered_content -= count;
         self.wire.consume(count);
     }
 

@@ -68,7 +68,7 @@ impl EarlyReply {
     }
 
     /// Lets the reply begin early with these header lines. Returns false if it has already begun
-    /// with other ones.
+    /// with different header lines.
     pub(crate) fn allow(&mut self, headers: Vec<u8>) -> bool {
         if self.has_begun() {
             return self.headers == headers;

@@ -46,7 +46,7 @@ pub(crate) struct ObjectStream {
     /// The offset at which the range continues in that blob.
     offset: u64,
     /// Bytes of blobs not yet opened.
-    left: u64,
+    unopened_bytes: u64,
     /// The locations of the next blobs; `None` for a blob that is not stored entirely on this node.
     located: VecDeque<Option<LocatedShard>>,
     /// Pins the shards of the window's other blobs. Each entry has the index one past its last
@@ -59,7 +59,7 @@ pub(crate) struct ObjectStream {
     held: Option<BudgetPermit>,
     /// The current blob, and the number of its bytes still to send.
     reader: Option<(BlobReader, u64)>,
-    /// The offset in the current blob at which the range leaves it.
+    /// The end offset of the range within the current blob.
     reader_end: u64,
     /// Where to resolve the version again; see [`ObjectStream::follow_moves`].
     source: Option<Box<Origin>>,
@@ -104,8 +104,8 @@ impl ObjectStream {
     /// replaced.
     ///
     /// # Errors
-    /// If the bytes cannot be read, or if those of the same record were already `reclaimed` in the
-    /// previous attempt.
+    /// If the bytes cannot be read, or if the previous attempt (`reclaimed`) also found the shards
+    /// of this record missing.
     pub(crate) async fn open(
         access: BlobAccess<'_>,
         holder: &Rc<BudgetHolder>,
@@ -131,7 +131,7 @@ impl ObjectStream {
             version,
             next_blob,
             offset,
-            left: range.end - range.start,
+            unopened_bytes: range.end - range.start,
             located: located.into_iter().map(Some).collect(),
             pins: VecDeque::new(),
             unlocated: 0..0,
@@ -185,17 +185,17 @@ impl ObjectStream {
         } else {
             Selector::Id(id)
         };
-        let found = metadata.resolve(bucket, key, selector).await?;
-        let Some(version) =
-            found.filter(|found| found.version_id == id && found.blobs != self.version.blobs)
-        else {
+        let current_record = metadata.resolve(bucket, key, selector).await?;
+        let Some(version) = current_record.filter(|current_record| {
+            current_record.version_id == id && current_record.blobs != self.version.blobs
+        }) else {
             return Ok(false);
         };
         engine::reach!("download-follows-a-move");
-        if let Some((_, left @ 1..)) = self.reader.take() {
+        if let Some((_, unsent_bytes @ 1..)) = self.reader.take() {
             self.next_blob -= 1;
-            self.offset = self.reader_end - left;
-            self.left += left;
+            self.offset = self.reader_end - unsent_bytes;
+            self.unopened_bytes += unsent_bytes;
         }
         self.version = version;
         self.located.clear();
@@ -214,14 +214,14 @@ impl ObjectStream {
 
     /// Finds out which blobs the range needs, and accounts for the memory of the window.
     async fn prepare_window(&mut self) -> S3Result<()> {
-        let end = self.offset + self.left;
-        let mut covered = 0;
+        let end = self.offset + self.unopened_bytes;
+        let mut covered_bytes = 0;
         let mut count = 0;
         for blob in self.version.blobs.iter().skip(self.next_blob) {
-            if covered >= end {
+            if covered_bytes >= end {
                 break;
             }
-            covered += blob.size;
+            covered_bytes += blob.size;
             count += 1;
         }
         self.unlocated = self.next_blob..self.next_blob + count;
@@ -238,29 +238,29 @@ impl ObjectStream {
     /// Locates and pins the next blobs, a few at a time, until the window is full.
     async fn fill_window(&mut self) -> Result<(), Unreadable> {
         let start = self.unlocated.start;
-        let added = start..self.unlocated.end.min(start + WINDOW - self.located.len());
+        let added_blobs = start..self.unlocated.end.min(start + WINDOW - self.located.len());
         // If the range has a single blob, its reader pins it.
         if self.unlocated.len() + self.located.len() > 1 {
-            let remote = self.version.blobs[added.clone()]
+            let remote_blobs = self.version.blobs[added_blobs.clone()]
                 .iter()
-                .filter(|blob| self.whole_here(blob).is_none());
-            let remote = remote
+                .filter(|blob| self.sole_local_shard(blob).is_none());
+            let remote_blobs = remote_blobs
                 .map(|blob| Ok((blob_ref(blob)?, self.cluster.holders(blob.shards()))))
                 .collect::<S3Result<Vec<_>>>()?;
-            if !remote.is_empty() {
-                let pins = Box::pin(Pins::new(&remote)).await;
-                self.pins.push_back((added.end, pins));
+            if !remote_blobs.is_empty() {
+                let pins = Box::pin(Pins::new(&remote_blobs)).await;
+                self.pins.push_back((added_blobs.end, pins));
             }
         }
         while self.located.len() < WINDOW && !self.unlocated.is_empty() {
             let room = WINDOW - self.located.len();
-            let next = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
-            let mut tasks = Vec::with_capacity(next.len());
-            for record in next.map(|index| &self.version.blobs[index]) {
-                let here = self.whole_here(record);
+            let batch = self.unlocated.clone().take(LOCATE_CONCURRENCY.min(room));
+            let mut tasks = Vec::with_capacity(batch.len());
+            for record in batch.map(|index| &self.version.blobs[index]) {
+                let local_shard = self.sole_local_shard(record);
                 let blob = blob_ref(record)?;
                 tasks.push(spawn(async move {
-                    let Some((drive, stored_as)) = here else {
+                    let Some((drive, stored_as)) = local_shard else {
                         return Ok(None);
                     };
                     locate(&drive, &blob, stored_as, Hold::All).await.map(Some)
@@ -276,17 +276,20 @@ impl ObjectStream {
     }
 
     /// Returns the drive and the stored id of a blob whose only shard is on this node.
-    fn whole_here(&self, blob: &BlobRecord) -> Option<(LocalDrive, DataId)> {
+    fn sole_local_shard(&self, blob: &BlobRecord) -> Option<(LocalDrive, DataId)> {
         if blob.drives.len() > 1 {
             return None;
         }
-        let only = blob.shards().next()?;
-        Some((self.shard_store.drive(only.drive)?, only.stored_as))
+        let only_shard = blob.shards().next()?;
+        Some((
+            self.shard_store.drive(only_shard.drive)?,
+            only_shard.stored_as,
+        ))
     }
 
     /// Bytes still to send.
     pub(crate) fn left(&self) -> u64 {
-        self.left + self.reader.as_ref().map_or(0, |(_, left)| *left)
+        self.unopened_bytes + self.reader.as_ref().map_or(0, |(_, left)| *left)
     }
 
     /// The next slice; empty at the end. It returns the same bytes until they are
@@ -319,7 +322,10 @@ impl ObjectStream {
 
     /// Loads the next slice, if there is one.
     async fn load(&mut self) -> Result<(), Unreadable> {
-        let has_bytes_left = self.reader.as_ref().is_some_and(|(_, left)| *left > 0);
+        let has_bytes_left = self
+            .reader
+            .as_ref()
+            .is_some_and(|(_, unsent_bytes)| *unsent_bytes > 0);
         if !has_bytes_left && !self.open_next().await? {
             return Ok(());
         }
@@ -338,9 +344,9 @@ impl ObjectStream {
 
     /// Marks the first `count` bytes of the slices as consumed.
     pub(crate) fn consume(&mut self, count: usize) {
-        if let Some((reader, left)) = &mut self.reader {
+        if let Some((reader, unsent_bytes)) = &mut self.reader {
             reader.consume(count);
-            *left -= count as u64;
+            *unsent_bytes -= count as u64;
         }
     }
 
@@ -358,7 +364,7 @@ impl ObjectStream {
 
     /// Opens the next blob of the range; returns false at the end.
     async fn open_next(&mut self) -> Result<bool, Unreadable> {
-        if self.left == 0 {
+        if self.unopened_bytes == 0 {
             return Ok(false);
         }
         // Release the previous blob first, so that at most a window is pinned, including the
@@ -373,7 +379,7 @@ impl ObjectStream {
             .blobs
             .get(self.next_blob)
             .ok_or_else(record_mismatch)?;
-        let length = (blob.size - self.offset).min(self.left);
+        let length = (blob.size - self.offset).min(self.unopened_bytes);
         let range = self.offset..self.offset + length;
         let mut reader = BlobReader::new(
             &self.shard_store,
@@ -388,7 +394,7 @@ impl ObjectStream {
         }
         self.reader = Some((reader, length));
         self.reader_end = self.offset + length;
-        self.left -= length;
+        self.unopened_bytes -= length;
         self.offset = 0;
         self.next_blob += 1;
         Ok(true)

@@ -165,7 +165,7 @@ impl Reply {
         let sent = match self.body {
             ReplyBody::Empty | ReplyBody::LengthOnly(_) => wire.write_all(out).await,
             ReplyBody::Bytes(bytes) => {
-                let _held = match self.reserved {
+                let _memory = match self.reserved {
                     Some(mut reserved) => {
                         reserved.shrink(bytes.len());
                         Some(reserved)
@@ -186,7 +186,7 @@ impl Reply {
             ReplyBody::Memory(payload, range) => {
                 // This accounts for the copy in `out`.
                 let length = range.len();
-                let _held = match length {
+                let _memory = match length {
                     0..=UNCHARGED_REPLY_BYTES => None,
                     _ => Some(wire.holder().acquire(Class::Small, length).await?),
                 };
@@ -243,19 +243,19 @@ async fn send_object(
             stream.consume(count);
         }
         // Keep the read buffer's reservation: it now covers the copy in `out`.
-        let _held = stream.into_held();
+        let _memory = stream.into_held();
         return Ok(Sent::of(wire.write_all(out).await));
     }
     stream.fill().await?;
     let mut head = &out[..];
     while stream.left() > 0 {
         // Acquire memory for the next slice only once the socket is writable.
-        let room = if stream.holds_next() {
+        let readiness = if stream.holds_next() {
             Ok(Transfer::Bytes(0))
         } else {
             wire.writable().await
         };
-        let moved = match room {
+        let transfer = match readiness {
             Ok(Transfer::Bytes(_)) => match stream.fill().await {
                 Ok(_) => wire.write(&slices_of(head, &stream)).await,
                 Err(error) => {
@@ -266,7 +266,7 @@ async fn send_object(
             },
             waited => waited,
         };
-        match moved {
+        match transfer {
             Ok(Transfer::Bytes(count)) => {
                 stream.consume(count.saturating_sub(head.len()));
                 head = head.get(count..).unwrap_or_default();

@@ -70,8 +70,9 @@ impl RateMeter {
     /// Returns the timeout for the next transfer, given that the current wait has lasted `waiting`.
     /// Time is earned per byte, so a client cannot extend its deadline by trickling bytes.
     fn timeout(&self, stall: Duration, waiting: Duration) -> Duration {
-        let earned = Duration::from_millis(self.bytes.saturating_mul(1000) / BODY_BYTES_PER_SECOND);
-        (stall + earned)
+        let earned_time =
+            Duration::from_millis(self.bytes.saturating_mul(1000) / BODY_BYTES_PER_SECOND);
+        (stall + earned_time)
             .saturating_sub(self.waited + waiting)
             .min(stall)
     }
@@ -93,15 +94,15 @@ pub(crate) struct Wire {
     head_bytes: usize,
     /// The memory charged for the input and the head, if they are large.
     input_held: Option<BudgetPermit>,
-    since_yield: usize,
+    bytes_since_yield: usize,
     /// A read or write without progress for this long ends the connection.
     stall: Duration,
     /// The transfer rates of the request body and of the reply.
     rate_in: RateMeter,
     rate_out: RateMeter,
-    /// The token of this connection's commands, from its first write on.
+    /// Cancels this connection's Raft commands. Created when the first command is proposed.
     cancellation: Option<CancellationToken>,
-    /// Bytes consumed of what was received, and bytes written, since the connection began.
+    /// Input bytes consumed and output bytes written since the connection began.
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
 }
@@ -121,7 +122,7 @@ impl Wire {
             start: 0,
             head_bytes: 0,
             input_held: None,
-            since_yield: 0,
+            bytes_since_yield: 0,
             stall,
             rate_in: RateMeter::default(),
             rate_out: RateMeter::default(),
@@ -197,8 +198,8 @@ impl Wire {
     fn release_input(&mut self, bytes: usize) {
         if bytes <= FREE_INPUT_BYTES {
             self.input_held = None;
-        } else if let Some(held) = &mut self.input_held {
-            held.shrink(bytes);
+        } else if let Some(permit) = &mut self.input_held {
+            permit.shrink(bytes);
         }
     }
 
@@ -226,7 +227,7 @@ impl Wire {
                 .position(|bytes| bytes == END);
             // Keep the last bytes: they may be the start of the blank line.
             let count = match end {
-                Some(at) => at + END.len(),
+                Some(offset) => offset + END.len(),
                 None => self.buffered().len().saturating_sub(END.len() - 1),
             };
             self.consume(count);
@@ -243,8 +244,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Waits for at most `room` more bytes and buffers them.
-    async fn fill_once(&mut self, room: usize, on_shrink: OnShrink) -> io::Result<Transfer> {
+    /// Waits for at most `max_bytes` more bytes and buffers them.
+    async fn fill_once(&mut self, max_bytes: usize, on_shrink: OnShrink) -> io::Result<Transfer> {
         self.maybe_yield().await;
         if self.input.capacity() > FREE_INPUT_BYTES && !self.input.is_empty() {
             self.compact();
@@ -254,30 +255,32 @@ impl Wire {
                 self.input.shrink_to_fit();
             }
         }
-        let room = if self.holder.input_is_low() {
-            room.min(FREE_INPUT_BYTES / 2)
+        let max_bytes = if self.holder.input_is_low() {
+            max_bytes.min(FREE_INPUT_BYTES / 2)
         } else {
-            room
+            max_bytes
         };
         let stream = &mut self.stream;
         let input = &mut self.input;
         let holder = &self.holder;
-        let moved = self
+        let transfer = self
             .deadline
             .guard(|cx| {
                 let polled = SCRATCH.with_borrow_mut(|scratch| {
-                    stream.poll_read(cx, &mut scratch[..room]).map_ok(|count| {
-                        append(input, &scratch[..count]);
-                        count
-                    })
+                    stream
+                        .poll_read(cx, &mut scratch[..max_bytes])
+                        .map_ok(|count| {
+                            append(input, &scratch[..count]);
+                            count
+                        })
                 });
                 or_shrink(polled, holder, on_shrink, cx)
             })
             .await;
-        let (moved, waited) = self.end_wait(moved)?;
-        self.rate_in.record(waited, moved.bytes());
+        let (transfer, waited) = self.end_wait(transfer)?;
+        self.rate_in.record(waited, transfer.bytes());
         self.charge_input()?;
-        Ok(moved)
+        Ok(transfer)
     }
 
     /// Like [`Wire::fill`], but within a body: times out if the client is too slow. With
@@ -286,12 +289,12 @@ impl Wire {
         // Tiny chunks cost far more than their bytes, so counting bytes does not yield soon enough.
         yield_if_needed().await;
         self.set_body_deadline(&self.rate_in);
-        let room = if only_header {
+        let max_bytes = if only_header {
             CHUNK_HEADER_BYTES
         } else {
             SCRATCH_BYTES
         };
-        self.fill_once(room, OnShrink::Return).await
+        self.fill_once(max_bytes, OnShrink::Return).await
     }
 
     /// Sets the deadline of the next read or write of a body.
@@ -314,8 +317,8 @@ impl Wire {
     fn charge_input(&mut self) -> io::Result<()> {
         let bytes = self.input.len() + self.head_bytes;
         self.release_input(bytes);
-        let charged = self.input_held.as_ref().map_or(0, |held| held.bytes());
-        if bytes > FREE_INPUT_BYTES && charged < bytes {
+        let charged_bytes = self.input_held.as_ref().map_or(0, |permit| permit.bytes());
+        if bytes > FREE_INPUT_BYTES && charged_bytes < bytes {
             // Release the old permit first, so that its bytes count as free.
             self.input_held = None;
             self.input_held = self.holder.try_acquire(Class::Input, bytes);
@@ -335,8 +338,8 @@ impl Wire {
             let polled = stream.poll_readable(cx).map(|()| Ok(0));
             or_shrink(polled, holder, OnShrink::KeepWaiting, cx)
         });
-        let moved = ready.await;
-        let (_, waited) = self.end_wait(moved)?;
+        let transfer = ready.await;
+        let (_, waited) = self.end_wait(transfer)?;
         self.rate_in.record(waited, 0);
         Ok(())
     }
@@ -351,19 +354,19 @@ impl Wire {
             let polled = stream.poll_writable(cx).map(|()| Ok(0));
             or_shrink(polled, holder, OnShrink::Return, cx)
         });
-        let moved = ready.await;
-        let (moved, waited) = self.end_wait(moved)?;
+        let transfer = ready.await;
+        let (transfer, waited) = self.end_wait(transfer)?;
         self.rate_out.record(waited, 0);
-        Ok(moved)
+        Ok(transfer)
     }
 
     /// Records the end of a wait for the client and returns its duration. `Shrink` does not end the
     /// wait.
-    fn end_wait(&mut self, moved: io::Result<Transfer>) -> io::Result<(Transfer, Duration)> {
-        let waited = match &moved {
+    fn end_wait(&mut self, transfer: io::Result<Transfer>) -> io::Result<(Transfer, Duration)> {
+        let waited = match &transfer {
             Ok(Transfer::Shrink) => Duration::ZERO,
             Ok(Transfer::Bytes(count)) => {
-                self.since_yield += count;
+                self.bytes_since_yield += count;
                 self.holder.record_transfer(*count)
             }
             Err(_) => {
@@ -371,7 +374,7 @@ impl Wire {
                 Duration::ZERO
             }
         };
-        moved.map(|moved| (moved, waited))
+        transfer.map(|transfer| (transfer, waited))
     }
 
     /// Reads and drops `count` bytes of an unwanted body.
@@ -402,8 +405,8 @@ impl Wire {
         }
     }
 
-    /// Reads bytes of a body: first those buffered, then from the socket straight into `dst`. If
-    /// `dst` ends a chunk, the same system call buffers the next chunk's header.
+    /// Reads bytes of a body: first from the input buffer, then from the socket straight into
+    /// `dst`. If `dst` ends a chunk, the same system call buffers the next chunk's header.
     pub(crate) async fn read(&mut self, dst: &mut [u8], ends_chunk: bool) -> io::Result<Transfer> {
         let buffered = self.buffered();
         if !buffered.is_empty() {
@@ -425,16 +428,16 @@ impl Wire {
             };
             or_shrink(polled, holder, OnShrink::Return, cx)
         });
-        let moved = read.await;
-        let (mut moved, waited) = self.end_wait(moved)?;
-        self.rate_in.record(waited, moved.bytes());
+        let transfer = read.await;
+        let (mut transfer, waited) = self.end_wait(transfer)?;
+        self.rate_in.record(waited, transfer.bytes());
         // Bytes beyond `dst` belong to the next chunk's header.
-        if let Some(count @ 1..) = moved.bytes().checked_sub(dst.len()) {
+        if let Some(count @ 1..) = transfer.bytes().checked_sub(dst.len()) {
             append(&mut self.input, &header[..count]);
-            moved = Transfer::Bytes(dst.len());
+            transfer = Transfer::Bytes(dst.len());
         }
-        self.bytes_in += moved.bytes() as u64;
-        Ok(moved)
+        self.bytes_in += transfer.bytes() as u64;
+        Ok(transfer)
     }
 
     /// Writes some bytes of consecutive slices, none of which is empty. Times out if the client
@@ -455,24 +458,24 @@ impl Wire {
         let written = self
             .deadline
             .guard(|cx| or_shrink(stream.poll_write_vectored(cx, bytes), holder, on_shrink, cx));
-        let moved = written.await;
-        let (moved, waited) = self.end_wait(moved)?;
-        self.rate_out.record(waited, moved.bytes());
-        self.bytes_out += moved.bytes() as u64;
-        if moved == Transfer::Bytes(0) {
+        let transfer = written.await;
+        let (transfer, waited) = self.end_wait(transfer)?;
+        self.rate_out.record(waited, transfer.bytes());
+        self.bytes_out += transfer.bytes() as u64;
+        if transfer == Transfer::Bytes(0) {
             Err(io::ErrorKind::WriteZero.into())
         } else {
-            Ok(moved)
+            Ok(transfer)
         }
     }
 
     /// Writes all of `bytes`.
     pub(crate) async fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let moved = self
+            let transfer = self
                 .write_some(&[IoSlice::new(bytes)], OnShrink::KeepWaiting)
                 .await?;
-            bytes = &bytes[moved.bytes()..];
+            bytes = &bytes[transfer.bytes()..];
         }
         self.flush().await
     }
@@ -519,12 +522,12 @@ impl Wire {
         }
         self.consume(self.buffered().len());
         self.deadline.extend(wait);
-        let mut left = limit_bytes;
-        while left > 0 {
+        let mut bytes_left = limit_bytes;
+        while bytes_left > 0 {
             match self.fill().await {
                 Ok(0) | Err(_) => return,
                 Ok(count) => {
-                    left = left.saturating_sub(count);
+                    bytes_left = bytes_left.saturating_sub(count);
                     self.consume(self.buffered().len());
                 }
             }
@@ -534,9 +537,9 @@ impl Wire {
     /// Yields after `YIELD_BYTES`. A socket that is always ready would otherwise starve the other
     /// tasks.
     async fn maybe_yield(&mut self) {
-        self.since_yield += YIELD_BYTES_PER_IO;
-        if self.since_yield > YIELD_BYTES {
-            self.since_yield = 0;
+        self.bytes_since_yield += YIELD_BYTES_PER_IO;
+        if self.bytes_since_yield > YIELD_BYTES {
+            self.bytes_since_yield = 0;
             yield_now().await;
         }
     }

@@ -52,24 +52,24 @@ impl ChunkedDecoder {
 
     /// Decodes the next bytes; see [`Step`] for what is consumed. Never returns `ChunkEnd`.
     pub fn feed(&mut self, input: &[u8]) -> Result<Step, S3Error> {
-        let mut at = 0;
+        let mut offset = 0;
         loop {
-            let rest = &input[at..];
+            let rest = &input[offset..];
             match self.state {
-                Expecting::Done => return Ok(Step::Done(at)),
+                Expecting::Done => return Ok(Step::Done(offset)),
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
-                Expecting::Data(left) => {
-                    let len = left.min(rest.len() as u64);
-                    self.state = if left == len {
+                Expecting::Data(bytes_left) => {
+                    let len = bytes_left.min(rest.len() as u64);
+                    self.state = if bytes_left == len {
                         Expecting::DataEnd
                     } else {
-                        Expecting::Data(left - len)
+                        Expecting::Data(bytes_left - len)
                     };
-                    return Ok(Step::Data(at..at + len as usize));
+                    return Ok(Step::Data(offset..offset + len as usize));
                 }
                 Expecting::Size | Expecting::DataEnd | Expecting::Trailers => {
                     match self.take_line(rest)? {
-                        Some(used) => at += used,
+                        Some(line_bytes) => offset += line_bytes,
                         None => return Ok(Step::NeedMore),
                     }
                 }
@@ -91,17 +91,19 @@ impl ChunkedDecoder {
             Ok(Some(_)) | Err(_) => return Err(malformed("a line is too long or has no CR LF")),
         };
         // The bytes of an extension or a trailer, which are skipped.
-        let extra = match self.state {
-            Expecting::Size => memchr::memchr(b';', text).map_or(0, |at| text.len() - at),
+        let skipped_bytes = match self.state {
+            Expecting::Size => {
+                memchr::memchr(b';', text).map_or(0, |semicolon| text.len() - semicolon)
+            }
             Expecting::Trailers => text.len(),
             _ => 0,
         };
-        self.extra_bytes += extra;
+        self.extra_bytes += skipped_bytes;
         if self.extra_bytes > EXTRA_BYTES_MAX {
             return Err(malformed("its extensions and trailers are too large"));
         }
         self.state = match self.state {
-            Expecting::Size => match size(&text[..text.len() - extra])? {
+            Expecting::Size => match size(&text[..text.len() - skipped_bytes])? {
                 0 => Expecting::Trailers,
                 size => Expecting::Data(size),
             },

@@ -40,8 +40,8 @@ pub fn malformed() -> S3Error {
 }
 
 /// Returns a parameter of a header value such as `form-data; name="key"`.
-fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
-    let mut rest = header.split_once(';')?.1;
+fn parameter<'a>(header: &'a str, parameter_name: &str) -> Option<&'a str> {
+    let (_, mut rest) = header.split_once(';')?;
     loop {
         let (name, value) = rest.split_once('=')?;
         let (value, after) = match value.strip_prefix('"') {
@@ -50,7 +50,7 @@ fn parameter<'a>(header: &'a str, wanted: &str) -> Option<&'a str> {
         };
         if name
             .trim_matches([' ', '\t', ';'])
-            .eq_ignore_ascii_case(wanted)
+            .eq_ignore_ascii_case(parameter_name)
         {
             return Some(value);
         }
@@ -95,10 +95,14 @@ fn find_from(
     start: usize,
     searched: &mut usize,
 ) -> Option<usize> {
-    let from = start.max(searched.saturating_sub(needle.needle().len() - 1));
-    let found = needle.find(&body[from..]);
-    *searched = if found.is_some() { 0 } else { body.len() };
-    found.map(|at| from + at)
+    let search_start = start.max(searched.saturating_sub(needle.needle().len() - 1));
+    let match_offset = needle.find(&body[search_start..]);
+    *searched = if match_offset.is_some() {
+        0
+    } else {
+        body.len()
+    };
+    match_offset.map(|offset| search_start + offset)
 }
 
 /// An incremental parser of one form.
@@ -155,11 +159,13 @@ impl Form {
                     }
                 }
                 Expecting::FirstDelimiter => {
-                    let Some(at) = find_from(&self.delimiter, body, 0, &mut self.searched) else {
+                    let Some(delimiter_start) =
+                        find_from(&self.delimiter, body, 0, &mut self.searched)
+                    else {
                         return Ok(None);
                     };
                     Expecting::Head {
-                        start: at + needle.len(),
+                        start: delimiter_start + needle.len(),
                     }
                 }
                 Expecting::Head { start } if body[*start..].starts_with(b"--") => {
@@ -241,8 +247,8 @@ impl Form {
     /// Checks the end of the body, from the delimiter after the file on. Fields after the file are
     /// ignored, as at AWS.
     pub fn check_end(&self, rest: &[u8]) -> S3Result<()> {
-        for at in self.delimiter.find_iter(rest) {
-            let after = &rest[at + self.delimiter.needle().len()..];
+        for delimiter_start in self.delimiter.find_iter(rest) {
+            let after = &rest[delimiter_start + self.delimiter.needle().len()..];
             // Two dashes end the form, and a line break begins another part.
             if after.starts_with(b"--") {
                 return Ok(());

@@ -116,7 +116,7 @@ fn name_bit(name: &[u8]) -> u64 {
     1 << ((name.len() + 31 * last) % 64)
 }
 
-fn bad(why: &str) -> S3Error {
+fn bad_request(why: &str) -> S3Error {
     Code::BadRequest.with(why)
 }
 
@@ -150,24 +150,24 @@ impl RequestHead {
     /// an error the connection must be closed.
     pub fn parse(&mut self, input: &[u8]) -> Result<Option<usize>, S3Error> {
         // Up to four empty lines before the request line are ignored (RFC 9112, 2.2).
-        let lead = 2 * input
+        let head_start = 2 * input
             .chunks_exact(2)
             .take(4)
             .take_while(|pair| *pair == b"\r\n")
             .count();
-        let begun = &input[lead..];
+        let head_so_far = &input[head_start..];
         // A lone CR may be the first half of another empty line.
-        if begun != b"\r" && begun.first().is_some_and(|b| !b.is_ascii_uppercase()) {
+        if head_so_far != b"\r" && head_so_far.first().is_some_and(|b| !b.is_ascii_uppercase()) {
             self.scanned = 0;
-            return Err(bad("This is not an HTTP request."));
+            return Err(bad_request("This is not an HTTP request."));
         }
-        match self.find_end(input, lead) {
+        match self.find_end(input, head_start) {
             Ok(Some(end)) => {
                 self.scanned = 0;
-                self.fill(&input[lead..end])?;
+                self.fill(&input[head_start..end])?;
                 Ok(Some(end))
             }
-            Ok(None) if input.len() - lead < HEAD_BYTES_MAX => Ok(None),
+            Ok(None) if input.len() - head_start < HEAD_BYTES_MAX => Ok(None),
             Ok(None) => {
                 self.scanned = 0;
                 Err(Code::RequestHeaderSectionTooLarge
@@ -181,18 +181,20 @@ impl RequestHead {
     }
 
     /// The offset after the empty line that ends the head.
-    fn find_end(&mut self, input: &[u8], lead: usize) -> Result<Option<usize>, S3Error> {
-        let window = &input[..input.len().min(lead + HEAD_BYTES_MAX)];
-        let mut at = self.scanned.max(lead).min(window.len());
-        while let Some(found) = memchr::memchr(b'\n', &window[at..]) {
-            let lf = at + found;
+    fn find_end(&mut self, input: &[u8], head_start: usize) -> Result<Option<usize>, S3Error> {
+        let window = &input[..input.len().min(head_start + HEAD_BYTES_MAX)];
+        let mut search_start = self.scanned.max(head_start).min(window.len());
+        while let Some(offset) = memchr::memchr(b'\n', &window[search_start..]) {
+            let lf = search_start + offset;
             if lf == 0 || window[lf - 1] != b'\r' {
-                return Err(bad("A request line or header ends in LF without CR."));
+                return Err(bad_request(
+                    "A request line or header ends in LF without CR.",
+                ));
             }
             if lf >= 3 && window[lf - 3] == b'\r' && window[lf - 2] == b'\n' {
                 return Ok(Some(lf + 1));
             }
-            at = lf + 1;
+            search_start = lf + 1;
         }
         self.scanned = window.len();
         Ok(None)
@@ -208,13 +210,19 @@ impl RequestHead {
         let mut request = httparse::Request::new(&mut []);
         match request.parse_with_uninit_headers(whole, &mut slots) {
             Ok(httparse::Status::Complete(_)) => {}
-            Ok(httparse::Status::Partial) => return Err(bad("The request head is incomplete.")),
+            Ok(httparse::Status::Partial) => {
+                return Err(bad_request("The request head is incomplete."));
+            }
             Err(httparse::Error::TooManyHeaders) => {
                 return Err(Code::RequestHeaderSectionTooLarge
                     .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             Err(httparse::Error::Version) => return Err(Code::HttpVersionNotSupported.into()),
-            Err(error) => return Err(bad(&format!("The request head is malformed: {error}."))),
+            Err(error) => {
+                return Err(bad_request(&format!(
+                    "The request head is malformed: {error}."
+                )));
+            }
         }
         let method = request.method.unwrap_or_default();
         self.method = Method::parse(method);
@@ -240,7 +248,7 @@ impl RequestHead {
         self.path = Span::of(whole, path);
         self.query = Span::of(whole, query);
         self.query_index.parse(query)?;
-        self.interpret()?;
+        self.parse_framing_headers()?;
         self.sent = self.headers.len();
         self.add_query_headers()
     }
@@ -253,14 +261,14 @@ impl RequestHead {
         let Some(scheme) = Presigned::of(self.query()) else {
             return Ok(());
         };
-        let mut adopted: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
+        let mut query_headers: SmallVec<[(Vec<u8>, Vec<u8>); 4]> = SmallVec::new();
         for (name, value) in self.query().pairs() {
             let name = uri::decode(name, Plus::Space)?.to_ascii_lowercase();
             if scheme.is_header(&name) {
-                adopted.push((name, uri::decode(value, Plus::Space)?.into_owned()));
+                query_headers.push((name, uri::decode(value, Plus::Space)?.into_owned()));
             }
         }
-        for (name, value) in adopted {
+        for (name, value) in query_headers {
             let is_valid_name = name
                 .iter()
                 .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte));
@@ -286,14 +294,15 @@ impl RequestHead {
             // The lines of a header are joined, so even an equal second line would change the value
             // that was signed.
             let is_repeated = self.header_all(&text).nth(1).is_some();
-            let sent = self.header(&text);
-            if is_repeated || sent.is_some_and(|sent| sent != value.trim_ascii()) {
+            let sent_value = self.header(&text);
+            if is_repeated || sent_value.is_some_and(|sent_value| sent_value != value.trim_ascii())
+            {
                 return Err(scheme
                     .conflict()
                     .with("A header has different values in the query and in the request headers.")
                     .field("ArgumentName", text));
             }
-            if sent.is_some() {
+            if sent_value.is_some() {
                 continue;
             }
             if self.headers.len() == HEADERS_MAX {
@@ -319,7 +328,7 @@ impl RequestHead {
 
     /// Interprets the headers that determine where the message ends and whether the connection
     /// stays open.
-    fn interpret(&mut self) -> Result<(), S3Error> {
+    fn parse_framing_headers(&mut self) -> Result<(), S3Error> {
         self.content_length = None;
         self.chunked = false;
         self.keep_alive = !self.http_1_0;
@@ -332,14 +341,15 @@ impl RequestHead {
             self.name_filter |= name_bit(name);
             if name.eq_ignore_ascii_case(b"content-length") {
                 if self.content_length.is_some() {
-                    return Err(bad("There is more than one Content-Length."));
+                    return Err(bad_request("There is more than one Content-Length."));
                 }
                 self.content_length = Some(
-                    parse_decimal(text).ok_or_else(|| bad("Content-Length is not a number."))?,
+                    parse_decimal(text)
+                        .ok_or_else(|| bad_request("Content-Length is not a number."))?,
                 );
             } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
                 if self.chunked || self.http_1_0 || !text.eq_ignore_ascii_case(b"chunked") {
-                    return Err(bad(
+                    return Err(bad_request(
                         "The only transfer encoding supported is 'chunked', given once, in \
                          HTTP/1.1.",
                     ));
@@ -356,21 +366,21 @@ impl RequestHead {
             } else if name.eq_ignore_ascii_case(b"expect") {
                 self.expect_continue = !self.http_1_0 && text.eq_ignore_ascii_case(b"100-continue");
             } else if name.eq_ignore_ascii_case(b"host") && self.host.replace(value).is_some() {
-                return Err(bad("There is more than one Host."));
+                return Err(bad_request("There is more than one Host."));
             }
         }
         if self.chunked && self.content_length.is_some() {
-            return Err(bad(
+            return Err(bad_request(
                 "Content-Length and Transfer-Encoding are mutually exclusive.",
             ));
         }
         if self.host.is_none() && !self.http_1_0 {
-            return Err(bad("HTTP/1.1 requires a Host header."));
+            return Err(bad_request("HTTP/1.1 requires a Host header."));
         }
         if let (Some(authority), Some(host)) = (self.authority, self.host)
             && !self.bytes[authority.range()].eq_ignore_ascii_case(&self.bytes[host.range()])
         {
-            return Err(bad(
+            return Err(bad_request(
                 "The Host header does not match the host of the request target.",
             ));
         }
@@ -442,16 +452,18 @@ impl RequestHead {
     fn values<'a>(
         &'a self,
         name: &[u8],
-        among: &'a [(Span, Span)],
+        headers: &'a [(Span, Span)],
     ) -> impl Iterator<Item = &'a [u8]> {
         let candidates = if self.name_filter & name_bit(name) == 0 {
             &[]
         } else {
-            among
+            headers
         };
         candidates
             .iter()
-            .filter(move |(other, _)| self.bytes[other.range()].eq_ignore_ascii_case(name))
+            .filter(move |(header_name, _)| {
+                self.bytes[header_name.range()].eq_ignore_ascii_case(name)
+            })
             .map(|(_, value)| &self.bytes[value.range()])
     }
 
@@ -560,7 +572,7 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
         }
     };
     let (path, query) = match memchr::memchr(b'?', rest) {
-        Some(at) => (&rest[..at], &rest[at + 1..]),
+        Some(question_mark) => (&rest[..question_mark], &rest[question_mark + 1..]),
         // An empty query must still point into the head, for `Span::of`.
         None => rest.split_at(rest.len()),
     };
@@ -569,13 +581,13 @@ fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
 
 /// Splits an http or https URI into its authority, which must not be empty, and the rest.
 fn split_authority(uri: &[u8]) -> Option<(&[u8], &[u8])> {
-    let after = strip_prefix_ignoring_case(uri, "https://")
+    let after_scheme = strip_prefix_ignoring_case(uri, "https://")
         .or_else(|| strip_prefix_ignoring_case(uri, "http://"))?;
-    let end = memchr::memchr2(b'/', b'?', after).unwrap_or(after.len());
+    let end = memchr::memchr2(b'/', b'?', after_scheme).unwrap_or(after_scheme.len());
     if end == 0 {
         return None;
     }
-    Some(after.split_at(end))
+    Some(after_scheme.split_at(end))
 }
 
 /// Returns what follows `prefix` in `text`, whatever the case of either.

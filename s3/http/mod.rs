@@ -28,12 +28,12 @@ pub enum Step {
 }
 
 impl Step {
-    /// How many bytes of an input of `given` bytes were consumed.
-    pub fn consumed(&self, given: usize) -> usize {
+    /// How many bytes of an input of `input_bytes` bytes were consumed.
+    pub fn consumed(&self, input_bytes: usize) -> usize {
         match self {
             Step::Data(range) => range.end,
             Step::ChunkEnd(used) | Step::Done(used) => *used,
-            Step::NeedMore => given,
+            Step::NeedMore => input_bytes,
         }
     }
 }
@@ -41,16 +41,16 @@ impl Step {
 /// Appends a number in decimal.
 pub fn push_u64(mut number: u64, out: &mut Vec<u8>) {
     let mut digits = [0u8; 20];
-    let mut at = digits.len();
+    let mut start = digits.len();
     loop {
-        at -= 1;
-        digits[at] = b'0' + (number % 10) as u8;
+        start -= 1;
+        digits[start] = b'0' + (number % 10) as u8;
         number /= 10;
         if number == 0 {
             break;
         }
     }
-    out.extend_from_slice(&digits[at..]);
+    out.extend_from_slice(&digits[start..]);
 }
 
 /// Collects one line that may arrive in pieces, up to a maximum length.
@@ -67,7 +67,7 @@ impl LineBuffer {
         input: &'a [u8],
         max: usize,
     ) -> Result<Option<Line<'a>>, LineError> {
-        let Some(at) = memchr::memchr(b'\n', &input[..input.len().min(max + 1)]) else {
+        let Some(line_feed) = memchr::memchr(b'\n', &input[..input.len().min(max + 1)]) else {
             if self.partial.len() + input.len() > max {
                 return Err(LineError);
             }
@@ -75,12 +75,12 @@ impl LineBuffer {
             return Ok(None);
         };
         let line = if self.partial.is_empty() {
-            &input[..at]
+            &input[..line_feed]
         } else {
-            if self.partial.len() + at > max {
+            if self.partial.len() + line_feed > max {
                 return Err(LineError);
             }
-            self.partial.extend_from_slice(&input[..at]);
+            self.partial.extend_from_slice(&input[..line_feed]);
             self.partial.as_slice()
         };
         let text = line.strip_suffix(b"\r").unwrap_or(line);
@@ -89,7 +89,7 @@ impl LineBuffer {
             None => Ok(Some(Line {
                 text,
                 bare_lf: text.len() == line.len(),
-                used: at + 1,
+                used: line_feed + 1,
             })),
         }
     }
@@ -103,7 +103,7 @@ impl LineBuffer {
 /// One line of framing.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Line<'a> {
-    /// Without its line ending.
+    /// The line's text, without its line ending.
     pub(crate) text: &'a [u8],
     /// The line ends in LF without CR, which almost every caller must reject.
     pub(crate) bare_lf: bool,

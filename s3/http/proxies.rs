@@ -69,11 +69,11 @@ fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
 /// Why a string is not a valid network of trusted proxies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CidrError {
-    /// It is not in CIDR notation.
+    /// The text is not in CIDR notation.
     Malformed,
-    /// Its prefix length is 0, so it contains every address.
+    /// The prefix length is 0, so the network contains every address.
     MatchesEveryone,
-    /// Its address has bits set beyond the prefix.
+    /// The address has bits set beyond the prefix.
     HostBits {
         /// The address as given.
         address: IpAddr,
@@ -171,7 +171,7 @@ impl TrustedProxies {
         TrustedProxies(networks)
     }
 
-    /// Whether an address is that of a trusted proxy.
+    /// Whether an address belongs to a trusted proxy.
     pub fn is_trusted(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(address))
     }

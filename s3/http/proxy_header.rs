@@ -145,7 +145,7 @@ fn parse_binary(bytes: &[u8]) -> Result<ProxyHeader, Malformed> {
     }
     let (addresses, extensions) = rest.split_at_checked(address_bytes).ok_or(Malformed)?;
     check_extensions(header, extensions)?;
-    let port = |at: usize| u16::from_be_bytes([addresses[at], addresses[at + 1]]);
+    let port = |offset: usize| u16::from_be_bytes([addresses[offset], addresses[offset + 1]]);
     let client = match family {
         FAMILY_TCP4 => addresses
             .first_chunk()
@@ -165,9 +165,9 @@ fn check_extensions(header: &[u8], mut extensions: &[u8]) -> Result<(), Malforme
         let length = usize::from(u16::from_be_bytes([*high, *low]));
         let (value, next) = rest.split_at_checked(length).ok_or(Malformed)?;
         if *kind == CHECKSUM {
-            let at = header.len() - next.len() - length;
+            let value_start = header.len() - next.len() - length;
             let mut zeroed = header.to_vec();
-            zeroed[at..at + length].fill(0);
+            zeroed[value_start..value_start + length].fill(0);
             if Checksum::of(ChecksumAlgorithm::Crc32c, &zeroed).as_bytes() != value {
                 return Err(Malformed);
             }

@@ -88,9 +88,9 @@ impl<'a> ResponseHead<'a> {
         self.out.extend_from_slice(name.as_bytes());
         self.out.extend_from_slice(b": ");
         for piece in pieces {
-            let from = self.out.len();
+            let piece_start = self.out.len();
             self.out.extend_from_slice(piece);
-            for byte in &mut self.out[from..] {
+            for byte in &mut self.out[piece_start..] {
                 if byte.is_ascii_control() && *byte != b'\t' {
                     *byte = b' ';
                 }

@@ -20,11 +20,11 @@ pub fn encode(value: &str) -> Cow<'_, str> {
     let mut out = String::new();
     let mut rest = value;
     while !rest.is_empty() {
-        let mut at = rest.len().min(WORD_BYTES_MAX);
-        while !rest.is_char_boundary(at) {
-            at -= 1;
+        let mut word_end = rest.len().min(WORD_BYTES_MAX);
+        while !rest.is_char_boundary(word_end) {
+            word_end -= 1;
         }
-        let (word, after) = rest.split_at(at);
+        let (word, after) = rest.split_at(word_end);
         if !out.is_empty() {
             out.push(' ');
         }
@@ -53,9 +53,9 @@ pub fn decode(value: &str) -> String {
             out.push_str(between);
         }
         match decoded {
-            Some((text, used)) => {
+            Some((text, word_bytes)) => {
                 out.push_str(&text);
-                rest = &candidate[used..];
+                rest = &candidate[word_bytes..];
                 after_word = true;
             }
             None => {
@@ -107,19 +107,19 @@ fn split_word(text: &str) -> Option<(String, usize)> {
 /// Decodes the "Q" encoding (RFC 2047, 4.2).
 fn decode_q(body: &[u8]) -> Option<Vec<u8>> {
     let mut out = Vec::with_capacity(body.len());
-    let mut at = 0;
-    while at < body.len() {
-        match body[at] {
+    let mut offset = 0;
+    while offset < body.len() {
+        match body[offset] {
             b'=' => {
                 let mut byte = [0];
-                hex::decode_to_slice(body.get(at + 1..at + 3)?, &mut byte).ok()?;
+                hex::decode_to_slice(body.get(offset + 1..offset + 3)?, &mut byte).ok()?;
                 out.push(byte[0]);
-                at += 2;
+                offset += 2;
             }
             b'_' => out.push(b' '),
             byte => out.push(byte),
         }
-        at += 1;
+        offset += 1;
     }
     Some(out)
 }

@@ -154,7 +154,7 @@ fn month(text: &[u8]) -> Option<u32> {
     MONTHS
         .iter()
         .position(|m| m.eq_ignore_ascii_case(text))
-        .map(|at| at as u32 + 1)
+        .map(|index| index as u32 + 1)
 }
 
 /// Parses `x-amz-date`; `None` unless it is exactly `YYYYMMDDTHHMMSSZ`.

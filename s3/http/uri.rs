@@ -36,17 +36,17 @@ impl EncodeSet {
     const fn table(self) -> &'static [bool; 256] {
         const fn build(extra: &[u8]) -> [bool; 256] {
             let mut table = [false; 256];
-            let mut at = 0;
-            while at < 256 {
-                let byte = at as u8;
-                table[at] =
+            let mut index = 0;
+            while index < 256 {
+                let byte = index as u8;
+                table[index] =
                     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
-                at += 1;
+                index += 1;
             }
-            let mut at = 0;
-            while at < extra.len() {
-                table[extra[at] as usize] = true;
-                at += 1;
+            let mut index = 0;
+            while index < extra.len() {
+                table[extra[index] as usize] = true;
+                index += 1;
             }
             table
         }
@@ -92,21 +92,21 @@ pub fn encode_into(bytes: &[u8], set: EncodeSet, out: &mut Vec<u8>) {
 /// client wrote it. A `%` that starts no escape stands for itself.
 pub fn recode_into(raw: &[u8], set: EncodeSet, plus: Plus, out: &mut Vec<u8>) {
     let table = set.table();
-    let mut at = 0;
+    let mut offset = 0;
     loop {
         // Most bytes are unchanged.
-        let rest = &raw[at..];
+        let rest = &raw[offset..];
         let unchanged = rest
             .iter()
             .position(|byte| !table[usize::from(*byte)])
             .unwrap_or(rest.len());
         out.extend_from_slice(&rest[..unchanged]);
-        at += unchanged;
-        if at == raw.len() {
+        offset += unchanged;
+        if offset == raw.len() {
             return;
         }
-        let (byte, used) = match raw[at] {
-            b'%' => match escape_at(raw, at) {
+        let (byte, encoded_bytes) = match raw[offset] {
+            b'%' => match escape_at(raw, offset) {
                 Some(byte) => (byte, 3),
                 None => (b'%', 1),
             },
@@ -114,14 +114,14 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus: Plus, out: &mut Vec<u8>) {
             byte => (byte, 1),
         };
         push(byte, table, out);
-        at += used;
+        offset += encoded_bytes;
     }
 }
 
 /// Decodes the escape whose `%` is at this offset.
-fn escape_at(raw: &[u8], at: usize) -> Option<u8> {
-    let high = char::from(*raw.get(at + 1)?).to_digit(16)?;
-    let low = char::from(*raw.get(at + 2)?).to_digit(16)?;
+fn escape_at(raw: &[u8], offset: usize) -> Option<u8> {
+    let high = char::from(*raw.get(offset + 1)?).to_digit(16)?;
+    let low = char::from(*raw.get(offset + 2)?).to_digit(16)?;
     Some((high * 16 + low) as u8)
 }
 
@@ -135,10 +135,10 @@ pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
     };
     let mut out = Vec::with_capacity(raw.len());
     out.extend_from_slice(&raw[..first]);
-    let mut at = first;
-    while at < raw.len() {
-        let (byte, used) = match raw[at] {
-            b'%' => match escape_at(raw, at) {
+    let mut offset = first;
+    while offset < raw.len() {
+        let (byte, encoded_bytes) = match raw[offset] {
+            b'%' => match escape_at(raw, offset) {
                 Some(byte) => (byte, 3),
                 None => return Err(Code::InvalidURI.with("The URI has a broken % escape.")),
             },
@@ -146,7 +146,7 @@ pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
             byte => (byte, 1),
         };
         out.push(byte);
-        at += used;
+        offset += encoded_bytes;
     }
     Ok(Cow::Owned(out))
 }
@@ -179,9 +179,9 @@ pub struct QueryIndex {
 
 #[derive(Debug)]
 struct Parameter {
-    /// Its position in `names`.
+    /// The position of the decoded name in `names`.
     name: Range<usize>,
-    /// Its position in the raw query.
+    /// The position of the value in the raw query.
     value: Range<usize>,
 }
 
@@ -234,11 +234,11 @@ impl QueryIndex {
     }
 
     fn find(&self, name: &[u8]) -> Option<&Parameter> {
-        let at = self
+        let index = self
             .parameters
             .partition_point(|parameter| self.names[parameter.name.clone()] < *name);
         self.parameters
-            .get(at)
+            .get(index)
             .filter(|parameter| self.names[parameter.name.clone()] == *name)
     }
 }
@@ -261,7 +261,7 @@ impl<'a> Query<'a> {
             .split(|b| *b == b'&')
             .filter(|pair| !pair.is_empty())
             .map(|pair| match memchr::memchr(b'=', pair) {
-                Some(at) => (&pair[..at], &pair[at + 1..]),
+                Some(equals_sign) => (&pair[..equals_sign], &pair[equals_sign + 1..]),
                 None => (pair, &pair[pair.len()..]),
             })
     }
@@ -294,19 +294,19 @@ impl<'a> Query<'a> {
 
 /// Whether a raw name, encoded or not, is `name`. A name with a broken escape matches nothing.
 pub fn name_is(raw: &[u8], name: &str) -> bool {
-    let mut at = 0;
+    let mut offset = 0;
     for expected in name.bytes() {
-        let (byte, used) = match raw.get(at) {
-            Some(b'%') => (escape_at(raw, at), 3),
+        let (byte, encoded_bytes) = match raw.get(offset) {
+            Some(b'%') => (escape_at(raw, offset), 3),
             Some(b'+') => (Some(b' '), 1),
             other => (other.copied(), 1),
         };
         if byte != Some(expected) {
             return false;
         }
-        at += used;
+        offset += encoded_bytes;
     }
-    at == raw.len()
+    offset == raw.len()
 }
 
 #[cfg(test)]

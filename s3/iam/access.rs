@@ -22,16 +22,16 @@ use super::{ACCOUNT_ID, acl};
 pub struct Bucket<'a> {
     /// The bucket.
     pub record: &'a BucketRecord,
-    /// Its policy.
+    /// The bucket's policy.
     pub policy: Option<&'a Policy>,
 }
 
 /// The existing object, as far as the caller of [`Request::decide`] knows it.
 #[derive(Clone, Copy)]
 pub enum Object<'a> {
-    /// It was not looked up.
+    /// The object was not looked up.
     Unknown,
-    /// There is none.
+    /// The object does not exist.
     Missing,
     /// The version that the request addresses.
     Found(&'a VersionRecord),
@@ -49,7 +49,7 @@ pub struct Request<'a> {
     pub bucket: Option<Bucket<'a>>,
     /// The object.
     pub object: Object<'a>,
-    /// The condition keys, other than those of the caller and of the existing object.
+    /// The condition keys, except the keys that describe the caller or the existing object.
     pub context: &'a dyn Context,
 }
 
@@ -165,7 +165,7 @@ impl Request<'_> {
             request: self,
             depends_on_object: Cell::new(false),
         };
-        let (is_allowed, reason) = self.weigh(&context);
+        let (is_allowed, reason) = self.evaluate_policies_and_acls(&context);
         Decision {
             is_allowed,
             reason,
@@ -174,7 +174,7 @@ impl Request<'_> {
     }
 
     /// Returns whether the request is allowed, and why.
-    fn weigh(&self, context: &FullContext<'_>) -> (bool, Reason) {
+    fn evaluate_policies_and_acls(&self, context: &FullContext<'_>) -> (bool, Reason) {
         let Request {
             principal,
             action,
@@ -199,17 +199,17 @@ impl Request<'_> {
         };
 
         // A Deny in any policy refuses. The first Allow is kept as the reason.
-        let mut allowing = None;
-        let of_bucket = bucket_policy.map(|policy| (PolicySource::Bucket, policy));
-        for (source, policy) in self.own_policies().chain(of_bucket) {
+        let mut first_allow = None;
+        let bucket_entry = bucket_policy.map(|policy| (PolicySource::Bucket, policy));
+        for (source, policy) in self.key_policies().chain(bucket_entry) {
             let Some(statement) = policy.evaluate(principal, action, resource, context) else {
                 continue;
             };
             if !statement.allows {
                 return (false, Reason::Statement(statement.label.clone(), source));
             }
-            if allowing.is_none() {
-                allowing = Some((statement, source));
+            if first_allow.is_none() {
+                first_allow = Some((statement, source));
             }
         }
 
@@ -231,7 +231,7 @@ impl Request<'_> {
         let is_restricted = block.is_some_and(|block| block.restrict_policy)
             && !is_signed
             && bucket_policy.is_some_and(Policy::is_public);
-        if let Some((statement, source)) = allowing
+        if let Some((statement, source)) = first_allow
             && !is_restricted
         {
             return (true, Reason::Statement(statement.label.clone(), source));
@@ -242,7 +242,7 @@ impl Request<'_> {
         if let Some(reason) = self.granting_acl(context) {
             return (true, reason);
         }
-        if allowing.is_some() {
+        if first_allow.is_some() {
             (false, Reason::Restricted)
         } else {
             (false, Reason::NoAllow)
@@ -250,7 +250,7 @@ impl Request<'_> {
     }
 
     /// Returns the policies of the caller's key.
-    fn own_policies(&self) -> impl Iterator<Item = (PolicySource, &Policy)> {
+    fn key_policies(&self) -> impl Iterator<Item = (PolicySource, &Policy)> {
         let identity = self.principal.identity();
         identity
             .into_iter()
@@ -289,13 +289,15 @@ impl Request<'_> {
     /// denied; if so, each object must still be checked.
     pub fn may_allow(&self) -> bool {
         let mut policies = self
-            .own_policies()
+            .key_policies()
             .map(|(_, policy)| policy)
             .chain(self.bucket.and_then(|bucket| bucket.policy));
         self.is_admin()
             || policies.any(|policy| policy.may_allow(self.principal, self.action))
             || self.bucket.is_some_and(|bucket| {
-                acl::has(bucket.record.grants, true, acl::on_bucket(self.action))
+                // Count the grants to authenticated users too: an overestimate is safe here.
+                let is_signed = true;
+                acl::has(bucket.record.grants, is_signed, acl::on_bucket(self.action))
             })
     }
 }

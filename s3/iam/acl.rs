@@ -40,14 +40,14 @@ pub const GROUPS: [(&str, u32); 2] = [
 /// The ACL that a request asks for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Acl {
-    /// Its grants to the groups.
+    /// The permissions granted to the public groups, as a bit set.
     pub grants: u32,
     /// Whether the ACL is anything other than full control for the owner. A bucket with ACLs
     /// disabled refuses such an ACL.
     pub needs_acls: bool,
 }
 
-fn other_account() -> S3Error {
+fn unsupported_grantee() -> S3Error {
     Code::AccessControlListNotSupported.with(
         "An ACL can grant only to the owner, AllUsers and AuthenticatedUsers. Use a bucket \
              policy for an access key.",
@@ -62,7 +62,7 @@ impl Acl {
             return Ok(());
         }
         let Some((_, shift)) = GROUPS.into_iter().find(|(uri, _)| *uri == grantee) else {
-            return Err(other_account());
+            return Err(unsupported_grantee());
         };
         self.grants |= permission << shift;
         self.needs_acls = true;
@@ -71,7 +71,7 @@ impl Acl {
 
     /// Parses `x-amz-acl` or the `x-amz-grant-*` headers; `None` if the request has neither.
     pub fn from_head(head: &RequestHead) -> S3Result<Option<Acl>> {
-        let mut granted = None;
+        let mut header_acl = None;
         for (_, header, permission) in PERMISSIONS {
             let lines = head.header_all(header);
             for grantee in lines.flat_map(|line| line.split(|byte| *byte == b',')) {
@@ -79,8 +79,8 @@ impl Acl {
                 let grantee = grantee
                     .strip_prefix("id=")
                     .or(grantee.strip_prefix("uri="))
-                    .ok_or_else(other_account)?;
-                let acl = granted.get_or_insert(Acl {
+                    .ok_or_else(unsupported_grantee)?;
+                let acl = header_acl.get_or_insert(Acl {
                     grants: 0,
                     needs_acls: true,
                 });
@@ -88,8 +88,8 @@ impl Acl {
             }
         }
         let grants = match head.header("x-amz-acl") {
-            None => return Ok(granted),
-            Some(_) if granted.is_some() => {
+            None => return Ok(header_acl),
+            Some(_) if header_acl.is_some() => {
                 return Err(Code::InvalidRequest
                     .with("Specifying both Canned ACLs and Header Grants is not allowed"));
             }
@@ -98,7 +98,7 @@ impl Acl {
             Some(b"public-read") => READ,
             Some(b"public-read-write") => READ | WRITE,
             Some(b"authenticated-read") => READ << AUTHENTICATED_SHIFT,
-            Some(b"aws-exec-read" | b"log-delivery-write") => return Err(other_account()),
+            Some(b"aws-exec-read" | b"log-delivery-write") => return Err(unsupported_grantee()),
             Some(_) => return Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
         };
         Ok(Some(Acl {
@@ -110,11 +110,11 @@ impl Acl {
 
 /// Whether the grants give a caller one of these permissions.
 pub(super) fn has(grants: u32, is_signed: bool, permission: u32) -> bool {
-    let mut held = grants;
+    let mut caller_permissions = grants;
     if is_signed {
-        held |= grants >> AUTHENTICATED_SHIFT;
+        caller_permissions |= grants >> AUTHENTICATED_SHIFT;
     }
-    held & permission != 0
+    caller_permissions & permission != 0
 }
 
 /// The permission of a bucket's ACL that allows an action; 0 if there is none.

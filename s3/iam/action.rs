@@ -120,25 +120,27 @@ const POSITIONS: usize = 56;
 /// An index from letters and lengths to the sets of actions whose names have them. With it a
 /// pattern is tried on all names at once: a policy can have thousands of patterns, and trying each
 /// on each name would stall a core.
-struct Spelling {
-    /// For each ASCII character and position, the names that have it there, in lower case.
-    with_letter: Vec<[u128; POSITIONS]>,
-    /// For each length, the names that have it.
-    with_length: [u128; POSITIONS],
+struct NameIndex {
+    /// For each ASCII character and position, the set of lower-cased names with that character at
+    /// that position.
+    names_by_letter: Vec<[u128; POSITIONS]>,
+    /// For each length, the set of names of that length.
+    names_by_length: [u128; POSITIONS],
 }
 
-static SPELLING: LazyLock<Spelling> = LazyLock::new(|| {
-    let mut spelling = Spelling {
-        with_letter: vec![[0; POSITIONS]; 128],
-        with_length: [0; POSITIONS],
+static NAME_INDEX: LazyLock<NameIndex> = LazyLock::new(|| {
+    let mut name_index = NameIndex {
+        names_by_letter: vec![[0; POSITIONS]; 128],
+        names_by_length: [0; POSITIONS],
     };
     for (number, name) in NAMES.iter().enumerate() {
-        spelling.with_length[name.len()] |= 1 << number;
+        name_index.names_by_length[name.len()] |= 1 << number;
         for (position, letter) in name.bytes().enumerate() {
-            spelling.with_letter[usize::from(letter.to_ascii_lowercase())][position] |= 1 << number;
+            name_index.names_by_letter[usize::from(letter.to_ascii_lowercase())][position] |=
+                1 << number;
         }
     }
-    spelling
+    name_index
 });
 
 /// An action.
@@ -186,12 +188,12 @@ impl Action {
 impl Action {
     /// Returns the action with this name, whatever its case.
     pub const fn named(name: &str) -> Option<Action> {
-        let mut at = 0;
-        while at < NAMES.len() {
-            if NAMES[at].eq_ignore_ascii_case(name) {
-                return Some(Action(at as u8));
+        let mut index = 0;
+        while index < NAMES.len() {
+            if NAMES[index].eq_ignore_ascii_case(name) {
+                return Some(Action(index as u8));
             }
-            at += 1;
+            index += 1;
         }
         None
     }
@@ -201,12 +203,12 @@ impl Action {
         Action::named(name).expect("every operation needs an action from the list in iam/action.rs")
     }
 
-    /// Its name, such as `s3:GetObject`.
+    /// The action's name, such as `s3:GetObject`.
     pub fn name(self) -> &'static str {
         NAMES[usize::from(self.0)]
     }
 
-    /// The action that takes its place in a request with a version id.
+    /// The action that replaces this action in a request with a version id.
     pub fn of_version(self) -> Action {
         const PAIRS: [(Action, Action); 8] = [
             (
@@ -236,13 +238,13 @@ impl Action {
             .map_or(self, |(_, of_version)| *of_version)
     }
 
-    /// Whether it is one of the `s3:Get*` actions.
+    /// Whether this is one of the `s3:Get*` actions.
     pub fn is_get(self) -> bool {
         self.name().starts_with("s3:Get")
     }
 
-    /// Whether conditions on the tags of the existing object apply to it. As at AWS, writes and
-    /// deletes have none.
+    /// Whether conditions on the tags of the existing object apply to this action. As at AWS, they
+    /// do not apply to writing or deleting an object.
     pub fn sees_object_tags(self) -> bool {
         let name = self.name();
         let changes_object = name.starts_with("s3:PutObject") && self != Action::PUT_OBJECT;
@@ -282,25 +284,25 @@ impl ActionSet {
                 continue;
             }
             if letter != b'?' {
-                let Some(with_letter) = SPELLING
-                    .with_letter
+                let Some(names_by_letter) = NAME_INDEX
+                    .names_by_letter
                     .get(usize::from(letter.to_ascii_lowercase()))
                 else {
                     return ActionSet(0);
                 };
                 for position in 0..POSITIONS {
-                    matched[position] &= with_letter[position];
+                    matched[position] &= names_by_letter[position];
                 }
             }
             matched.copy_within(..POSITIONS - 1, 1);
             matched[0] = 0;
         }
         // A name matches if the pattern has matched its whole length.
-        let mut all = 0;
-        for (names, with_length) in matched.iter().zip(&SPELLING.with_length) {
-            all |= names & with_length;
+        let mut action_bits = 0;
+        for (names, names_by_length) in matched.iter().zip(&NAME_INDEX.names_by_length) {
+            action_bits |= names & names_by_length;
         }
-        ActionSet(all)
+        ActionSet(action_bits)
     }
 
     /// The actions that match any of the patterns.

@@ -114,8 +114,7 @@ fn parse_all<T>(
     })
 }
 
-/// Parses values into a list of exactly their number. Collecting results would let the list double
-/// as it grows.
+/// Parses values into a list without spare capacity. `collect` could allocate twice as much.
 pub(super) fn parse_each<T>(
     values: &[&str],
     parse: impl Fn(&str) -> Result<T, PolicyError>,
@@ -201,8 +200,8 @@ impl Condition {
             Value::One(value) => std::slice::from_ref(value),
             Value::Many(values) => values.as_slice(),
         };
-        if let Test::Null(wanted) = &self.test {
-            return wanted.contains(&values.is_empty());
+        if let Test::Null(must_be_absent) = &self.test {
+            return must_be_absent.contains(&values.is_empty());
         }
         // A value that is too long to compare decides against the caller: an Allow fails, and a
         // Deny holds.
@@ -228,8 +227,8 @@ impl Condition {
         }
     }
 
-    /// Whether it limits a statement to fixed callers or networks, so that it is not public (AWS,
-    /// "The meaning of public").
+    /// Whether the condition limits a statement to fixed callers or networks, so that it is not
+    /// public (AWS, "The meaning of public").
     pub(super) fn limits_callers(&self) -> bool {
         use CallerKey::{Account, Arn, Id, Name};
         let is_required =
@@ -292,8 +291,9 @@ impl Test {
             }
             "Bool" => {
                 let mut patterns = Vec::with_capacity(values.len());
+                let expands_variables = false;
                 for value in parse_booleans(values)? {
-                    patterns.push(Pattern::literal(&value.to_string(), false)?);
+                    patterns.push(Pattern::literal(&value.to_string(), expands_variables)?);
                 }
                 Test::Like(patterns)
             }

@@ -212,7 +212,7 @@ impl Key {
     pub fn parse(name: &str) -> Result<Key, PolicyError> {
         if let Some((_, key)) = KEYS
             .iter()
-            .find(|(known, _)| known.eq_ignore_ascii_case(name))
+            .find(|(key_name, _)| key_name.eq_ignore_ascii_case(name))
         {
             return Ok(key.clone());
         }
@@ -234,7 +234,7 @@ impl Key {
         )))
     }
 
-    /// Whether its value is the same for all actions and objects of one request.
+    /// Whether the key's value is the same for all actions and objects of one request.
     pub(super) fn is_fixed_in_request(&self) -> bool {
         matches!(
             self,

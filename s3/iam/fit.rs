@@ -2,9 +2,9 @@
 //! none of their resources or conditions. The most common mistake is a missing `/*`, after which a
 //! Deny is stored and protects nothing.
 //!
-//! AWS refuses such a statement in the policy of a bucket, and accepts it in that of a user.
-//! Published policies for users rely on this, so in the policy of a key or a session only a Deny is
-//! refused: an Allow without effect grants nothing.
+//! AWS refuses such a statement in a bucket policy, but accepts it in a user policy. Published
+//! policies for users rely on this, so in the policy of a key or a session only a Deny is refused:
+//! an Allow without effect grants nothing.
 //!
 //! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or
 //! never. Only the second kind leaves a Deny without effect.
@@ -20,7 +20,7 @@ use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
 /// The actions of features that Hamster lacks, which published policies list next to the others. No
-/// request escapes a Deny of them.
+/// request performs these actions, so an ineffective Deny of them is harmless.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",
@@ -130,24 +130,24 @@ pub(super) fn check(
 /// An entry of `Action`.
 struct ActionPattern<'a> {
     text: &'a str,
-    /// The actions that it matches and that apply to a resource of the statement.
+    /// The actions that the pattern matches and that apply to a resource of the statement.
     actions: ActionSet,
 }
 
 fn check_statement(
     mut members: Members<'_>,
-    parsed: &Statement,
+    statement: &Statement,
     holder: Holder<'_>,
 ) -> Result<(), PolicyError> {
-    if parsed.allows && holder == Holder::Key {
+    if statement.allows && holder == Holder::Key {
         return Ok(());
     }
     let resources = members
         .remove("Resource")
         .map(|resources| resources.texts("Resource"))
         .transpose()?;
-    let mut listed = resources.iter().flatten();
-    if let Some(resource) = listed.find(|resource| names_an_impossible_bucket(resource)) {
+    let mut listed_resources = resources.iter().flatten();
+    if let Some(resource) = listed_resources.find(|resource| names_an_impossible_bucket(resource)) {
         return Err(PolicyError::new(format!(
             "the resource \"{resource}\" can match no bucket: a bucket's name has only \
              lower-case letters, digits, dots and hyphens"
@@ -158,22 +158,22 @@ fn check_statement(
     let Some(texts) = members.remove("Action") else {
         return Ok(());
     };
-    let mut on_resources = ActionSet::default();
+    let mut applicable_actions = ActionSet::default();
     for kind in ResourceKind::ALL {
         let may_match = match &resources {
             Some(all) => all.iter().any(|resource| kind.may_match(resource, holder)),
             None => true,
         };
         if may_match {
-            on_resources = on_resources | kind.actions();
+            applicable_actions = applicable_actions | kind.actions();
         }
     }
     let mut patterns = Vec::new();
     for text in texts.texts("Action")? {
-        let named = ActionSet::matching(text);
-        let actions = named & on_resources;
+        let named_actions = ActionSet::matching(text);
+        let actions = named_actions & applicable_actions;
         if actions.is_empty()
-            && let Some(first) = named.iter().next()
+            && let Some(first) = named_actions.iter().next()
         {
             let advice = ResourceKind::of(first).advice();
             return Err(PolicyError::new(format!(
@@ -185,8 +185,8 @@ fn check_statement(
         }
     }
     match members.remove("Condition") {
-        Some(block) if !parsed.allows && !patterns.is_empty() => {
-            check_conditions(&key_names(block)?, parsed, &patterns)
+        Some(block) if !statement.allows && !patterns.is_empty() => {
+            check_conditions(&key_names(block)?, statement, &patterns)
         }
         _ => Ok(()),
     }
@@ -228,8 +228,8 @@ fn check_conditions(
     // The same, but counting only the conditions that select data.
     let mut selectable = deniable;
     for (name, condition) in names.iter().zip(&deny.conditions) {
-        let with_key = condition.key.actions();
-        if (deny.actions & with_key).is_empty() {
+        let actions_with_key = condition.key.actions();
+        if (deny.actions & actions_with_key).is_empty() {
             return Err(PolicyError::new(format!(
                 "the condition key \"{name}\" does not apply to any action in the statement"
             )));
@@ -237,7 +237,7 @@ fn check_conditions(
         if holds_without_key(condition) {
             continue;
         }
-        deniable = deniable & with_key;
+        deniable = deniable & actions_with_key;
         if deniable.is_empty() {
             return Err(PolicyError::new(format!(
                 "the condition key \"{name}\" applies to no action that the statement's \
@@ -245,9 +245,9 @@ fn check_conditions(
             )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.
-        if selects_data(&condition.key) && (selectable & with_key) != selectable {
-            selectable = selectable & with_key;
-            if let Some(idle) = patterns
+        if selects_data(&condition.key) && (selectable & actions_with_key) != selectable {
+            selectable = selectable & actions_with_key;
+            if let Some(ineffective_pattern) = patterns
                 .iter()
                 .find(|pattern| (pattern.actions & selectable).is_empty())
             {
@@ -255,7 +255,7 @@ fn check_conditions(
                     "the condition key \"{name}\" does not apply to the action \"{}\", which \
                      would never be denied: remove that action, or deny it in a statement of \
                      its own",
-                    idle.text
+                    ineffective_pattern.text
                 )));
             }
         }
@@ -264,11 +264,12 @@ fn check_conditions(
 }
 
 fn holds_without_key(condition: &Condition) -> bool {
-    condition.holds(&Vec::new(), false)
+    let is_allow_statement = false;
+    condition.holds(&Vec::new(), is_allow_statement)
 }
 
-/// Whether a condition on the key reads like a choice of objects, so that its author expects it to
-/// bind every listed action.
+/// Whether a condition on the key appears to select objects. The policy's author then expects the
+/// condition to apply to every listed action.
 ///
 /// The other keys are options of a request. An action without that option cannot do what the Deny
 /// forbids, and published policies list such actions too: `s3:GetObjectAcl` next to

@@ -19,8 +19,8 @@ pub(crate) enum Json {
     Object(Box<[(String, Json)]>),
 }
 
-/// The members of an object by name. A parser removes those that it understands, and refuses the
-/// rest.
+/// The members of an object by name. A parser removes the members that it understands, and refuses
+/// the rest.
 pub(crate) type Members<'a> = BTreeMap<&'a str, &'a Json>;
 
 impl Json {
@@ -130,8 +130,12 @@ impl<'de> Visitor<'de> for JsonVisitor {
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Json, A::Error> {
         let mut members = collect(|| entries.next_entry::<String, Json>())?;
         members.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        if let Some(pair) = members.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            return Err(A::Error::custom(format!("\"{}\" occurs twice", pair[0].0)));
+        for pair in members.windows(2) {
+            if let [(name, _), (next_name, _)] = pair
+                && name == next_name
+            {
+                return Err(A::Error::custom(format!("\"{name}\" occurs twice")));
+            }
         }
         Ok(Json::Object(members.into()))
     }

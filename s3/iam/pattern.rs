@@ -58,22 +58,28 @@ impl<'a> Caseless<'a> {
 
 /// A parsed pattern.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Pattern(Vec<Token>);
+pub(super) struct Pattern {
+    tokens: Vec<Token>,
+}
 
 /// Whether `text` matches a pattern in which `*` stands for any text and `?` for one character.
 pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
-    Pattern::with_wildcards(pattern, false).is_ok_and(|pattern| pattern.matches(text, &Vec::new()))
+    let has_variables = false;
+    Pattern::with_wildcards(pattern, has_variables)
+        .is_ok_and(|pattern| pattern.matches(text, &Vec::new()))
 }
 
 impl Pattern {
     /// Parses text in which `*` and `?` stand for themselves.
     pub(super) fn literal(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
-        Pattern::parse(text, false, has_variables)
+        let has_wildcards = false;
+        Pattern::parse(text, has_wildcards, has_variables)
     }
 
     /// Parses text in which `*` stands for any text and `?` for one character.
     pub(super) fn with_wildcards(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
-        Pattern::parse(text, true, has_variables)
+        let has_wildcards = true;
+        Pattern::parse(text, has_wildcards, has_variables)
     }
 
     fn parse(
@@ -82,7 +88,9 @@ impl Pattern {
         has_variables: bool,
     ) -> Result<Pattern, PolicyError> {
         // Most patterns have one token, and a policy can have thousands.
-        let mut pattern = Pattern(Vec::with_capacity(1));
+        let mut pattern = Pattern {
+            tokens: Vec::with_capacity(1),
+        };
         while let Some(first) = text.chars().next() {
             if has_variables && let Some(rest) = text.strip_prefix("${") {
                 let (name, rest) = rest.split_once('}').ok_or_else(|| {
@@ -90,15 +98,15 @@ impl Pattern {
                 })?;
                 match name {
                     "*" | "?" | "$" => pattern.push_text(name),
-                    _ => pattern.0.push(variable(name)?),
+                    _ => pattern.tokens.push(variable(name)?),
                 }
                 text = rest;
                 continue;
             }
             let (character, rest) = text.split_at(first.len_utf8());
             match first {
-                '*' if has_wildcards => pattern.0.push(Token::Any),
-                '?' if has_wildcards => pattern.0.push(Token::One),
+                '*' if has_wildcards => pattern.tokens.push(Token::Any),
+                '?' if has_wildcards => pattern.tokens.push(Token::One),
                 _ => pattern.push_text(character),
             }
             text = rest;
@@ -107,21 +115,23 @@ impl Pattern {
     }
 
     fn push_text(&mut self, more: &str) {
-        match self.0.last_mut() {
+        match self.tokens.last_mut() {
             Some(Token::Text(text)) => text.push_str(more),
-            _ => self.0.push(Token::Text(more.to_owned())),
+            _ => self.tokens.push(Token::Text(more.to_owned())),
         }
     }
 
-    /// Whether it has neither wildcards nor variables.
+    /// Whether the pattern has neither wildcards nor variables.
     pub(super) fn is_fixed(&self) -> bool {
-        self.0.iter().all(|token| matches!(token, Token::Text(_)))
+        self.tokens
+            .iter()
+            .all(|token| matches!(token, Token::Text(_)))
     }
 
     /// The number of steps that a match can take for each character of the text, beyond a single
     /// comparison.
     pub(super) fn cost(&self) -> usize {
-        let mut tokens = self.0.iter();
+        let mut tokens = self.tokens.iter();
         // Matching never backtracks to the tokens up to the first wildcard.
         if !tokens.any(|token| matches!(token, Token::Any | Token::One)) {
             return 0;
@@ -134,59 +144,60 @@ impl Pattern {
             .sum()
     }
 
-    /// Whether it matches all of `text`. A variable without a value matches nothing.
+    /// Whether the pattern matches all of `text`. A variable without a value matches nothing.
     pub(super) fn matches(&self, text: &str, context: &dyn Context) -> bool {
         // Only the last `*` is ever extended, so the time is at most the product of both lengths.
-        let mut at = 0;
+        let mut token_index = 0;
         let mut rest = text;
         let mut last_star = None;
         // The values of the variables that were reached, by position. Backtracking reaches them
         // again and again.
         let mut values: SmallVec<[(usize, Cow<'_, str>); 2]> = SmallVec::new();
         loop {
-            let after = match self.0.get(at) {
+            let after_token = match self.tokens.get(token_index) {
                 None if rest.is_empty() => return true,
                 None => None,
-                Some(Token::Any) if at + 1 == self.0.len() => return true,
+                Some(Token::Any) if token_index + 1 == self.tokens.len() => return true,
                 Some(Token::Any) => {
-                    last_star = Some((at, rest));
+                    last_star = Some((token_index, rest));
                     Some(rest)
                 }
-                Some(Token::One) => without_first(rest),
+                Some(Token::One) => skip_first_char(rest),
                 Some(Token::Text(literal)) => rest.strip_prefix(literal.as_str()),
                 Some(Token::Variable(variable)) => {
-                    let index = values.partition_point(|(position, _)| *position < at);
+                    let index = values.partition_point(|(position, _)| *position < token_index);
                     if index == values.len() {
                         let Some(value) = variable.value(context) else {
                             return false;
                         };
-                        values.push((at, value));
+                        values.push((token_index, value));
                     }
-                    rest.strip_prefix(&*values[index].1)
+                    let (_, value) = &values[index];
+                    rest.strip_prefix(&**value)
                 }
             };
-            if let Some(after) = after {
-                at += 1;
-                rest = after;
+            if let Some(after_token) = after_token {
+                token_index += 1;
+                rest = after_token;
                 continue;
             }
             // The token does not match: let the last `*` take one more character, and go on from
             // there.
-            let Some((star, from)) = last_star else {
+            let Some((star_index, after_star)) = last_star else {
                 return false;
             };
-            let Some(from) = without_first(from) else {
+            let Some(after_star) = skip_first_char(after_star) else {
                 return false;
             };
-            last_star = Some((star, from));
-            at = star + 1;
-            rest = from;
+            last_star = Some((star_index, after_star));
+            token_index = star_index + 1;
+            rest = after_star;
         }
     }
 
     /// Converts a pattern of plain text to lower case, once instead of at each comparison.
     pub(super) fn prepare_ignoring_case(&mut self) {
-        if let [Token::Text(text)] = &mut self.0[..]
+        if let [Token::Text(text)] = &mut self.tokens[..]
             && text
                 .chars()
                 .any(|letter| !letter.to_lowercase().eq([letter]))
@@ -198,24 +209,24 @@ impl Pattern {
     /// Whether a pattern without wildcards equals `value`, whatever the case of either. The pattern
     /// must have passed [`Pattern::prepare_ignoring_case`].
     pub(super) fn equals_ignoring_case(&self, value: &Caseless<'_>, context: &dyn Context) -> bool {
-        if let [Token::Text(text)] = &self.0[..] {
+        if let [Token::Text(text)] = &self.tokens[..] {
             return value.equals(text);
         }
-        let mut own = String::new();
-        for token in &self.0 {
+        let mut expanded_pattern = String::new();
+        for token in &self.tokens {
             let piece = match token {
                 Token::Text(text) => Some(Cow::from(text)),
                 Token::Variable(variable) => variable.value(context),
                 Token::Any | Token::One => None,
             };
             let Some(piece) = piece else { return false };
-            own.push_str(&piece);
+            expanded_pattern.push_str(&piece);
         }
-        value.equals(&own.to_lowercase())
+        value.equals(&expanded_pattern.to_lowercase())
     }
 }
 
-fn without_first(text: &str) -> Option<&str> {
+fn skip_first_char(text: &str) -> Option<&str> {
     let mut characters = text.chars();
     characters.next().map(|_| characters.as_str())
 }

@@ -66,30 +66,32 @@ impl fmt::Display for Holder<'_> {
 
 /// A parsed policy.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Policy(Vec<Statement>);
+pub struct Policy {
+    statements: Vec<Statement>,
+}
 
 /// A statement of a policy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Statement {
-    /// Names it in explanations: its number from 1, and its `Sid`.
+    /// Identifies the statement in explanations: its number from 1, and its `Sid`.
     pub label: Rc<str>,
-    /// Its effect is Allow.
+    /// True for Allow, false for Deny.
     pub allows: bool,
     /// `None` in the policy of a key.
-    principals: Option<Listed<Grantee>>,
+    principals: Option<NegatableList<Grantee>>,
     pub(super) actions: ActionSet,
-    resources: Listed<Pattern>,
+    resources: NegatableList<Pattern>,
     pub(super) conditions: Vec<Condition>,
 }
 
 /// The values of an element, or of its `Not` form.
 #[derive(Clone, Debug, PartialEq)]
-struct Listed<T> {
+struct NegatableList<T> {
     items: Vec<T>,
     is_negated: bool,
 }
 
-impl<T> Listed<T> {
+impl<T> NegatableList<T> {
     fn matches(&self, matches: impl Fn(&T) -> bool) -> bool {
         self.items.iter().any(matches) != self.is_negated
     }
@@ -111,7 +113,7 @@ impl Policy {
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
-        super::fit::check(&json, &policy.0, holder)?;
+        super::fit::check(&json, &policy.statements, holder)?;
         Ok(policy)
     }
 
@@ -139,7 +141,7 @@ impl Policy {
             .remove("Statement")
             .ok_or_else(|| PolicyError::new("the policy has no Statement"))?
             .items("Statement")?;
-        refuse_rest(&members)?;
+        refuse_unknown_members(&members)?;
         let mut parsed = Vec::new();
         for (number, json) in (1..).zip(statements) {
             let statement = Statement::parse(number, json, holder, has_variables);
@@ -151,10 +153,10 @@ impl Policy {
                  end with *"
             )));
         }
-        Ok(Policy(parsed))
+        Ok(Policy { statements: parsed })
     }
 
-    /// Parses a stored policy. One that this version does not understand denies everything.
+    /// Parses a stored policy. A policy that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
         match parse_json(text).and_then(|json| Policy::read(text, &json, holder)) {
             Ok(policy) => policy,
@@ -164,7 +166,9 @@ impl Policy {
                     "cannot parse a stored policy, which therefore denies everything: {why}; \
                      replace it"
                 );
-                Policy(vec![Statement::deny_all()])
+                Policy {
+                    statements: vec![Statement::deny_all()],
+                }
             }
         }
     }
@@ -178,10 +182,10 @@ impl Policy {
         resource: &str,
         context: &dyn Context,
     ) -> Option<&Statement> {
-        let mut allowing = None;
-        for statement in &self.0 {
+        let mut first_allow = None;
+        for statement in &self.statements {
             // After the first Allow, only a Deny can change the result.
-            if statement.allows && allowing.is_some() {
+            if statement.allows && first_allow.is_some() {
                 continue;
             }
             if !statement.applies(principal, action, resource, context) {
@@ -190,26 +194,26 @@ impl Policy {
             if !statement.allows {
                 return Some(statement);
             }
-            allowing = Some(statement);
+            first_allow = Some(statement);
         }
-        allowing
+        first_allow
     }
 
     /// Whether a statement allows the action on some resource, under some condition.
     pub fn may_allow(&self, principal: &Principal, action: Action) -> bool {
-        self.0
-            .iter()
-            .any(|statement| statement.allows && statement.concerns(principal, action))
+        self.statements.iter().any(|statement| {
+            statement.allows && statement.covers_caller_and_action(principal, action)
+        })
     }
 
-    /// Whether it grants anything to everyone, as AWS's public access block defines that.
+    /// Whether the policy grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
-        self.0.iter().any(Statement::is_public)
+        self.statements.iter().any(Statement::is_public)
     }
 
-    /// The names of the keys that its statements have as principals.
+    /// The names of the keys that the policy lists as principals.
     pub fn key_names(&self) -> impl Iterator<Item = &str> {
-        self.0
+        self.statements
             .iter()
             .flat_map(|statement| &statement.principals)
             .flat_map(|principals| &principals.items)
@@ -231,7 +235,7 @@ fn parse_json(text: &str) -> Result<Json, PolicyError> {
 }
 
 /// Fails if an object has a member that the parser has not taken.
-fn refuse_rest(members: &Members<'_>) -> Result<(), PolicyError> {
+fn refuse_unknown_members(members: &Members<'_>) -> Result<(), PolicyError> {
     match members.keys().next() {
         Some(name) => Err(PolicyError::new(format!(
             "the element \"{name}\" is not allowed here"
@@ -246,7 +250,10 @@ fn take_text<'a>(members: &mut Members<'a>, name: &str) -> Result<Option<&'a str
 }
 
 /// Removes the element `name` or its `Not` form. Returns its value, and whether it is negated.
-fn take<'a>(members: &mut Members<'a>, name: &str) -> Result<(&'a Json, bool), PolicyError> {
+fn take_negatable<'a>(
+    members: &mut Members<'a>,
+    name: &str,
+) -> Result<(&'a Json, bool), PolicyError> {
     let plain = members.remove(name);
     let negated = members.remove(format!("Not{name}").as_str());
     match (plain, negated) {
@@ -282,13 +289,16 @@ impl Statement {
         };
         let principals = match holder {
             Holder::Key => None,
-            Holder::Bucket(_) => Some(parse_principals(take(&mut members, "Principal")?)?),
+            Holder::Bucket(_) => Some(parse_principals(take_negatable(
+                &mut members,
+                "Principal",
+            )?)?),
         };
         if allows && principals.as_ref().is_some_and(|listed| listed.is_negated) {
             return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
-        let actions = parse_actions(take(&mut members, "Action")?, allows)?;
-        let (resources, is_negated) = take(&mut members, "Resource")?;
+        let actions = parse_actions(take_negatable(&mut members, "Action")?, allows)?;
+        let (resources, is_negated) = take_negatable(&mut members, "Resource")?;
         let items = condition::parse_each(&resources.texts("Resource")?, |text| {
             check_resource(text, holder)?;
             Pattern::with_wildcards(text, has_variables)
@@ -306,13 +316,13 @@ impl Statement {
                  not have it",
             ));
         }
-        refuse_rest(&members)?;
+        refuse_unknown_members(&members)?;
         Ok(Statement {
             label: label.into(),
             allows,
             principals,
             actions,
-            resources: Listed { items, is_negated },
+            resources: NegatableList { items, is_negated },
             conditions,
         })
     }
@@ -324,7 +334,7 @@ impl Statement {
             allows: false,
             principals: None,
             actions: ActionSet::ALL,
-            resources: Listed {
+            resources: NegatableList {
                 items: Vec::new(),
                 is_negated: true,
             },
@@ -339,7 +349,8 @@ impl Statement {
         resources + conditions
     }
 
-    /// Whether it allows something to everyone, without a condition that limits the callers.
+    /// Whether the statement allows something to everyone, without a condition that limits the
+    /// callers.
     fn is_public(&self) -> bool {
         let principals = self.principals.as_ref();
         let names_everyone =
@@ -347,7 +358,8 @@ impl Statement {
         self.allows && names_everyone && !self.conditions.iter().any(Condition::limits_callers)
     }
 
-    /// Whether it covers the caller, the action and the resource, and all its conditions hold.
+    /// Whether the statement covers the caller, the action and the resource, and all its conditions
+    /// hold.
     fn applies(
         &self,
         principal: &Principal,
@@ -355,7 +367,7 @@ impl Statement {
         resource: &str,
         context: &dyn Context,
     ) -> bool {
-        self.concerns(principal, action)
+        self.covers_caller_and_action(principal, action)
             && self
                 .resources
                 .matches(|pattern| pattern.matches(resource, context))
@@ -365,8 +377,8 @@ impl Statement {
                 .all(|condition| condition.holds(context, self.allows))
     }
 
-    /// Whether it covers the caller and the action.
-    fn concerns(&self, principal: &Principal, action: Action) -> bool {
+    /// Whether the statement covers the caller and the action.
+    fn covers_caller_and_action(&self, principal: &Principal, action: Action) -> bool {
         if !self.actions.contains(action) {
             return false;
         }
@@ -393,7 +405,7 @@ fn parse_actions(
 ) -> Result<ActionSet, PolicyError> {
     /// Longer patterns are refused without trying them.
     const PATTERN_BYTES_MAX: usize = 64;
-    let mut named = ActionSet::default();
+    let mut named_actions = ActionSet::default();
     let mut names_sts = false;
     for pattern in json.texts("Action")? {
         let matching = if pattern.len() <= PATTERN_BYTES_MAX {
@@ -406,10 +418,14 @@ fn parse_actions(
                 "the action \"{pattern}\" is not supported"
             )));
         }
-        named = named | matching;
+        named_actions = named_actions | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
     }
-    let actions = if is_negated { !named } else { named };
+    let actions = if is_negated {
+        !named_actions
+    } else {
+        named_actions
+    };
     if allows && !names_sts {
         return Ok(actions.without(Action::ASSUME_ROLE));
     }
@@ -422,13 +438,13 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
         .and_then(|path| path.split('/').next());
     match (holder, bucket) {
         _ if text == "*" => Ok(()),
-        (Holder::Bucket(own), Some(bucket))
-            if bucket.contains("${") || matches_wildcard(bucket, own) =>
+        (Holder::Bucket(policy_bucket), Some(bucket))
+            if bucket.contains("${") || matches_wildcard(bucket, policy_bucket) =>
         {
             Ok(())
         }
-        (Holder::Bucket(own), _) => Err(PolicyError::new(format!(
-            "the resource \"{text}\" is not in this bucket, {S3_ARN}{own}"
+        (Holder::Bucket(policy_bucket), _) => Err(PolicyError::new(format!(
+            "the resource \"{text}\" is not in this bucket, {S3_ARN}{policy_bucket}"
         ))),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
@@ -453,9 +469,11 @@ pub fn key_of_arn(arn: &str) -> Option<&str> {
     rest.strip_prefix("user/").or(rest.strip_prefix("role/"))
 }
 
-fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>, PolicyError> {
+fn parse_principals(
+    (json, is_negated): (&Json, bool),
+) -> Result<NegatableList<Grantee>, PolicyError> {
     if matches!(json, Json::Text(text) if &**text == "*") {
-        return Ok(Listed {
+        return Ok(NegatableList {
             items: vec![Grantee::Everyone],
             is_negated,
         });
@@ -481,6 +499,6 @@ fn parse_principals((json, is_negated): (&Json, bool)) -> Result<Listed<Grantee>
     if items.is_empty() {
         Err(PolicyError::new("its Principal is empty"))
     } else {
-        Ok(Listed { items, is_negated })
+        Ok(NegatableList { items, is_negated })
     }
 }

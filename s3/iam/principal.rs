@@ -28,8 +28,8 @@ const READ_ACTIONS: [&str; 9] = [
     "s3:ListBucketVersions",
 ];
 
-/// The actions of `--write`. It cannot delete a version, so versioning protects the data from a key
-/// with this flag.
+/// The actions of `--write`. They exclude deleting a version, so versioning protects the data from
+/// a key with this flag.
 const WRITE_ACTIONS: [&str; 9] = [
     "s3:AbortMultipartUpload",
     "s3:CreateBucket",
@@ -66,19 +66,19 @@ pub struct Identity {
     pub access_key: Arc<str>,
     /// Whether the key is a role.
     pub is_role: bool,
-    /// It may do everything that no policy denies.
+    /// The key may do everything that no policy denies.
     pub is_admin: bool,
-    /// It may run the admin operations that change nothing. That gives it no right in S3.
+    /// The key may run read-only admin operations. This grants no S3 permissions.
     pub is_read_only_admin: bool,
     /// The key's policies.
     pub policies: Vec<(PolicySource, Policy)>,
-    /// When it stops working, in milliseconds since 1970.
+    /// When the credentials expire, in milliseconds since 1970.
     pub expires_ms: Option<u64>,
     /// When the key was created, in milliseconds since 1970. A revoked key may be imported again
     /// with its name and its id.
     pub created_ms: u64,
-    /// The records from which it was made: that of the key and, for a session, that of the key that
-    /// assumed it.
+    /// The versions of the key records that this identity depends on: the key itself and, for a
+    /// session, the key that assumed it.
     pub records: Vec<AccessVersion>,
     /// Set for temporary credentials.
     pub session: Option<Session>,
@@ -93,7 +93,7 @@ pub struct Session {
     pub token: Vec<u8>,
     /// The name of the key that assumed the role, or the subject of the web identity token.
     pub caller: String,
-    /// When it began, in milliseconds since 1970.
+    /// When the session began, in milliseconds since 1970.
     pub issued_ms: u64,
     /// Limits the key's permissions.
     pub policy: Option<Policy>,
@@ -103,15 +103,15 @@ pub struct Session {
 
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
 pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
-    let mut both: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
-    both.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
-    both.sort();
-    both.dedup();
+    let mut read_write_buckets: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
+    read_write_buckets.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
+    read_write_buckets.sort();
+    read_write_buckets.dedup();
     let mut statements = Vec::new();
     for (sid, actions, buckets) in [
         ("Read", &READ_ACTIONS[..], &key.read),
         ("Write", &WRITE_ACTIONS, &key.write),
-        ("Acl", &ACL_ACTIONS, &both),
+        ("Acl", &ACL_ACTIONS, &read_write_buckets),
     ] {
         if buckets.is_empty() {
             continue;
@@ -136,10 +136,12 @@ fn covers(list: &[String], bucket: &str) -> bool {
 
 /// Returns the ARN of a key as a user or as a role, or of the root credential.
 pub fn key_arn(name: &str, is_role: bool) -> String {
-    let kind = match (name, is_role) {
-        (_, true) => "role/",
-        (ROOT_NAME, false) => "",
-        (_, false) => "user/",
+    let kind = if is_role {
+        "role/"
+    } else if name == ROOT_NAME {
+        ""
+    } else {
+        "user/"
     };
     format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{name}")
 }
@@ -267,7 +269,7 @@ impl Principal {
     pub fn get(&self, key: CallerKey) -> Value<'_> {
         let name = self.name();
         let session = self.session();
-        let web = session.and_then(|session| session.web_identity.as_ref());
+        let web_identity = session.and_then(|session| session.web_identity.as_ref());
         match key {
             CallerKey::Name => name.into(),
             // A session must not escape a Deny that names its key.
@@ -280,7 +282,7 @@ impl Principal {
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
                 (None, _) => "Anonymous",
-                (Some(name), Some(session)) if session.caller != name || web.is_some() => {
+                (Some(name), Some(session)) if session.caller != name || web_identity.is_some() => {
                     "AssumedRole"
                 }
                 (Some(ROOT_NAME), _) => "Account",
@@ -291,9 +293,9 @@ impl Principal {
             CallerKey::TokenIssueTime => session
                 .map(|session| iso8601_string(session.issued_ms))
                 .into(),
-            CallerKey::Issuer => web.map(|(issuer, _)| issuer).into(),
-            CallerKey::Audience => web.map(|(_, audience)| audience).into(),
-            CallerKey::Subject if web.is_none() => Value::Absent,
+            CallerKey::Issuer => web_identity.map(|(issuer, _)| issuer).into(),
+            CallerKey::Audience => web_identity.map(|(_, audience)| audience).into(),
+            CallerKey::Subject if web_identity.is_none() => Value::Absent,
             CallerKey::Subject => session.map(|session| &session.caller).into(),
         }
     }

@@ -10,7 +10,7 @@ use crate::pipeline::lookup::existing_object;
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::acl as xml;
 
-/// Handles GetBucketAcl and GetObjectAcl. It shows the grants that are in effect.
+/// Handles GetBucketAcl and GetObjectAcl. The reply lists only the grants that are in effect.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket_record().await?;
     let grants = if ex.route.key.is_some() {
@@ -21,12 +21,12 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let ignores_acls = bucket
         .public_access_block
         .is_some_and(|block| block.ignore_acls);
-    let in_effect = if bucket.has_acls() && !ignores_acls {
+    let effective_grants = if bucket.has_acls() && !ignores_acls {
         grants
     } else {
         0
     };
-    Ok(Reply::xml(|out| xml::write(OWNER, in_effect, out)))
+    Ok(Reply::xml(|out| xml::write(OWNER, effective_grants, out)))
 }
 
 /// Handles PutBucketAcl and PutObjectAcl.

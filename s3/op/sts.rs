@@ -31,7 +31,7 @@ const BODY_BYTES_MAX: u64 = 32 << 10;
 const POLICY_BYTES_MAX: usize = 2048;
 const DURATIONS_S: std::ops::RangeInclusive<u64> = 900..=43_200;
 const DEFAULT_DURATION_S: u64 = 3600;
-/// The ARN that MinIO's documentation gives to clients that insist on one.
+/// The ARN that MinIO's documentation suggests for clients that require a RoleArn.
 const PLACEHOLDER_ARN: &str = "arn:xxx:xxx:xxx:xxxx";
 const PARAMETERS: [&str; 7] = [
     "Action",
@@ -70,10 +70,10 @@ impl StsAction {
     }
 
     fn parse(name: &str) -> S3Result<StsAction> {
-        let found = StsAction::ALL
+        let matching_action = StsAction::ALL
             .into_iter()
             .find(|action| action.name() == name);
-        found.ok_or_else(|| {
+        matching_action.ok_or_else(|| {
             Code::InvalidAction.with(format!(
                 "Hamster does not implement the STS action \"{name}\"."
             ))
@@ -91,13 +91,16 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let declared = DeclaredDigests::from_head(ex.head)?;
     let body = xml_body::read_with_digests(ex, &declared).await?;
-    let joined = [&body[..], b"&", ex.head.query().raw()].concat();
+    let raw_parameters = [&body[..], b"&", ex.head.query().raw()].concat();
     let mut index = QueryIndex::default();
-    index.parse(&joined)?;
-    let parameters = index.query(&joined);
+    index.parse(&raw_parameters)?;
+    let parameters = index.query(&raw_parameters);
     let action = StsAction::parse(&parameters.get("Action")?.unwrap_or_default())?;
     for (name, _) in parameters.pairs() {
-        if !PARAMETERS.iter().any(|known| known.as_bytes() == name) {
+        if !PARAMETERS
+            .iter()
+            .any(|parameter| parameter.as_bytes() == name)
+        {
             let name = String::from_utf8_lossy(name);
             return Err(
                 Code::ValidationError.with(format!("The parameter {name} is not supported."))
@@ -106,7 +109,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     if action == StsAction::AssumeRoleWithWebIdentity {
         // The request need not be admitted: once the token is verified, it waits for nothing.
-        let token = with_web_identity(ex, parameters).await?;
+        let token = session_for_web_identity(ex, parameters).await?;
         return issue(ex, action, &token);
     }
     let verified = ex
@@ -117,7 +120,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .await?;
     let _admitted = ex.admit_caller(&verified).await?;
     if action != StsAction::GetCallerIdentity {
-        let token = with_signature(ex, parameters).await?;
+        let token = session_for_signed_request(ex, parameters).await?;
         return issue(ex, action, &token);
     }
     Ok(reply(action, |xml| {
@@ -202,10 +205,13 @@ fn invalid_session_policy(why: impl Display) -> S3Error {
 
 /// Describes the session that a signed request asks for: of the caller's own key, or of a role that
 /// it may assume.
-async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
+async fn session_for_signed_request(
+    ex: &Exchange<'_, '_>,
+    parameters: Query<'_>,
+) -> S3Result<SessionToken> {
     let principal = &ex.access.principal;
     // A session could otherwise shed its policy and renew itself for ever.
-    let own_id = match principal.access_key() {
+    let caller_key_id = match principal.access_key() {
         Some(id) if principal.session().is_none() => id,
         _ => {
             return Err(
@@ -214,9 +220,10 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
         }
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
+    let is_role = true;
     let arn = key_arn(
         role.as_deref().or(principal.name()).unwrap_or_default(),
-        true,
+        is_role,
     );
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
     // A key needs no Allow to assume itself, but a Deny still applies.
@@ -225,7 +232,7 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
         return Err(ex.deny(Action::ASSUME_ROLE, &arn, &decision.reason));
     }
     let Some(role) = role else {
-        return new_session(ex, parameters, own_id);
+        return new_session(ex, parameters, caller_key_id);
     };
     ex.read_barrier().await?;
     let Some(key) = ex.service.metadata.keys().named(&role) else {
@@ -233,7 +240,7 @@ async fn with_signature(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Resul
     };
     let session = new_session(ex, parameters, &key.pairs[0].access_key_id)?;
     Ok(SessionToken {
-        caller_id: Some(own_id.to_string()),
+        caller_id: Some(caller_key_id.to_string()),
         ..session
     })
 }
@@ -245,7 +252,10 @@ fn no_such_role(name: &str) -> S3Error {
 }
 
 /// Describes the session that the holder of an OpenID Connect token asks for.
-async fn with_web_identity(ex: &Exchange<'_, '_>, parameters: Query<'_>) -> S3Result<SessionToken> {
+async fn session_for_web_identity(
+    ex: &Exchange<'_, '_>,
+    parameters: Query<'_>,
+) -> S3Result<SessionToken> {
     let name = role_name(parameters)?;
     let token = parameters.get("WebIdentityToken")?;
     let Some((name, token)) = name.zip(token) else {

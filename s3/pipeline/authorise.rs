@@ -1,5 +1,5 @@
-//! Authorises requests: the action of the operation's row before its handler runs, and each further
-//! action when the handler finds that it is needed.
+//! Authorises requests: the operation's main action is checked before its handler runs, and the
+//! handler checks any further actions that it needs.
 //!
 //! A decision that depends on an object's tags or ACL is made again for the exact version that the
 //! handler then uses, so that a concurrent write cannot swap in another object. [`super::commit`]
@@ -48,10 +48,11 @@ pub(crate) struct Access {
     pub(crate) upload: Option<Box<UploadRecord>>,
     /// When the request was last authorised.
     pub(crate) authorised_at: Option<Instant>,
-    /// The same time in milliseconds since 1970, if it was authorised more than once.
+    /// When the request was last authorised, in milliseconds since 1970; `None` if it was
+    /// authorised only once.
     pub(crate) reauthorised_ms: Option<u64>,
-    /// Whether apply can tell if the authorisation still holds. It cannot during an upgrade, until
-    /// every member stores access versions.
+    /// Whether the state machine can check that the authorisation still holds. False during an
+    /// upgrade, until every member stores access versions.
     pub(crate) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
@@ -200,20 +201,20 @@ impl Exchange<'_, '_> {
             .denial
             .borrow_mut()
             .get_or_insert_with(|| format!("{action} on {resource}: {reason}"));
-        let how = if matches!(reason, Reason::Statement(..)) {
+        let cause = if matches!(reason, Reason::Statement(..)) {
             "a policy denies it"
         } else {
             "no policy allows it"
         };
         match self.access.principal.arn() {
             Some(caller) => Code::AccessDenied.with(format!(
-                "{caller} is not authorized to perform {action} on {resource}, because {how}."
+                "{caller} is not authorized to perform {action} on {resource}, because {cause}."
             )),
             None => Code::AccessDenied.into(),
         }
     }
 
-    fn refusal(&self, check: &Check<'_>, reason: &Reason) -> S3Error {
+    fn deny_check(&self, check: &Check<'_>, reason: &Reason) -> S3Error {
         self.deny(
             check.action,
             &access::arn(check.bucket_name, check.key),
@@ -227,26 +228,26 @@ impl Exchange<'_, '_> {
         if decision.is_allowed {
             Ok(())
         } else {
-            Err(self.refusal(check, &decision.reason))
+            Err(self.deny_check(check, &decision.reason))
         }
     }
 
     /// Fails unless the caller may learn that the object of a check does not exist. The error is
     /// the same as if the object existed.
     pub(crate) fn require_listing(&self, check: &Check<'_>) -> S3Result<()> {
-        let decision = self.decide(&check.listing());
-        if decision.is_allowed {
+        let listing_decision = self.decide(&check.listing());
+        if listing_decision.is_allowed {
             return Ok(());
         }
         // The access log gets the real reason, and the client the error that reveals nothing.
-        self.refusal(&check.listing(), &decision.reason);
-        let own = self.decide(check);
-        let reason = if own.is_allowed {
+        self.deny_check(&check.listing(), &listing_decision.reason);
+        let object_decision = self.decide(check);
+        let reason = if object_decision.is_allowed {
             Reason::NoAllow
         } else {
-            own.reason
+            object_decision.reason
         };
-        Err(self.refusal(check, &reason))
+        Err(self.deny_check(check, &reason))
     }
 
     /// Calls `then` with the check of the request's operation.
@@ -274,8 +275,9 @@ impl Exchange<'_, '_> {
         then(check.for_action(action))
     }
 
-    /// Authorises the request's operation. The root credential has passed no read barrier, so it is
-    /// denied only after one.
+    /// Authorises the request's operation. The root credential skips the read barrier, so its
+    /// request may see a stale policy. Before denying such a request, this passes the barrier and
+    /// decides again.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
         self.access.is_checked_in_apply =
@@ -290,15 +292,16 @@ impl Exchange<'_, '_> {
             }
             if self.access.is_fresh.get() {
                 self.access.depends_on_object = decision.depends_on_object;
-                return Box::pin(self.authorise_slowly(decision)).await;
+                return Box::pin(self.authorise_with_lookup(decision)).await;
             }
             self.service.metadata.read_barrier().await?;
             self.access.is_fresh.set(true);
         }
     }
 
-    /// Continues after a denial, or after a decision that needs the object.
-    async fn authorise_slowly(&self, mut decision: Decision) -> S3Result<()> {
+    /// Finishes an authorisation that was denied or that depends on the object. Looks up the object
+    /// if the decision or the error code depends on it.
+    async fn authorise_with_lookup(&self, mut decision: Decision) -> S3Result<()> {
         let operation = self.route.operation;
         if let Some(name) = &self.route.bucket
             && self.access.bucket.is_none()
@@ -319,30 +322,30 @@ impl Exchange<'_, '_> {
                 .is_allowed;
         if decision.depends_on_object || may_list {
             let selector = version_selector(self.head.query())?;
-            let missing = if selector.is_some() {
+            let not_found_code = if selector.is_some() {
                 Code::NoSuchVersion
             } else {
                 Code::NoSuchKey
             };
             let selector = selector.unwrap_or(Selector::Current(true));
             let metadata = &self.service.metadata;
-            let found = metadata
+            let resolved_version = metadata
                 .resolve_local(self.bucket()?, self.key()?, selector)
                 .await?;
-            let object = match found.as_deref() {
+            let object = match resolved_version.as_deref() {
                 Some(version) if !version.is_delete_marker() => Object::Found(version),
                 _ => Object::Missing,
             };
             decision = self.with_own_check(object, |check| self.decide(&check));
             if !decision.is_allowed && may_list && matches!(object, Object::Missing) {
-                return Err(missing.field("Key", self.key()?));
+                return Err(not_found_code.field("Key", self.key()?));
             }
         }
         if decision.is_allowed {
             return Ok(());
         }
         Err(self.with_own_check(Object::Missing, |check| {
-            self.refusal(&check, &decision.reason)
+            self.deny_check(&check, &decision.reason)
         }))
     }
 
@@ -366,8 +369,8 @@ impl Exchange<'_, '_> {
 
     /// Whether the caller may perform a further action on the version that it reads.
     pub(crate) fn may_also(&self, action: Action, version: &VersionRecord) -> bool {
-        self.with_own_check(Object::Found(version), |own| {
-            self.decide(&own.for_action(action)).is_allowed
+        self.with_own_check(Object::Found(version), |operation_check| {
+            self.decide(&operation_check.for_action(action)).is_allowed
         })
     }
 
@@ -378,11 +381,11 @@ impl Exchange<'_, '_> {
         action: Action,
         version: &VersionRecord,
     ) -> S3Result<()> {
-        self.with_own_check(Object::Found(version), |own| {
-            let check = own.for_action(action);
+        self.with_own_check(Object::Found(version), |operation_check| {
+            let check = operation_check.for_action(action);
             let decision = self.decide(&check);
             if !decision.is_allowed && matches!(decision.reason, Reason::Statement(..)) {
-                return Err(self.refusal(&check, &decision.reason));
+                return Err(self.deny_check(&check, &decision.reason));
             }
             Ok(())
         })
@@ -449,7 +452,7 @@ impl Exchange<'_, '_> {
             tags: Some(tags.unwrap_or(&no_tags)),
             ..Details::default()
         };
-        let put = Check {
+        let put_check = Check {
             details,
             ..self.check(Action::PUT_OBJECT)
         };
@@ -463,7 +466,10 @@ impl Exchange<'_, '_> {
             if !is_needed {
                 continue;
             }
-            let check = Check { action, ..put };
+            let check = Check {
+                action,
+                ..put_check
+            };
             let decision = self.decide(&check);
             if decision.is_allowed {
                 continue;
@@ -472,9 +478,9 @@ impl Exchange<'_, '_> {
             let describes_own_object =
                 matches!(action, Action::PUT_OBJECT_TAGGING | Action::PUT_OBJECT_ACL)
                     && decision.reason == Reason::NoAllow
-                    && self.decide(&put).reason == Reason::BucketAcl;
+                    && self.decide(&put_check).reason == Reason::BucketAcl;
             if !describes_own_object {
-                return Err(self.refusal(&check, &decision.reason));
+                return Err(self.deny_check(&check, &decision.reason));
             }
         }
         Ok(())

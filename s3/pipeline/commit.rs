@@ -2,8 +2,8 @@
 //!
 //! A client can hold back its body for as long as it likes, and a copy can take hours. So the
 //! command names the versions of the key and the buckets that allowed it ([`Authority`]), and apply
-//! hands it back if one has changed. Every check that the write needs is then repeated. If it is
-//! still allowed, it is proposed again with the same blob; if not, the blob is deleted.
+//! hands it back if one has changed. Every check that the write needs is then repeated. If the
+//! write is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
 //!
 //! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated
 //! before every commit, after a read barrier.
@@ -26,8 +26,8 @@ const AUTHORISATION_TTL: Duration = Duration::from_secs(1);
 /// The interval at which a request that waits for a commit checks that its client is still there. A
 /// quicker commit is never cancelled, so a client that only closes its sending half is served.
 const DISCONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// How often a write is proposed while its permissions keep changing. After that the client gets
-/// SlowDown.
+/// The maximum number of times that a write is proposed while its permissions keep changing. After
+/// that the client gets SlowDown.
 pub(crate) const ATTEMPTS_MAX: usize = 20;
 
 impl Exchange<'_, '_> {
@@ -104,8 +104,8 @@ impl Exchange<'_, '_> {
         self.wait_for_commit(work).await
     }
 
-    /// Waits for work that commits this request's commands. Meanwhile it cancels them if the client
-    /// disconnects, and sends the keepalives that are due.
+    /// Waits for work that commits this request's commands. While waiting, cancels the commands if
+    /// the client disconnects, and sends the keepalives that are due.
     pub(crate) async fn wait_for_commit<T>(
         &mut self,
         mut work: Pin<&mut impl Future<Output = T>>,
@@ -115,18 +115,18 @@ impl Exchange<'_, '_> {
             let pause = until_keepalive
                 .unwrap_or(Duration::MAX)
                 .min(DISCONNECT_CHECK_INTERVAL);
-            if let Ok(done) = io::timeout(pause, work.as_mut()).await {
-                return done;
+            if let Ok(output) = io::timeout(pause, work.as_mut()).await {
+                return output;
             }
             if until_keepalive == Some(pause) {
                 let keepalive = self.early_reply.send_keepalive(self.body);
-                if let Some(done) = poll_alongside(work.as_mut(), keepalive).await {
-                    return done;
+                if let Some(output) = poll_alongside(work.as_mut(), keepalive).await {
+                    return output;
                 }
                 until_keepalive = self.early_reply.next_keepalive();
             } else {
                 self.body.wire().cancel_if_disconnected().await;
-                until_keepalive = until_keepalive.map(|left| left - pause);
+                until_keepalive = until_keepalive.map(|remaining| remaining - pause);
             }
         }
     }
@@ -153,11 +153,11 @@ impl Exchange<'_, '_> {
     /// Whether the request must be authorised again before its first commit.
     pub(crate) fn is_authorisation_due(&self) -> bool {
         let authorised_at = self.access.authorised_at;
-        self.needs_barrier() || authorised_at.is_some_and(|at| at.elapsed() > AUTHORISATION_TTL)
+        self.needs_barrier() || authorised_at.is_some_and(|time| time.elapsed() > AUTHORISATION_TTL)
     }
 
-    /// Whether only a read barrier can reveal that the caller has lost its rights. The root
-    /// credential never passes one.
+    /// Whether only a read barrier can reveal that the caller has lost its rights. False for the
+    /// root credential, which skips the barrier.
     fn needs_barrier(&self) -> bool {
         !self.access.is_checked_in_apply && !self.access.principal.is_root()
     }
@@ -176,14 +176,16 @@ impl Exchange<'_, '_> {
         // The change precedes the command in the log, so this node has applied it, but this core
         // may not have seen it yet.
         self.service.metadata.wait_for_cores().await?;
-        self.authorise_again(true).await
+        let is_fresh = true;
+        self.authorise_again(is_fresh).await
     }
 
     /// Authorises the operation of a request that succeeds without a command, because it would
     /// change nothing.
     pub(crate) async fn authorise_without_commit(&mut self) -> S3Result<()> {
         self.service.metadata.read_barrier().await?;
-        self.authorise_again(true).await
+        let is_fresh = true;
+        self.authorise_again(is_fresh).await
     }
 
     /// Looks up the caller again, and authorises the request's operation. `is_fresh` says whether
@@ -192,19 +194,25 @@ impl Exchange<'_, '_> {
         let now_ms = io::unix_ms();
         self.access.is_fresh.set(is_fresh);
         self.access.reauthorised_ms = Some(now_ms);
-        if let Some(old) = self.access.principal.identity() {
-            let token = old.session.as_ref().map(|session| &session.token[..]);
+        if let Some(old_identity) = self.access.principal.identity() {
+            let token = old_identity
+                .session
+                .as_ref()
+                .map(|session| &session.token[..]);
             let signer = self.service.verifier.borrow_mut().identities.find(
-                &old.access_key,
+                &old_identity.access_key,
                 token,
                 now_ms / 1000,
             )?;
             // If the key was revoked and a new one has the same id, the signature proves nothing
             // about the new key.
-            let new = signer.principal.identity();
-            let is_same_key = new.is_some_and(|new| new.created_ms == old.created_ms);
+            let new_identity = signer.principal.identity();
+            let is_same_key = new_identity
+                .is_some_and(|new_identity| new_identity.created_ms == old_identity.created_ms);
             if !is_same_key {
-                return Err(Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old.access_key));
+                return Err(
+                    Code::InvalidAccessKeyId.field("AWSAccessKeyId", &*old_identity.access_key)
+                );
             }
             self.access.principal = signer.principal;
         }

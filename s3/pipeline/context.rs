@@ -46,14 +46,14 @@ struct ParsedText {
 }
 
 impl HeadValues {
-    /// Returns the tags in the head. Invalid ones count as absent: the handler refuses them.
+    /// Returns the tags in the head. Invalid tags count as absent: the handler refuses them.
     fn tags(&self, head: &RequestHead) -> Option<&Tags> {
         self.tags
             .get_or_init(|| tags::from_head(head).ok().flatten())
             .as_ref()
     }
 
-    /// Returns the lock in the head. An invalid one counts as absent: the handler refuses it.
+    /// Returns the lock in the head. An invalid lock counts as absent: the handler refuses it.
     fn lock(&self, head: &RequestHead, now_ms: u64) -> ObjectLock {
         *self
             .lock
@@ -87,9 +87,9 @@ pub(crate) struct Details<'a> {
     pub(crate) version_id: Option<&'a str>,
     /// The ETag that an entry of DeleteObjects requires.
     pub(crate) etag: Option<&'a str>,
-    /// The tags that it sets.
+    /// The tags that the action sets.
     pub(crate) tags: Option<&'a Tags>,
-    /// The retention or legal hold that it sets.
+    /// The retention or legal hold that the action sets.
     pub(crate) lock: Option<ObjectLock>,
     /// The prefix for a check of `s3:ListBucket` by a request that is not itself a listing.
     pub(crate) prefix: Option<&'a str>,
@@ -199,8 +199,8 @@ impl Context for RequestContext<'_, '_, '_> {
     }
 }
 
-/// Returns the one spelling of a version id that policies see. Longer text names no version, and is
-/// not worth a copy.
+/// Converts a version id to lower case, the form that policies compare. Text that is too long to be
+/// a version id is returned unchanged, to avoid a copy.
 fn canonical_version_id(text: &str) -> Cow<'_, str> {
     if text.len() > VERSION_ID_BYTES_MAX {
         text.into()
@@ -265,7 +265,7 @@ impl RequestContext<'_, '_, '_> {
             };
         }
         let is_acl = name.starts_with("x-amz-grant-") || name == "x-amz-acl";
-        // The operations that take tags in a header are exactly those that create an object.
+        // `Feature::Tags` identifies the operations that create an object.
         let feature = if is_acl { Feature::Acl } else { Feature::Tags };
         if !self.supports(feature) {
             return Value::Absent;
@@ -300,8 +300,8 @@ impl RequestContext<'_, '_, '_> {
 
     fn lock(&self, key: &Key) -> Value<'_> {
         let upload = self.ex.access.upload.as_ref();
-        // The days count from the start of a write, so that an unchanged policy allows a slow
-        // upload to end.
+        // Count the retention days from the start of the write, so that a slow upload still meets
+        // the policy when it completes.
         let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
         let lock = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,

@@ -36,31 +36,32 @@ impl AuthorisedSource {
     }
 }
 
-/// Authorises the reading of a copy's source; `found` is `None` if it has no such object.
+/// Authorises the reading of a copy's source; `source_version` is `None` if the object does not
+/// exist.
 fn authorise_source(
     ex: &Exchange<'_, '_>,
     name: &CopySource,
     bucket: &LoadedBucket,
-    found: Option<&VersionRecord>,
+    source_version: Option<&VersionRecord>,
 ) -> S3Result<()> {
-    let mut read = Action::GET_OBJECT;
-    let mut read_tags = Action::GET_OBJECT_TAGGING;
+    let mut read_action = Action::GET_OBJECT;
+    let mut read_tags_action = Action::GET_OBJECT_TAGGING;
     if name.version_id.is_some() {
-        read = read.of_version();
-        read_tags = read_tags.of_version();
+        read_action = read_action.of_version();
+        read_tags_action = read_tags_action.of_version();
     }
     let check = Check {
-        action: read,
+        action: read_action,
         bucket_name: name.bucket.as_str(),
         bucket: Some(bucket),
         key: Some(name.key.as_str()),
-        object: found.map_or(Object::Missing, Object::Found),
+        object: source_version.map_or(Object::Missing, Object::Found),
         details: Details {
             version_id: name.version_id.as_deref(),
             ..Details::default()
         },
     };
-    let Some(version) = found else {
+    let Some(version) = source_version else {
         return ex.require_listing(&check);
     };
     ex.require(&check)?;
@@ -69,7 +70,7 @@ fn authorise_source(
         && tags::for_copy(ex.head)?.is_none();
     if copies_tags {
         ex.require(&Check {
-            action: read_tags,
+            action: read_tags_action,
             ..check
         })?;
     }
@@ -105,15 +106,15 @@ pub(crate) async fn find_source(
         Some(id) => parse_version_id(id)?,
         None => Selector::Current(true),
     };
-    let found = ex.service.metadata.resolve(bucket, key, selector).await?;
-    let Some(loaded) = ex.service.load_bucket(bucket).await? else {
+    let resolved_version = ex.service.metadata.resolve(bucket, key, selector).await?;
+    let Some(source_bucket) = ex.service.load_bucket(bucket).await? else {
         return Err(no_such_bucket(bucket));
     };
-    let object = found
+    let object = resolved_version
         .as_deref()
         .filter(|version| !version.is_delete_marker());
-    authorise_source(ex, name, &loaded, object)?;
-    let version = match found {
+    authorise_source(ex, name, &source_bucket, object)?;
+    let version = match resolved_version {
         Some(version) if !version.is_delete_marker() => version,
         Some(_) if name.version_id.is_some() => {
             return Err(Code::InvalidRequest.with(
@@ -130,7 +131,7 @@ pub(crate) async fn find_source(
     ex.access.audit.get_mut().source_version = audit::id_of(&version);
     ex.access.source = Some(Box::new(AuthorisedSource {
         name: name.clone(),
-        bucket: loaded,
+        bucket: source_bucket,
         version: version.clone(),
     }));
     Ok(version)

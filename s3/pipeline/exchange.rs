@@ -49,8 +49,8 @@ pub(crate) struct Exchange<'r, 'w> {
 
 impl<'r> Exchange<'r, '_> {
     /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its
-    /// caller, and admits it there. Before that it does not queue in the anonymous share, which
-    /// strangers could fill.
+    /// caller, and admits it there. Until then the request skips the admission queue, because
+    /// unauthenticated clients could fill the anonymous share.
     pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
         self.access.adopt(verified);
         self.access.stopwatch.lap(Stage::Auth);
@@ -242,13 +242,13 @@ impl<'r> Exchange<'r, '_> {
         &mut self,
         mut work: Pin<&mut impl Future<Output = T>>,
     ) -> T {
-        while let Some(due) = self.early_reply.next_keepalive() {
-            if let Ok(done) = io::timeout(due, work.as_mut()).await {
-                return done;
+        while let Some(until_keepalive) = self.early_reply.next_keepalive() {
+            if let Ok(output) = io::timeout(until_keepalive, work.as_mut()).await {
+                return output;
             }
             let keepalive = self.early_reply.send_keepalive(self.body);
-            if let Some(done) = poll_alongside(work.as_mut(), keepalive).await {
-                return done;
+            if let Some(output) = poll_alongside(work.as_mut(), keepalive).await {
+                return output;
             }
         }
         work.await
@@ -269,18 +269,18 @@ pub(crate) async fn poll_alongside<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
     keepalive: impl Future<Output = ()>,
 ) -> Option<T> {
-    let mut done = None;
+    let mut output = None;
     let mut keepalive = pin!(keepalive);
     poll_fn(|cx| {
-        if done.is_none()
+        if output.is_none()
             && let Poll::Ready(value) = work.as_mut().poll(cx)
         {
-            done = Some(value);
+            output = Some(value);
         }
         keepalive.as_mut().poll(cx)
     })
     .await;
-    done
+    output
 }
 
 /// NoSuchBucket, with the name of the bucket.
@@ -299,7 +299,8 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
     }
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {
-        // A form describes its object in its fields, so its own headers can ask for no feature.
+        // A form describes its object in its fields, so its HTTP headers must not request any
+        // feature.
         let features = if operation == Operation::PostObject {
             &[]
         } else {

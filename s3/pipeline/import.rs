@@ -47,12 +47,12 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Query<'r>>> {
         PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
     );
     if !takes_header {
-        return Err(invalid());
+        return Err(invalid_header());
     }
     Ok(Some(Query::new(value)))
 }
 
-fn invalid() -> S3Error {
+fn invalid_header() -> S3Error {
     Code::InvalidArgument.field("ArgumentName", IMPORT_HEADER)
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn add_to(
     let import = Import {
         modified_ms: modified_ms
             .filter(|ms| *ms < LAST_SECOND * 1000)
-            .ok_or_else(invalid)?,
+            .ok_or_else(invalid_header)?,
         is_null: fields.has("null"),
         follows: fields
             .get("follows")?
@@ -87,7 +87,7 @@ pub(crate) fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     if let Some(fields) = fields(ex)? {
         id[8] = 0xff;
         let mark = fields.get_raw("mark").unwrap_or_default();
-        hex::decode_to_slice(mark, &mut id[9..]).map_err(|_| invalid())?;
+        hex::decode_to_slice(mark, &mut id[9..]).map_err(|_| invalid_header())?;
     }
     Ok(id.into())
 }

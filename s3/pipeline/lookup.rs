@@ -49,7 +49,7 @@ pub(crate) async fn find(
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
     let Resolved {
-        version: found,
+        version: resolved_version,
         located,
     } = match lookup {
         Lookup::RecordAndLocation => metadata.resolve_located(bucket, key, selector).await?,
@@ -58,11 +58,11 @@ pub(crate) async fn find(
             located: None,
         },
     };
-    if found.is_none() && metadata.local_bucket(bucket).await?.is_none() {
+    if resolved_version.is_none() && metadata.local_bucket(bucket).await?.is_none() {
         return Err(no_such_bucket(bucket));
     }
-    ex.authorise_found(found.as_deref())?;
-    match found {
+    ex.authorise_found(resolved_version.as_deref())?;
+    match resolved_version {
         Some(marker) if marker.is_delete_marker() => {
             use crate::operation::Operation::{
                 DeleteObjectTagging, GetObjectTagging, PutObjectTagging,

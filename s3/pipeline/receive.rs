@@ -41,18 +41,18 @@ pub(crate) struct NewObject {
     pub(crate) storage_class: Option<String>,
     pub(crate) lock: Option<ObjectLock>,
     pub(crate) tags: Option<Tags>,
-    /// The grants of its ACL.
+    /// The grants of the object's ACL.
     pub(crate) grants: u32,
     pub(crate) precondition: Option<Precondition>,
 }
 
 /// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it
-/// sends one. `default` is the checksum to compute if the client sent none; a part is always stored
-/// with it. An error leaves nothing behind.
+/// sends one. `default_algorithm` is the checksum to compute if the client sent none; a part is
+/// always stored with it. An error leaves nothing behind.
 pub(crate) async fn receive(
     ex: &mut Exchange<'_, '_>,
     partition: Partition,
-    default: ChecksumAlgorithm,
+    default_algorithm: ChecksumAlgorithm,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Received> {
     let declared = DeclaredDigests::from_head(ex.head)?;
@@ -67,22 +67,24 @@ pub(crate) async fn receive(
         md5: true,
         sha256: matches!(ex.payload, PayloadMode::Signed(_)),
         chunks: ex.body.has_signed_chunks(),
-        checksum: Some(declared.algorithm().unwrap_or(default)),
+        checksum: Some(declared.algorithm().unwrap_or(default_algorithm)),
     };
     let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
     // A part is stored with its upload's algorithm, even if the client sends another checksum.
-    let needs_both = ex.route.operation == Operation::UploadPart && plan.checksum != Some(default);
-    let mut second = needs_both.then(|| Box::new(ChecksumState::new(default)));
+    let needs_two_checksums =
+        ex.route.operation == Operation::UploadPart && plan.checksum != Some(default_algorithm);
+    let mut upload_checksum =
+        needs_two_checksums.then(|| Box::new(ChecksumState::new(default_algorithm)));
     ex.access.stopwatch.lap(Stage::Metadata);
-    let filled = fill(ex, &mut writer, second.as_deref_mut()).await;
+    let read_result = read_body_into(ex, &mut writer, upload_checksum.as_deref_mut()).await;
     ex.access.stopwatch.lap(Stage::Receive);
-    filled?;
+    read_result?;
     let finished = Received::finish(writer, key).await;
     ex.access.stopwatch.lap(Stage::Sync);
     let mut received = finished?;
     received.hide_md5(ex, customer_key)?;
-    if let Some(second) = second {
-        received.blob.checksum = second.finish().as_bytes().to_vec();
+    if let Some(upload_checksum) = upload_checksum {
+        received.blob.checksum = upload_checksum.finish().as_bytes().to_vec();
     }
     received.verify(ex, &declared).await
 }
@@ -115,7 +117,7 @@ pub(crate) fn new_writer(
 }
 
 /// Reads the whole body into `writer`. `checksum` is computed in addition to the writer's digests.
-async fn fill(
+async fn read_body_into(
     ex: &mut Exchange<'_, '_>,
     writer: &mut BlobWriter,
     mut checksum: Option<&mut ChecksumState>,
@@ -282,7 +284,7 @@ impl Received {
     pub(crate) async fn put_version(
         mut self,
         ex: &mut Exchange<'_, '_>,
-        new: NewObject,
+        new_object: NewObject,
     ) -> S3Result<Arc<VersionRecord>> {
         let NewObject {
             version_id,
@@ -292,7 +294,7 @@ impl Received {
             tags,
             grants,
             precondition,
-        } = new;
+        } = new_object;
         self.rewrap_key(ex);
         // An empty object needs a blob only if it is encrypted, to hold its wrapped data key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();

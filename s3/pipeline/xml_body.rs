@@ -46,8 +46,8 @@ impl Document {
             return Ok(&mut self.bytes[self.received..]);
         }
         // A document that outgrows its first buffer counts against its caller's share. The body of
-        // an STS request is exempt: it is small, and its caller must not queue behind strangers in
-        // the anonymous share.
+        // an STS request is exempt: it is small, and its caller must not queue behind
+        // unauthenticated clients in the anonymous share.
         let is_long = self.received > 0;
         if is_long && self.share.is_none() && !ex.route.operation.authenticates_late() {
             let declared = ex.body.declared_length();
@@ -58,21 +58,21 @@ impl Document {
         ex.body.ready().await?;
         let size = self.bytes.len();
         // One byte beyond the limit shows that a document is too long.
-        let more = size
+        let extra_bytes = size
             .max(INITIAL_BYTES)
             .min(limits::XML_BODY_BYTES_MAX + 1 - size);
         let permit = match size {
-            ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, more).await?,
-            SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, more).await?,
-            // Documents that wait for more memory while each holds much could deadlock.
+            ..SMALL_BLOB_BYTES => ex.holder.acquire(Class::Small, extra_bytes).await?,
+            SMALL_BLOB_BYTES => ex.holder.acquire(Class::Large, extra_bytes).await?,
+            // Do not wait: requests that already hold large buffers could deadlock.
             _ => ex
                 .holder
-                .try_acquire(Class::Large, more)
+                .try_acquire(Class::Large, extra_bytes)
                 .ok_or_else(no_memory)?,
         };
         self.memory.push(permit);
-        self.bytes.reserve_exact(more);
-        self.bytes.resize(size + more, 0);
+        self.bytes.reserve_exact(extra_bytes);
+        self.bytes.resize(size + extra_bytes, 0);
         Ok(&mut self.bytes[self.received..])
     }
 }
@@ -115,18 +115,20 @@ pub(crate) async fn read_with_digests(
         return Err(Code::MaxMessageLengthExceeded.into());
     }
     let mut document = Document::default();
-    let mut chunk = Sha256::new();
+    let mut chunk_hasher = Sha256::new();
     loop {
         let space = document.space(ex).await?;
         match ex.body.read(space).await? {
             BodyEvent::Data(count) => {
-                chunk.update(&space[..count]);
+                chunk_hasher.update(&space[..count]);
                 document.received += count;
                 if document.received > limits::XML_BODY_BYTES_MAX {
                     return Err(Code::MaxMessageLengthExceeded.into());
                 }
             }
-            BodyEvent::ChunkEnd => ex.body.verify_chunk(&std::mem::take(&mut chunk).finish())?,
+            BodyEvent::ChunkEnd => ex
+                .body
+                .verify_chunk(&std::mem::take(&mut chunk_hasher).finish())?,
             // The bytes of a document cannot be read again, so no buffer can be released.
             BodyEvent::Shrink => ex.body.ready().await?,
             BodyEvent::End => break,

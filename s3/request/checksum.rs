@@ -39,17 +39,20 @@ fn spellings(algorithm: ChecksumAlgorithm) -> [&'static str; 3] {
 
 /// An algorithm's name, as in `x-amz-checksum-algorithm`.
 pub fn name(algorithm: ChecksumAlgorithm) -> &'static str {
-    spellings(algorithm)[0]
+    let [name, _, _] = spellings(algorithm);
+    name
 }
 
 /// The header or trailer that carries an algorithm's value.
 pub fn header(algorithm: ChecksumAlgorithm) -> &'static str {
-    spellings(algorithm)[1]
+    let [_, header, _] = spellings(algorithm);
+    header
 }
 
 /// The XML element of an algorithm's value.
 pub fn element(algorithm: ChecksumAlgorithm) -> &'static str {
-    spellings(algorithm)[2]
+    let [_, _, element] = spellings(algorithm);
+    element
 }
 
 /// Returns the algorithm for an XML element name.
@@ -165,18 +168,20 @@ impl DeclaredDigests {
 
     /// Checks that `x-amz-sdk-checksum-algorithm`, if it was sent, agrees with these digests.
     fn check_sdk_algorithm(&self, head: &RequestHead) -> Result<(), S3Error> {
-        let sent = head.sent_header_all("x-amz-sdk-checksum-algorithm").next();
-        let Some(name) = sent.and_then(|name| std::str::from_utf8(name).ok()) else {
+        let sdk_header = head.sent_header_all("x-amz-sdk-checksum-algorithm").next();
+        let Some(name) = sdk_header.and_then(|name| std::str::from_utf8(name).ok()) else {
             return Ok(());
         };
-        let announced = parse_algorithm(name)?;
+        let sdk_algorithm = parse_algorithm(name)?;
         match self.algorithm() {
-            Some(found) if found != announced => Err(Code::InvalidRequest
-                .with("Value for x-amz-sdk-checksum-algorithm header is invalid.")),
+            Some(declared_algorithm) if declared_algorithm != sdk_algorithm => {
+                Err(Code::InvalidRequest
+                    .with("Value for x-amz-sdk-checksum-algorithm header is invalid."))
+            }
             None if self.content_md5.is_none() => Err(Code::InvalidRequest.with(format!(
                 "x-amz-sdk-checksum-algorithm specified, but no corresponding {} or \
                  x-amz-trailer headers were found.",
-                header(announced)
+                header(sdk_algorithm)
             ))),
             Some(_) | None => Ok(()),
         }
@@ -191,7 +196,7 @@ impl DeclaredDigests {
     }
 }
 
-/// Whether a checksum is that of an empty body, and comes from a presigned query. SDKs add such a
+/// Whether a checksum matches an empty body and comes from a presigned query. SDKs add such a
 /// checksum to every URL, because they compute it before there is a body, so it says nothing about
 /// the upload.
 pub fn is_placeholder(head: &RequestHead, checksum: &Checksum) -> bool {

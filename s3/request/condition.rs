@@ -45,7 +45,7 @@ pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
     Ok(())
 }
 
-/// Whether a line of a list of entity tags has none.
+/// Whether a header line lists no entity tags.
 pub fn is_empty_list(line: &[u8]) -> bool {
     String::from_utf8_lossy(line)
         .split(',')
@@ -137,7 +137,7 @@ pub fn if_range_holds(head: &RequestHead, etag: &str, modified_ms: u64) -> bool 
     }
 }
 
-fn failed(condition: &'static str) -> S3Error {
+fn precondition_failed(condition: &'static str) -> S3Error {
     Code::PreconditionFailed.field("Condition", condition)
 }
 
@@ -199,7 +199,7 @@ impl Conditions {
     /// Checks the source of a copy. Any failed condition gives PreconditionFailed, never
     /// NotModified.
     pub fn check_copy_source(&self, etag: &str, modified_ms: u64) -> Result<(), S3Error> {
-        self.check(etag, modified_ms / 1000, failed)
+        self.check(etag, modified_ms / 1000, precondition_failed)
     }
 
     /// Checks all four conditions. `unchanged` makes the error for a failed If-None-Match or
@@ -211,8 +211,10 @@ impl Conditions {
         unchanged: fn(&'static str) -> S3Error,
     ) -> Result<(), S3Error> {
         match (&self.if_match, self.if_unmodified_since) {
-            (Some(tags), _) if !tags.matches(etag) => return Err(failed("If-Match")),
-            (None, Some(since)) if modified_s > since => return Err(failed("If-Unmodified-Since")),
+            (Some(tags), _) if !tags.matches(etag) => return Err(precondition_failed("If-Match")),
+            (None, Some(since)) if modified_s > since => {
+                return Err(precondition_failed("If-Unmodified-Since"));
+            }
             _ => {}
         }
         match (&self.if_none_match, self.if_modified_since) {
@@ -227,9 +229,13 @@ impl Conditions {
     /// apply.
     pub fn check_write(&self, current: Option<&str>) -> Result<(), S3Error> {
         match (&self.if_match, &self.if_none_match, current) {
-            (_, Some(tags), Some(etag)) if tags.matches(etag) => Err(failed("If-None-Match")),
+            (_, Some(tags), Some(etag)) if tags.matches(etag) => {
+                Err(precondition_failed("If-None-Match"))
+            }
             (Some(_), _, None) => Err(Code::NoSuchKey.into()),
-            (Some(tags), _, Some(etag)) if !tags.matches(etag) => Err(failed("If-Match")),
+            (Some(tags), _, Some(etag)) if !tags.matches(etag) => {
+                Err(precondition_failed("If-Match"))
+            }
             _ => Ok(()),
         }
     }

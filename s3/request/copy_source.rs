@@ -30,7 +30,7 @@ impl CopySource {
         // In an encoded source the query begins at the last '?', since a '?' in the key is encoded
         // as %3F. An unencoded key may itself contain '?'.
         let (path, query) = match memchr::memmem::rfind(source, b"?versionId=") {
-            Some(at) => (&source[..at], &source[at + 1..]),
+            Some(question_mark) => (&source[..question_mark], &source[question_mark + 1..]),
             None => (source, &source[..0]),
         };
         // Some clients also encode the first slash. As at AWS, `+` is a space.
@@ -53,8 +53,8 @@ impl CopySource {
         })
     }
 
-    /// Returns the one spelling that policies see: decoded, and without a leading slash or a
-    /// version id.
+    /// Returns the form that policies compare: decoded, and without a leading slash or a version
+    /// id.
     pub fn canonical(&self) -> String {
         format!("{}/{}", self.bucket.as_str(), self.key.as_str())
     }

@@ -60,15 +60,17 @@ impl CustomerKey {
         names: &KeyHeaders,
         key_allowed: bool,
     ) -> S3Result<Option<CustomerKey>> {
-        let sent = [names.algorithm, names.key, names.md5].map(|name| head.header(name));
-        if sent == [None; 3] {
+        let header_values = [names.algorithm, names.key, names.md5].map(|name| head.header(name));
+        if header_values == [None; 3] {
             return Ok(None);
         }
 
-        let [algorithm, key, sum] = sent;
-        let algorithm = algorithm.ok_or_else(|| incomplete("a valid encryption algorithm"))?;
-        let key = key.ok_or_else(|| incomplete("an appropriate secret key"))?;
-        let sum = sum.ok_or_else(|| incomplete("the client calculated MD5 of the secret key"))?;
+        let [algorithm, key, key_md5] = header_values;
+        let algorithm =
+            algorithm.ok_or_else(|| missing_key_header("a valid encryption algorithm"))?;
+        let key = key.ok_or_else(|| missing_key_header("an appropriate secret key"))?;
+        let key_md5 = key_md5
+            .ok_or_else(|| missing_key_header("the client calculated MD5 of the secret key"))?;
         if algorithm != AES256.as_bytes() {
             return Err(Code::InvalidEncryptionAlgorithmError.into());
         }
@@ -82,7 +84,7 @@ impl CustomerKey {
             Code::InvalidArgument.with("The secret key was invalid for the specified algorithm.")
         })?;
         let md5: [u8; 16] = Md5::digest(key.as_slice()).into();
-        if checksum::parse_content_md5(sum) != Ok(md5) {
+        if checksum::parse_content_md5(key_md5) != Ok(md5) {
             return Err(Code::InvalidArgument.with(
                 "The calculated MD5 hash of the key did not match the hash that was provided.",
             ));
@@ -108,7 +110,7 @@ impl CustomerKey {
 }
 
 /// The error for a request that has only some of the SSE-C headers.
-fn incomplete(what: &str) -> S3Error {
+fn missing_key_header(what: &str) -> S3Error {
     Code::InvalidArgument.with(format!(
         "Requests specifying Server Side Encryption with Customer provided keys must \
          provide {what}."
@@ -173,7 +175,7 @@ pub fn is_requested(head: &RequestHead) -> bool {
 
 /// Returns the wrapped key of an object's first part, or `None` if any part is unencrypted, as
 /// happens when the upload began before encryption was enabled.
-fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
+fn first_wrapped_key(version: &VersionRecord) -> Option<&WrappedKey> {
     if version.blobs.iter().any(|blob| blob.key.is_none()) {
         return None;
     }
@@ -182,10 +184,18 @@ fn key_of(version: &VersionRecord) -> Option<&WrappedKey> {
 
 /// Checks that a request supplies the object's SSE-C key, or no key if the object does not use
 /// SSE-C.
-pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -> S3Result<()> {
-    match (key_of(version).filter(|key| key.by_client), sent) {
+pub fn check_customer_key(
+    version: &VersionRecord,
+    request_key: Option<&CustomerKey>,
+) -> S3Result<()> {
+    match (
+        first_wrapped_key(version).filter(|key| key.by_client),
+        request_key,
+    ) {
         (None, None) => Ok(()),
-        (Some(needed), Some(sent)) if needed.by == sent.fingerprint() => Ok(()),
+        (Some(required_key), Some(request_key)) if required_key.by == request_key.fingerprint() => {
+            Ok(())
+        }
         (Some(_), Some(_)) => Err(Code::AccessDenied.into()),
         (Some(_), None) => Err(Code::InvalidRequest.with(
             "The object was stored using a form of Server Side Encryption. The correct \
@@ -196,11 +206,14 @@ pub fn check_customer_key(version: &VersionRecord, sent: Option<&CustomerKey>) -
     }
 }
 
-/// Checks that a request supplies the SSE-C key with which its multipart upload began; `needed` is
-/// that key's fingerprint.
-pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Result<()> {
-    match (needed, sent.map(CustomerKey::fingerprint)) {
-        (needed, sent) if needed == sent => Ok(()),
+/// Checks that a request supplies the SSE-C key with which its multipart upload began;
+/// `required_key` is that key's fingerprint.
+pub fn check_upload_key(
+    required_key: Option<u64>,
+    request_key: Option<&CustomerKey>,
+) -> S3Result<()> {
+    match (required_key, request_key.map(CustomerKey::fingerprint)) {
+        (required_key, request_key) if required_key == request_key => Ok(()),
         (Some(_), None) => Err(Code::InvalidRequest.with(
             "The multipart upload initiate requested encryption. Subsequent part requests must \
              include the appropriate encryption parameters.",
@@ -214,11 +227,11 @@ pub fn check_upload_key(needed: Option<u64>, sent: Option<&CustomerKey>) -> S3Re
 /// "CompleteMultipartUpload", "ListParts").
 pub fn check_upload_key_if_needed(
     upload: &UploadRecord,
-    sent: Option<&CustomerKey>,
+    request_key: Option<&CustomerKey>,
 ) -> S3Result<()> {
-    match sent {
+    match request_key {
         None if upload.checksum.is_none() => Ok(()),
-        sent => check_upload_key(upload.customer_key, sent),
+        request_key => check_upload_key(upload.customer_key, request_key),
     }
 }
 
@@ -226,14 +239,14 @@ pub fn check_upload_key_if_needed(
 /// blobs.
 pub fn write_headers(
     key: Option<&WrappedKey>,
-    sent: Option<&CustomerKey>,
+    request_key: Option<&CustomerKey>,
     response: &mut ResponseHead<'_>,
 ) {
-    match (key, sent) {
+    match (key, request_key) {
         (Some(key), _) if !key.by_client => {
             response.header(METHOD, AES256);
         }
-        (Some(_), Some(sent)) => write_customer_key(sent, response),
+        (Some(_), Some(request_key)) => write_customer_key(request_key, response),
         _ => {}
     }
 }
@@ -241,21 +254,21 @@ pub fn write_headers(
 /// [`write_headers`] for a version.
 pub fn write_version_headers(
     version: &VersionRecord,
-    sent: Option<&CustomerKey>,
+    request_key: Option<&CustomerKey>,
     response: &mut ResponseHead<'_>,
 ) {
-    write_headers(key_of(version), sent, response);
+    write_headers(first_wrapped_key(version), request_key, response);
 }
 
 /// Writes the encryption headers for a copy or a new multipart upload. `encrypts` is whether the
 /// cluster has encryption enabled.
 pub fn write_upload_headers(
     encrypts: bool,
-    sent: Option<&CustomerKey>,
+    request_key: Option<&CustomerKey>,
     response: &mut ResponseHead<'_>,
 ) {
-    match sent {
-        Some(sent) => write_customer_key(sent, response),
+    match request_key {
+        Some(request_key) => write_customer_key(request_key, response),
         None if encrypts => {
             response.header(METHOD, AES256);
         }
@@ -263,10 +276,10 @@ pub fn write_upload_headers(
     }
 }
 
-fn write_customer_key(sent: &CustomerKey, response: &mut ResponseHead<'_>) {
+fn write_customer_key(request_key: &CustomerKey, response: &mut ResponseHead<'_>) {
     response
         .header(OBJECT_KEY_HEADERS.algorithm, AES256)
-        .header(OBJECT_KEY_HEADERS.md5, &sent.md5);
+        .header(OBJECT_KEY_HEADERS.md5, &request_key.md5);
 }
 
 /// Generates a data key for a new blob and wraps it with the client's key, or else with the master
@@ -277,15 +290,15 @@ pub fn new_data_key(
     client: Option<&CustomerKey>,
     blob: DataId,
 ) -> S3Result<Option<(Encryptor, Box<WrappedKey>)>> {
-    let wrapping = match (client, master) {
+    let wrapping_key = match (client, master) {
         (Some(client), _) => &client.key,
         (None, Some(master)) => master_key(ring, master)?,
         (None, None) => return Ok(None),
     };
-    let (encryptor, bytes) = wrapping.new_data_key(blob);
+    let (encryptor, bytes) = wrapping_key.new_data_key(blob);
     let wrapped = WrappedKey {
         bytes: bytes.to_vec(),
-        by: wrapping.fingerprint(),
+        by: wrapping_key.fingerprint(),
         by_client: client.is_some(),
         encrypted_as: None,
     };
@@ -311,8 +324,8 @@ pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
     if key.master().is_none_or(|current| current == master) {
         return;
     }
-    if let (Some(old), Some(new)) = (ring.get(key.by), ring.get(master))
-        && let Some(bytes) = old.rewrap(id, &key.bytes, new)
+    if let (Some(old_master), Some(new_master)) = (ring.get(key.by), ring.get(master))
+        && let Some(bytes) = old_master.rewrap(id, &key.bytes, new_master)
     {
         key.bytes = bytes.to_vec();
         key.by = master;
@@ -339,12 +352,12 @@ impl KeyResolver {
         let Some(key) = &blob.key else {
             return Ok(None);
         };
-        let wrapping = if key.by_client {
+        let wrapping_key = if key.by_client {
             self.client.as_ref().ok_or(Code::AccessDenied)?
         } else {
             master_key(&self.ring, key.by)?
         };
-        let unwrapped = wrapping.unwrap(blob.encrypted_as(), &key.bytes);
+        let unwrapped = wrapping_key.unwrap(blob.encrypted_as(), &key.bytes);
         unwrapped
             .map(Some)
             .ok_or_else(|| Code::InternalError.with("The object's stored data key is corrupt."))

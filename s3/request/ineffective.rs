@@ -16,7 +16,7 @@ use crate::operation::{Operation, ROWS, Row};
 
 /// The prefixes of the `x-amz-*` headers whose lines form one list. For any other header, only the
 /// first line is read.
-const LISTS: [&str; 7] = [
+const LIST_HEADER_PREFIXES: [&str; 7] = [
     "x-amz-copy-source-if-match",
     "x-amz-copy-source-if-none-match",
     "x-amz-grant-",
@@ -27,7 +27,7 @@ const LISTS: [&str; 7] = [
 ];
 
 /// The prefixes of the `x-amz-*` headers that protect an object.
-const PROTECTIVE: [&str; 6] = [
+const PROTECTIVE_PREFIXES: [&str; 6] = [
     "x-amz-bucket-object-lock-",
     "x-amz-copy-source-if-",
     "x-amz-expected-bucket-owner",
@@ -38,7 +38,7 @@ const PROTECTIVE: [&str; 6] = [
 
 /// The parameters that narrow a write to a version, a part or a subresource. Without them, the
 /// write replaces or deletes the whole object or bucket.
-static NARROWING: LazyLock<Vec<&str>> = LazyLock::new(|| {
+static NARROWING_PARAMETERS: LazyLock<Vec<&str>> = LazyLock::new(|| {
     let mut names: Vec<_> = ROWS
         .iter()
         .filter_map(Row::subresource)
@@ -78,7 +78,7 @@ fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
                 ))
                 .field("Header", name));
         }
-        if forbids_tags(name) && !is_read(operation) && condition::is_empty_list(value) {
+        if is_if_none_match(name) && !is_read(operation) && condition::is_empty_list(value) {
             return Err(invalid(
                 name,
                 "is empty, so it would always hold: send * or an ETag",
@@ -96,7 +96,7 @@ fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
 
 fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
     for (name, value) in head.query().pairs() {
-        // A name with a broken escape is no parameter of S3.
+        // A name with a broken escape cannot be an S3 parameter.
         let Ok(name) = uri::decode(name, Plus::Space) else {
             continue;
         };
@@ -117,10 +117,10 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
                 &format!("is not a parameter of {}: remove it", operation.name()),
             ));
         }
-        if let Some(meant) = meant_parameter(&name) {
+        if let Some(correct_name) = corrected_parameter(&name) {
             return Err(invalid(
                 &name,
-                &format!("is not a parameter of S3: write {meant}"),
+                &format!("is not a parameter of S3: write {correct_name}"),
             ));
         }
     }
@@ -129,19 +129,19 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
 
 /// Returns the narrowing parameter from which a name differs only in its case, hyphens and
 /// underscores.
-fn meant_parameter(name: &[u8]) -> Option<&'static str> {
+fn corrected_parameter(name: &[u8]) -> Option<&'static str> {
     // This is longer than every parameter, and bounds the time of the comparisons.
     const NAME_BYTES_MAX: usize = 32;
     if name.len() > NAME_BYTES_MAX {
         return None;
     }
-    let meant = NARROWING
+    let correct_name = NARROWING_PARAMETERS
         .iter()
-        .find(|known| letters(known.as_bytes()).eq(letters(name)))?;
-    (meant.as_bytes() != name).then_some(meant)
+        .find(|parameter| normalised_name(parameter.as_bytes()).eq(normalised_name(name)))?;
+    (correct_name.as_bytes() != name).then_some(correct_name)
 }
 
-fn letters(name: &[u8]) -> impl Iterator<Item = u8> {
+fn normalised_name(name: &[u8]) -> impl Iterator<Item = u8> {
     name.iter()
         .filter(|byte| !matches!(byte, b'-' | b'_'))
         .map(u8::to_ascii_lowercase)
@@ -154,12 +154,13 @@ fn invalid(name: &[u8], why: &str) -> S3Error {
         .field("ArgumentName", name)
 }
 
-fn is(name: &[u8], other: &str) -> bool {
+fn is_named(name: &[u8], other: &str) -> bool {
     name.eq_ignore_ascii_case(other.as_bytes())
 }
 
-fn starts_with(name: &[u8], start: &str) -> bool {
-    name.get(..start.len()).is_some_and(|own| is(own, start))
+fn starts_with(name: &[u8], prefix: &str) -> bool {
+    name.get(..prefix.len())
+        .is_some_and(|name_start| is_named(name_start, prefix))
 }
 
 fn is_read(operation: Operation) -> bool {
@@ -168,26 +169,32 @@ fn is_read(operation: Operation) -> bool {
 
 fn has_one_value(name: &[u8]) -> bool {
     if starts_with(name, "x-amz-") {
-        return !LISTS.iter().any(|start| starts_with(name, start));
+        return !LIST_HEADER_PREFIXES
+            .iter()
+            .any(|start| starts_with(name, start));
     }
-    is(name, "content-type") || is(name, "content-md5") || is(name, "if-unmodified-since")
+    is_named(name, "content-type")
+        || is_named(name, "content-md5")
+        || is_named(name, "if-unmodified-since")
 }
 
 fn is_protective(name: &[u8]) -> bool {
-    CONDITIONS.iter().any(|condition| is(name, condition))
-        || PROTECTIVE.iter().any(|start| starts_with(name, start))
+    CONDITIONS.iter().any(|condition| is_named(name, condition))
+        || PROTECTIVE_PREFIXES
+            .iter()
+            .any(|start| starts_with(name, start))
 }
 
-fn forbids_tags(name: &[u8]) -> bool {
-    is(name, "if-none-match") || is(name, "x-amz-copy-source-if-none-match")
+fn is_if_none_match(name: &[u8]) -> bool {
+    is_named(name, "if-none-match") || is_named(name, "x-amz-copy-source-if-none-match")
 }
 
-/// If-Modified-Since on a read only saves a download, so an invalid one is ignored (RFC 9110,
-/// 13.1.3).
+/// Whether a header must contain a valid date. If-Modified-Since on a read only saves a download,
+/// so an invalid date there is ignored (RFC 9110, 13.1.3).
 fn is_protective_date(name: &[u8]) -> bool {
-    is(name, "if-unmodified-since")
-        || is(name, "x-amz-copy-source-if-unmodified-since")
-        || is(name, "x-amz-copy-source-if-modified-since")
+    is_named(name, "if-unmodified-since")
+        || is_named(name, "x-amz-copy-source-if-unmodified-since")
+        || is_named(name, "x-amz-copy-source-if-modified-since")
 }
 
 /// Whether the operation evaluates a conditional header. True for every header that is not a
@@ -204,17 +211,17 @@ fn is_evaluated(name: &[u8], operation: Operation) -> bool {
     );
     // Caches add If-None-Match and If-Modified-Since to any read. A full response to them does no
     // harm.
-    if is(name, "if-match") {
+    if is_named(name, "if-match") {
         reads_object || writes_object
-    } else if is(name, "if-none-match") {
+    } else if is_named(name, "if-none-match") {
         is_read(operation) || writes_object
-    } else if is(name, "if-modified-since") {
+    } else if is_named(name, "if-modified-since") {
         is_read(operation)
-    } else if is(name, "if-unmodified-since") {
+    } else if is_named(name, "if-unmodified-since") {
         reads_object
     } else if starts_with(name, "x-amz-copy-source-if-") {
         matches!(operation, CopyObject | UploadPartCopy)
-    } else if is(name, "x-amz-copy-source-range") {
+    } else if is_named(name, "x-amz-copy-source-range") {
         operation == UploadPartCopy
     } else {
         true

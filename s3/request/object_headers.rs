@@ -159,24 +159,24 @@ fn joined(head: &RequestHead, name: &str) -> Option<String> {
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and
 /// not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
-    let mut kept = String::new();
+    let mut codings = String::new();
     for line in head.header_all("content-encoding").map(to_text) {
         for coding in line
             .split(',')
             .filter(|coding| !coding.trim().eq_ignore_ascii_case("aws-chunked"))
         {
-            kept.push_str(coding);
-            kept.push(',');
+            codings.push_str(coding);
+            codings.push(',');
         }
     }
-    kept.pop();
-    Some(kept.trim().to_owned()).filter(|kept| !kept.is_empty())
+    codings.pop();
+    Some(codings.trim().to_owned()).filter(|codings| !codings.is_empty())
 }
 
 /// Collects the `x-amz-meta-*` headers in order of first appearance. Values with the same name are
 /// joined by commas.
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
-    let mut user: Vec<UserMetadata> = Vec::new();
+    let mut entries: Vec<UserMetadata> = Vec::new();
     for (name, value) in head.headers() {
         let Some(name) =
             strip_prefix_ignoring_case(name, USER_PREFIX).filter(|name| !name.is_empty())
@@ -185,22 +185,22 @@ fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
         };
         let name = String::from_utf8_lossy(name).to_ascii_lowercase();
         let value = rfc2047::decode(&to_text(value));
-        match user.iter_mut().find(|entry| entry.name == name) {
+        match entries.iter_mut().find(|entry| entry.name == name) {
             Some(first) => {
                 first.value.push(',');
                 first.value.push_str(&value);
             }
-            None => user.push(UserMetadata { name, value }),
+            None => entries.push(UserMetadata { name, value }),
         }
     }
-    let bytes: usize = user
+    let bytes: usize = entries
         .iter()
         .map(|entry| entry.name.len() + entry.value.len())
         .sum();
     if bytes > USER_METADATA_BYTES_MAX {
         return Err(too_large(bytes, USER_METADATA_BYTES_MAX));
     }
-    Ok(user)
+    Ok(entries)
 }
 
 /// `x-amz-metadata-directive`.
@@ -238,21 +238,21 @@ const STORAGE_CLASSES: [&str; 8] = [
 ];
 
 fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
-    let named = STORAGE_CLASSES
+    let class = STORAGE_CLASSES
         .into_iter()
         .find(|name| name.as_bytes() == value);
-    named.ok_or_else(|| {
+    class.ok_or_else(|| {
         Code::InvalidStorageClass.field("StorageClassRequested", String::from_utf8_lossy(value))
     })
 }
 
 /// Parses `x-amz-storage-class` into the form that records use: `None` for STANDARD.
 pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
-    let named = head
+    let class = head
         .header("x-amz-storage-class")
         .map(storage_class_named)
         .transpose()?;
-    Ok(named
+    Ok(class
         .filter(|name| *name != STORAGE_CLASSES[0])
         .map(str::to_owned))
 }

@@ -68,8 +68,8 @@ impl ByteRange {
     /// Parses `x-amz-copy-source-range`, which is stricter: it allows only `bytes=first-last`, and
     /// only within the source.
     pub fn parse_copy_source(header: &[u8]) -> Result<ByteRange, S3Error> {
-        match (header.starts_with(b"bytes="), ByteRange::parse(header)) {
-            (true, Some(range @ ByteRange::FromTo(..))) => Ok(range),
+        match ByteRange::parse(header) {
+            Some(range @ ByteRange::FromTo(..)) if header.starts_with(b"bytes=") => Ok(range),
             _ => Err(Code::InvalidArgument
                 .with(
                     "The x-amz-copy-source-range value must be of the form bytes=first-last \

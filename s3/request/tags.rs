@@ -15,12 +15,12 @@ const KEY_CHARS_MAX: usize = 128;
 const VALUE_CHARS_MAX: usize = 256;
 
 fn too_many(max: usize) -> S3Error {
-    let what = if max == OBJECT_TAGS_MAX {
+    let resource_kind = if max == OBJECT_TAGS_MAX {
         "Object"
     } else {
         "Bucket"
     };
-    Code::BadRequest.with(format!("{what} tags cannot be greater than {max}"))
+    Code::BadRequest.with(format!("{resource_kind} tags cannot be greater than {max}"))
 }
 
 /// Sorts tags by key and validates them against AWS's rules, allowing at most `max` tags.
@@ -64,7 +64,7 @@ pub fn from_head(head: &RequestHead) -> Result<Option<Tags>, S3Error> {
             return Err(too_many(OBJECT_TAGS_MAX));
         }
         let (key, value) = match pair.iter().position(|byte| *byte == b'=') {
-            Some(at) => (&pair[..at], &pair[at + 1..]),
+            Some(equals_sign) => (&pair[..equals_sign], &pair[equals_sign + 1..]),
             None => (pair, &[][..]),
         };
 

@@ -20,7 +20,7 @@ use crate::service::{Peer, Service};
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// Serves S3 on this core until the service drains: its share of the connections that arrive at
-/// `listeners`, and those that other cores hand over.
+/// `listeners`, and the connections that other cores hand over.
 pub fn serve(service: &Rc<Service>, listeners: Vec<Listener>, inbox: Inbox) {
     service.deadlines.start();
     for listener in listeners {

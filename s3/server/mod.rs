@@ -142,8 +142,8 @@ async fn receive_head(wire: &mut Wire, head: &mut RequestHead, timeout: Duration
                 wire.end_idle();
             }
             match head.parse(wire.buffered()) {
-                Ok(Some(used)) => {
-                    wire.consume(used);
+                Ok(Some(head_bytes)) => {
+                    wire.consume(head_bytes);
                     return match wire.begin(head.size_bytes()) {
                         Ok(()) => HeadResult::Head,
                         Err(_) => HeadResult::Refused(Code::SlowDown.into()),
@@ -254,7 +254,7 @@ async fn answer(
     let bytes_in = wire.bytes_in;
     let bytes_out = wire.bytes_out;
     let mut record = RequestRecord::begin(head, client, &request_id);
-    let mut rest = UnreadBody::from_head(head);
+    let mut unread_body = UnreadBody::from_head(head);
     let mut early_reply = EarlyReply::new(service, head, &request_id);
     let result = handle(
         service,
@@ -262,7 +262,7 @@ async fn answer(
         head,
         &mut access,
         &mut record,
-        &mut rest,
+        &mut unread_body,
         &mut early_reply,
         turns,
     )
@@ -293,7 +293,7 @@ async fn answer(
             (sent, close)
         }
         Completion::NotBegun(result) => {
-            let close = !head.keep_alive() || !rest.can_discard() || service.draining();
+            let close = !head.keep_alive() || !unread_body.can_discard() || service.draining();
             let sender = ReplySender {
                 service,
                 head,
@@ -316,11 +316,13 @@ async fn answer(
     record.bytes_in = wire.bytes_in - bytes_in;
     record.bytes_out = wire.bytes_out - bytes_out;
     service.record_request(&record);
-    match (sent, rest) {
+    match (sent, unread_body) {
         (Sent::Lost | Sent::Aborted(_), _) => Next::Lost,
         (Sent::Complete, _) if close => Next::Close,
         // The reply does not wait for an unwanted body.
-        (Sent::Complete, UnreadBody::Bytes(left)) if wire.discard(left).await.is_ok() => {
+        (Sent::Complete, UnreadBody::Bytes(unread_bytes))
+            if wire.discard(unread_bytes).await.is_ok() =>
+        {
             Next::Request
         }
         (Sent::Complete, _) => Next::Lost,
@@ -339,15 +341,15 @@ fn with_region(error: S3Error, head: &RequestHead, service: &Service) -> S3Error
     }
 }
 
-/// Authenticates and authorises a request and dispatches it. `rest` is set to what remains of the
-/// body.
+/// Authenticates and authorises a request and dispatches it. `unread_body` is set to what remains
+/// of the body.
 async fn handle(
     service: &Rc<Service>,
     wire: &mut Wire,
     head: &RequestHead,
     access: &mut Access,
     record: &mut RequestRecord<'_>,
-    rest: &mut UnreadBody,
+    unread_body: &mut UnreadBody,
     early_reply: &mut EarlyReply,
     turns: &Turns<'_>,
 ) -> S3Result<Reply> {
@@ -392,7 +394,7 @@ async fn handle(
     };
     let route = match route {
         Ok(route) => route,
-        // Routing errors are hidden from strangers.
+        // Routing errors are hidden from anonymous callers.
         Err(_) if access.principal == Principal::Anonymous => return Err(Code::AccessDenied.into()),
         Err(error) => return Err(error),
     };
@@ -422,7 +424,7 @@ async fn handle(
         // empty.
         result = Err(error);
     }
-    *rest = body.unread();
+    *unread_body = body.unread();
     result
 }
 

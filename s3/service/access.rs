@@ -74,7 +74,8 @@ impl Service {
             let verified = verify(verifier);
             let guessable = verifier.identities.take_guessable();
             is_guess.set(guessable.is_some());
-            // Only a right secret leads to the read barrier, so a guess is throttled before it.
+            // Throttle guesses before the read barrier. Only a correct secret reaches the barrier,
+            // so its delay would reveal a correct guess.
             if is_guess.get() {
                 self.throttled(client, guessable, began, verified)
             } else {
@@ -103,12 +104,16 @@ impl Service {
         };
         // If only another setting of the bucket has changed, its policy need not be parsed again.
         let mut policies = self.policies.borrow_mut();
-        let known = match policies.get(name.as_bytes()) {
-            Some(known) if Arc::ptr_eq(&known.record, &record) => return Ok(Some(known)),
-            known => known.filter(|known| known.record.policy == record.policy),
+        let cached_bucket = match policies.get(name.as_bytes()) {
+            Some(cached_bucket) if Arc::ptr_eq(&cached_bucket.record, &record) => {
+                return Ok(Some(cached_bucket));
+            }
+            cached_bucket => {
+                cached_bucket.filter(|cached_bucket| cached_bucket.record.policy == record.policy)
+            }
         };
-        let policy = known
-            .and_then(|known| known.policy)
+        let policy = cached_bucket
+            .and_then(|cached_bucket| cached_bucket.policy)
             .unwrap_or_else(|| Rc::new(Policy::stored(text, Holder::Bucket(name))));
         // An estimate: a parsed policy is several times as large as its text.
         let bytes = 8 * text.len() + prost::Message::encoded_len(&*record);

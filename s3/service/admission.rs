@@ -43,8 +43,8 @@ pub struct Admission {
     /// The bytes of long documents. They stay in memory while their requests wait, so the budget
     /// cannot reclaim them.
     documents: FairSemaphore,
-    /// The bytes that writes have reserved for long replies. They are acquired after those of the
-    /// document.
+    /// The bytes that writes have reserved for long replies. A request acquires `documents` before
+    /// `replies`.
     replies: FairSemaphore,
     /// The copies that hold a copy permit or are next in line for one. The permits themselves are
     /// shared with repair.
@@ -223,7 +223,7 @@ impl Admission {
 }
 
 impl Admitted<'_> {
-    /// Stops counting the request, which has a queue of its own.
+    /// Frees the request's place. Used for copies, which wait in a separate queue.
     pub(crate) fn release(&mut self) {
         self.permit = None;
     }

@@ -35,7 +35,7 @@ pub struct ListedDelete {
     pub key: String,
     /// The version that the client named, or else the delete marker that was added.
     pub version_id: Option<String>,
-    /// Why it was not deleted.
+    /// Why the object was not deleted.
     pub error: Option<Code>,
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn id_of(version: &VersionRecord) -> Option<Bytes16> {
 }
 
 impl RequestRecord<'_> {
-    /// The version that the request read, wrote or deleted, or else the one that it asked for.
+    /// The version that the request read, wrote or deleted, or else the version that it asked for.
     pub fn version_id(&self) -> Option<String> {
         if let Some(id) = self.audit.version {
             return Some(id.to_hex());
@@ -67,8 +67,8 @@ impl RequestRecord<'_> {
             return None;
         }
         let source = CopySource::from_head(self.head?).ok()?;
-        let read = self.audit.source_version.map(|id| id.to_hex());
-        Some((source.canonical(), read.or(source.version_id)))
+        let version_read = self.audit.source_version.map(|id| id.to_hex());
+        Some((source.canonical(), version_read.or(source.version_id)))
     }
 
     /// Whether the request asked to bypass retentions in governance mode, in an operation that can.
@@ -88,15 +88,16 @@ impl RequestRecord<'_> {
         self.audit
             .form_access_key
             .clone()
-            .or_else(|| claimed_in(self.head?))
+            .or_else(|| unverified_access_key(self.head?))
     }
 }
 
 /// Returns the access key id in a request's signature, of either version, without verifying it.
-fn claimed_in(head: &RequestHead) -> Option<String> {
+fn unverified_access_key(head: &RequestHead) -> Option<String> {
     if let Some(authorization) = head.header_str("authorization") {
         if let Some(version_2) = authorization.strip_prefix("AWS ") {
-            return Some(version_2.split_once(':')?.0.to_owned());
+            let (access_key, _signature) = version_2.split_once(':')?;
+            return Some(access_key.to_owned());
         }
         let (_, rest) = authorization.split_once("Credential=")?;
         let credential = rest.split([',', ' ']).next()?;

@@ -28,7 +28,7 @@ use crate::limits::HANDED_CONNECTIONS;
 /// The maximum weight of a connection on core 0. On the other cores its weight is 1.
 const RAFT_CORE_WEIGHT: usize = 4;
 
-/// The load of a core. It is on a cache line of its own, since each core writes its own often.
+/// The load of a core. Aligned to a cache line to avoid false sharing between cores.
 #[derive(Default)]
 #[repr(align(64))]
 struct Load {
@@ -36,13 +36,19 @@ struct Load {
     connections: AtomicUsize,
 }
 
+/// A snapshot of a core's [`Load`].
+#[derive(Clone, Copy)]
+struct ConnectionCounts {
+    active: usize,
+    total: usize,
+}
+
 impl Load {
-    /// Returns the number of active connections, and that of all connections.
-    fn current(&self) -> (usize, usize) {
-        (
-            self.active.load(Ordering::Relaxed),
-            self.connections.load(Ordering::Relaxed),
-        )
+    fn current(&self) -> ConnectionCounts {
+        ConnectionCounts {
+            active: self.active.load(Ordering::Relaxed),
+            total: self.connections.load(Ordering::Relaxed),
+        }
     }
 }
 
@@ -56,7 +62,7 @@ impl Loads {
     /// Counts a new connection on the core that `choose` picks from the current loads.
     fn acquire(
         self: &Arc<Self>,
-        choose: impl FnOnce(&[(usize, usize)]) -> Option<usize>,
+        choose: impl FnOnce(&[ConnectionCounts]) -> Option<usize>,
     ) -> Option<ConnectionPermit> {
         let _guard = self
             .assign_lock
@@ -74,15 +80,19 @@ impl Loads {
     }
 }
 
-/// Chooses a core for a connection that core `own` accepted; `None` if every core is full. `loads`
-/// has the number of active and of all connections of each core.
-fn choose(loads: &[(usize, usize)], own: usize, connections_max: usize) -> Option<usize> {
-    let with_room = (0..loads.len()).filter(|core| loads[*core].1 < connections_max);
+/// Chooses a core for a connection that arrived at `accepting_core`; `None` if every core is full.
+/// `loads` is indexed by core.
+fn choose(
+    loads: &[ConnectionCounts],
+    accepting_core: usize,
+    connections_max: usize,
+) -> Option<usize> {
+    let cores_with_room = (0..loads.len()).filter(|core| loads[*core].total < connections_max);
     let raft_core_weight = (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT);
-    with_room.min_by_key(|&core| {
+    cores_with_room.min_by_key(|&core| {
         let weight = if core == 0 { raft_core_weight } else { 1 };
-        let (active, all) = loads[core];
-        ((active + 1) * weight, all, core != own)
+        let ConnectionCounts { active, total } = loads[core];
+        ((active + 1) * weight, total, core != accepting_core)
     })
 }
 
@@ -168,8 +178,9 @@ impl Balancer {
 
     /// Counts a connection on this core, if it has room.
     pub(crate) fn acquire_own(&self) -> Option<ConnectionPermit> {
-        self.loads
-            .acquire(|loads| (loads[self.core].1 < self.loads.connections_max).then_some(self.core))
+        self.loads.acquire(|loads| {
+            (loads[self.core].total < self.loads.connections_max).then_some(self.core)
+        })
     }
 
     /// Finds a core for a connection that this core accepted.
@@ -210,6 +221,15 @@ mod tests {
             .clone()
     }
 
+    /// Calls `choose` with each core's active and total connections.
+    fn choose_from_pairs(pairs: &[(usize, usize)], core: usize, max: usize) -> Option<usize> {
+        let loads: Vec<_> = pairs
+            .iter()
+            .map(|&(active, total)| ConnectionCounts { active, total })
+            .collect();
+        choose(&loads, core, max)
+    }
+
     fn connections(loads: &Loads) -> Vec<usize> {
         loads
             .cores
@@ -223,7 +243,7 @@ mod tests {
         for (cores, on_core_0) in [(2, 12), (4, 6), (16, 3)] {
             let mut loads = vec![(0, 0); cores];
             for _ in 0..12 * (cores - 1) + on_core_0 {
-                let core = choose(&loads, 0, 1000).unwrap();
+                let core = choose_from_pairs(&loads, 0, 1000).unwrap();
                 loads[core] = (loads[core].0 + 1, loads[core].1 + 1);
             }
             assert_eq!((loads[0].0, loads[cores - 1].0), (on_core_0, 12));
@@ -232,14 +252,17 @@ mod tests {
 
     #[test]
     fn the_core_with_the_fewest_active_connections_gets_the_next_one() {
-        assert_eq!(choose(&[(3, 3), (2, 900), (4, 4)], 0, 1000), Some(1));
         assert_eq!(
-            choose(&[(0, 900), (0, 2), (0, 3)], 0, 1000),
+            choose_from_pairs(&[(3, 3), (2, 900), (4, 4)], 0, 1000),
+            Some(1)
+        );
+        assert_eq!(
+            choose_from_pairs(&[(0, 900), (0, 2), (0, 3)], 0, 1000),
             Some(1),
             "ties go to the fewest connections"
         );
         assert_eq!(
-            choose(&[(1, 1), (1, 1), (1, 1)], 2, 1000),
+            choose_from_pairs(&[(1, 1), (1, 1), (1, 1)], 2, 1000),
             Some(2),
             "then to the accepting core"
         );
@@ -247,8 +270,8 @@ mod tests {
 
     #[test]
     fn a_core_at_its_cap_gets_no_connection() {
-        assert_eq!(choose(&[(0, 10), (9, 9)], 0, 10), Some(1));
-        assert_eq!(choose(&[(0, 10), (10, 10)], 0, 10), None);
+        assert_eq!(choose_from_pairs(&[(0, 10), (9, 9)], 0, 10), Some(1));
+        assert_eq!(choose_from_pairs(&[(0, 10), (10, 10)], 0, 10), None);
     }
 
     #[test]
@@ -311,7 +334,7 @@ mod tests {
         ) {
             let own = own % loads.len();
             let room = |core: &usize| loads[*core].1 < max;
-            match choose(&loads, own, max) {
+            match choose_from_pairs(&loads, own, max) {
                 None => prop_assert!(!(0..loads.len()).any(|core| room(&core))),
                 Some(core) => {
                     prop_assert!(room(&core));

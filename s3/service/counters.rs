@@ -17,13 +17,13 @@ pub struct Counters {
     pub connections: Cell<usize>,
     /// Connections closed on accept because every core was full.
     pub connections_refused: Cell<u64>,
-    /// Requests with wrong credentials, other than the throttled ones.
+    /// Requests with wrong credentials, excluding throttled requests.
     pub auth_failures: Cell<u64>,
     /// Requests that were refused because their address had sent too many wrong credentials.
     pub auth_throttled: Cell<u64>,
-    /// Bytes received and sent on S3 connections.
+    /// Bytes received on S3 connections.
     pub bytes_in: Cell<u64>,
-    /// See `bytes_in`.
+    /// Bytes sent on S3 connections.
     pub bytes_out: Cell<u64>,
     /// Requests by operation and HTTP status.
     pub requests: RefCell<BTreeMap<(&'static str, u16), u64>>,

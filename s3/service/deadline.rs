@@ -42,9 +42,9 @@ pub(crate) struct Deadline {
 }
 
 impl Deadline {
-    /// Moves the deadline to `after` from now.
-    pub(crate) fn extend(&self, after: Duration) {
-        self.expires_at.set(eio::now() + after);
+    /// Moves the deadline to `timeout` from now.
+    pub(crate) fn extend(&self, timeout: Duration) {
+        self.expires_at.set(eio::now() + timeout);
         if self.expiry.get() == Expiry::TimedOut {
             self.expiry.set(Expiry::Pending);
         }
@@ -101,30 +101,32 @@ pub(crate) struct Deadlines(Rc<RefCell<Vec<Weak<Deadline>>>>);
 
 impl Deadlines {
     /// Creates the deadline of a new connection.
-    pub(crate) fn register(&self, after: Duration, permit: ConnectionPermit) -> Rc<Deadline> {
-        let slot = Rc::new(Deadline {
-            expires_at: Cell::new(eio::now() + after),
+    pub(crate) fn register(&self, timeout: Duration, permit: ConnectionPermit) -> Rc<Deadline> {
+        let deadline = Rc::new(Deadline {
+            expires_at: Cell::new(eio::now() + timeout),
             expiry: Cell::new(Expiry::Pending),
             idle: Cell::new(false),
             was_idle: Cell::new(false),
             permit,
             waker: RefCell::new(None),
         });
-        self.0.borrow_mut().push(Rc::downgrade(&slot));
-        slot
+        self.0.borrow_mut().push(Rc::downgrade(&deadline));
+        deadline
     }
 
     /// Starts the task that wakes expired connections.
     pub(crate) fn start(&self) {
-        let slots = Rc::downgrade(&self.0);
+        let deadlines = Rc::downgrade(&self.0);
         eio::spawn(async move {
             loop {
                 eio::sleep(CHECK_INTERVAL).await;
-                let Some(slots) = slots.upgrade() else { return };
+                let Some(deadlines) = deadlines.upgrade() else {
+                    return;
+                };
                 let now = eio::now();
                 // The same pass forgets the connections that have closed.
-                slots.borrow_mut().retain(|slot| {
-                    let Some(deadline) = slot.upgrade() else {
+                deadlines.borrow_mut().retain(|entry| {
+                    let Some(deadline) = entry.upgrade() else {
                         return false;
                     };
                     deadline.check(now);
@@ -136,17 +138,17 @@ impl Deadlines {
 
     /// Expires the connections that are waiting between two requests.
     pub(crate) fn expire_idle(&self) {
-        for slot in self.0.borrow().iter().filter_map(Weak::upgrade) {
-            if slot.idle.get() {
-                slot.expire(Expiry::TimedOut);
+        for deadline in self.0.borrow().iter().filter_map(Weak::upgrade) {
+            if deadline.idle.get() {
+                deadline.expire(Expiry::TimedOut);
             }
         }
     }
 
     /// Expires every connection: the node is stopping.
     pub(crate) fn expire_all(&self) {
-        for slot in self.0.borrow().iter().filter_map(Weak::upgrade) {
-            slot.expire(Expiry::Stopped);
+        for deadline in self.0.borrow().iter().filter_map(Weak::upgrade) {
+            deadline.expire(Expiry::Stopped);
         }
     }
 }

@@ -3,13 +3,14 @@
 //! An address that has failed too often gets a late 503 in place of each further error. That makes
 //! a flood of bad requests cheap, and does not affect valid requests from the same address.
 //!
-//! It would not stop guessing, since a right guess would still succeed. So the attempts of an
-//! address on a short secret are counted separately, and while they are over the limit, that
-//! address gets the same late 503 for the right secret too. Only a client that shares both its
-//! address and a short secret with a guesser suffers, and a longer secret ends that.
+//! That alone would not stop guessing, since a correct guess would still succeed. So the attempts
+//! of an address on a short secret are counted separately, and while they are over the limit, that
+//! address gets the same late 503 for the right secret too. A legitimate client is affected only if
+//! it shares the attacker's address and uses the short secret under attack. A longer secret avoids
+//! this.
 //!
-//! Nothing that a stranger can observe may depend on whether a throttled guess was right: not the
-//! time of the answer, and no metric.
+//! Nothing that an attacker can observe may depend on whether a throttled guess was right: neither
+//! the response time nor any metric.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,8 +26,8 @@ use crate::limits::{AUTH_FAILURE_BURST, AUTH_FAILURE_INTERVAL, THROTTLED_DELAY};
 /// The recent failures of a node's S3 port, shared by its cores.
 pub struct AuthFailures {
     throttle: Mutex<Throttle>,
-    /// The time at which the last block ends, in nanoseconds. After it, valid requests need not
-    /// take the lock.
+    /// The time at which the last block ends, in nanoseconds. After that time, valid requests need
+    /// not take the lock.
     blocks_until: AtomicU64,
 }
 
@@ -41,8 +42,8 @@ impl Default for AuthFailures {
 }
 
 impl AuthFailures {
-    /// Returns whether a source may learn the result of an attempt. If it may, a failure is
-    /// counted.
+    /// Returns whether a source may learn the result of an attempt. A failure is counted only if
+    /// the source is not throttled.
     fn admits(&self, source: Source, has_failed: bool, now: Instant) -> bool {
         if !has_failed && now.as_nanos() >= self.blocks_until.load(Ordering::Relaxed) {
             return true;

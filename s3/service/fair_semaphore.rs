@@ -34,7 +34,9 @@ impl Share {
 
 /// A semaphore with max-min fairness between shares. Clones share the units.
 #[derive(Clone)]
-pub(crate) struct FairSemaphore(Rc<RefCell<Ledger>>);
+pub(crate) struct FairSemaphore {
+    ledger: Rc<RefCell<Ledger>>,
+}
 
 /// Units of a [`FairSemaphore`]. They are released on drop.
 pub(crate) struct FairPermit {
@@ -66,8 +68,8 @@ struct Waiter {
     sender: OneshotSender<FairPermit>,
 }
 
-/// The position of a waiting share: the one that holds the fewest units comes first, then the one
-/// that has waited longest.
+/// The position of a waiting share in the queue. Shares are ordered by the units that they hold,
+/// fewest first, and then by their oldest waiter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     held: usize,
@@ -157,13 +159,15 @@ impl FairSemaphore {
             order: BTreeSet::new(),
             next_ticket: 0,
         };
-        FairSemaphore(Rc::new(RefCell::new(state)))
+        FairSemaphore {
+            ledger: Rc::new(RefCell::new(state)),
+        }
     }
 
     /// Takes `units` at once, ahead of the waiters and beyond any limit. They count against the
     /// share like any others.
     pub(crate) fn overdraw(&self, share: Share, units: usize) -> FairPermit {
-        self.0
+        self.ledger
             .borrow_mut()
             .change(share, |account| account.held += units);
         FairPermit {
@@ -173,38 +177,38 @@ impl FairSemaphore {
         }
     }
 
-    /// Takes `units`, waiting for at most `limit`. Returns `None` on timeout.
+    /// Takes `units`, waiting for at most `timeout`. Returns `None` on timeout.
     pub(crate) async fn acquire_within(
         &self,
         share: Share,
         units: usize,
-        limit: Duration,
+        timeout: Duration,
     ) -> Option<FairPermit> {
-        if self.0.borrow().may_skip_queue(share, units) {
+        if self.ledger.borrow().may_skip_queue(share, units) {
             return Some(self.overdraw(share, units));
         }
         // Boxed, so that the state of this rare wait does not enlarge every caller.
-        Box::pin(self.wait(share, units, limit)).await
+        Box::pin(self.wait(share, units, timeout)).await
     }
 
     #[cfg(test)]
     pub(crate) fn has_waiters(&self) -> bool {
-        !self.0.borrow().order.is_empty()
+        !self.ledger.borrow().order.is_empty()
     }
 
-    async fn wait(&self, share: Share, units: usize, limit: Duration) -> Option<FairPermit> {
+    async fn wait(&self, share: Share, units: usize, timeout: Duration) -> Option<FairPermit> {
         let (sender, permit) = oneshot();
         let _queued = self.enqueue(share, Waiter { units, sender });
         // This share may hold less than the others that wait.
         self.serve();
-        match io::timeout(limit, permit).await {
+        match io::timeout(timeout, permit).await {
             Ok(Ok(permit)) => Some(permit),
             Ok(Err(_)) | Err(_) => None,
         }
     }
 
     fn enqueue(&self, share: Share, waiter: Waiter) -> Queued<'_> {
-        let mut state = self.0.borrow_mut();
+        let mut state = self.ledger.borrow_mut();
         let ticket = state.next_ticket;
         state.next_ticket += 1;
         state.change(share, |account| account.waiters.insert(ticket, waiter));
@@ -218,7 +222,7 @@ impl FairSemaphore {
     /// Gives units to the waiters, in order, until the next one has to wait.
     fn serve(&self) {
         loop {
-            let Some((share, Waiter { units, sender })) = self.0.borrow_mut().next_to_serve()
+            let Some((share, Waiter { units, sender })) = self.ledger.borrow_mut().next_to_serve()
             else {
                 return;
             };
@@ -241,7 +245,7 @@ struct Queued<'a> {
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
         self.semaphore
-            .0
+            .ledger
             .borrow_mut()
             .change(self.share, |account| account.waiters.remove(&self.ticket));
         // The next waiter may want fewer units.
@@ -252,7 +256,7 @@ impl Drop for Queued<'_> {
 impl Drop for FairPermit {
     fn drop(&mut self) {
         self.semaphore
-            .0
+            .ledger
             .borrow_mut()
             .change(self.share, |account| account.held -= self.units);
         self.semaphore.serve();
@@ -288,7 +292,7 @@ mod tests {
             let rest = at_once(&semaphore, OTHER, 3).await.unwrap();
             assert!(at_once(&semaphore, OTHER, 1).await.is_none());
             drop((all, overdrawn, first, rest));
-            let state = semaphore.0.borrow();
+            let state = semaphore.ledger.borrow();
             assert!(state.held == 0 && state.accounts.is_empty() && state.order.is_empty());
         })
         .unwrap();
@@ -322,7 +326,7 @@ mod tests {
             let mut small = Box::pin(semaphore.acquire_within(FLOOD, 1, LONG));
             assert!(poll_once(&mut large).await.is_none() && poll_once(&mut small).await.is_none());
             drop(large);
-            assert_eq!(semaphore.0.borrow().held, 7);
+            assert_eq!(semaphore.ledger.borrow().held, 7);
             // It was served, and is dropped before it has noticed.
             drop(small);
             assert!(
@@ -332,7 +336,7 @@ mod tests {
                     .is_none()
             );
             drop(held);
-            assert!(semaphore.0.borrow().accounts.is_empty());
+            assert!(semaphore.ledger.borrow().accounts.is_empty());
         })
         .unwrap();
     }

@@ -42,7 +42,7 @@ pub enum Probe {
     Ready,
 }
 
-/// Whether a segment of a path is one that no client or proxy rewrites.
+/// Whether clients and proxies leave this path segment unchanged.
 fn is_plain_segment(segment: &str) -> bool {
     let is_unreserved = segment
         .bytes()
@@ -62,12 +62,12 @@ impl HealthPath {
         }
     }
 
-    /// The bucket that the path names, if it could be one.
+    /// The path's first segment, if it is a valid bucket name.
     pub fn bucket(&self) -> Option<BucketName> {
         BucketName::parse(self.0[1..].split('/').next()?).ok()
     }
 
-    /// The health check that a request asks for, if it is one.
+    /// The health check that a request asks for; `None` for an S3 request.
     pub fn probe(&self, head: &RequestHead, domains: &[String]) -> Option<Probe> {
         let name = head
             .path()
@@ -78,13 +78,13 @@ impl HealthPath {
             b"ready" => Probe::Ready,
             _ => return None,
         };
-        let plain = matches!(head.method(), Method::Get | Method::Head)
+        let is_health_check = matches!(head.method(), Method::Get | Method::Head)
             && head.query().raw().is_empty()
             && head.header("authorization").is_none()
             && head.content_length().unwrap_or(0) == 0
             && !head.is_chunked()
             && bucket_of_host(head.host(), domains).is_none();
-        plain.then_some(probe)
+        is_health_check.then_some(probe)
     }
 }
 

@@ -135,9 +135,9 @@ pub struct Service {
 /// The other end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
-    /// Its address, if it is known.
+    /// The peer's address, if known.
     pub address: Option<SocketAddr>,
-    /// Whether it uses TLS.
+    /// Whether the connection uses TLS.
     pub is_tls: bool,
 }
 
@@ -192,8 +192,8 @@ impl Service {
     pub async fn drain(&self, limit: Duration) -> bool {
         self.draining.set(true);
         self.drain.notify();
-        let until = io::now() + limit;
-        while self.counters.connections.get() > 0 && io::now() < until {
+        let deadline = io::now() + limit;
+        while self.counters.connections.get() > 0 && io::now() < deadline {
             // An idle connection has nothing to wait for.
             self.deadlines.expire_idle();
             io::sleep(Duration::from_millis(10)).await;
@@ -250,7 +250,7 @@ impl Service {
         !self.draining() && (self.ready)()
     }
 
-    /// The health check that a request asks for, if it is one.
+    /// The health check that a request asks for; `None` for an S3 request.
     pub(crate) fn probe(&self, head: &RequestHead) -> Option<Probe> {
         self.settings
             .health
@@ -274,12 +274,12 @@ impl Service {
     /// so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
         let is_trusted = peer.address.is_some_and(|address| self.trusts(address));
-        let stated = if is_trusted {
+        let forwarded_proto = if is_trusted {
             head.header_all("x-forwarded-proto").last()
         } else {
             None
         };
-        match stated.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
+        match forwarded_proto.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
             Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
             None => peer.is_tls,
         }
@@ -332,8 +332,8 @@ pub struct RequestId([u8; 16]);
 impl RequestId {
     fn new(number: u64) -> RequestId {
         let mut text = [0; 16];
-        for (at, digit) in text.iter_mut().enumerate() {
-            *digit = b"0123456789ABCDEF"[(number >> (60 - 4 * at)) as usize & 15];
+        for (index, digit) in text.iter_mut().enumerate() {
+            *digit = b"0123456789ABCDEF"[(number >> (60 - 4 * index)) as usize & 15];
         }
         RequestId(text)
     }
@@ -357,7 +357,7 @@ pub struct RequestRecord<'a> {
     pub principal: Principal,
     /// Why the request, or an object that it lists, was denied.
     pub denial: Option<String>,
-    /// The notes of its handler.
+    /// Details that the handler recorded for the access log.
     pub audit: Audit,
     /// The operation; `None` if the request maps to none.
     pub operation: Option<Operation>,
@@ -371,9 +371,9 @@ pub struct RequestRecord<'a> {
     pub status: u16,
     /// The time from the end of the head to the end of the response.
     pub duration: Duration,
-    /// Bytes of the request body and of the response on the wire.
+    /// Bytes of the request body on the wire.
     pub bytes_in: u64,
-    /// See `bytes_in`.
+    /// Bytes of the response on the wire.
     pub bytes_out: u64,
     /// The time spent in each stage, if the request was traced.
     pub stages: Option<Box<StageTimes>>,

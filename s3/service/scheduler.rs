@@ -36,14 +36,16 @@ const WAKE_MIN: usize = 8;
 
 /// The scheduler of one core.
 #[derive(Default)]
-pub(crate) struct Scheduler(Rc<Rounds>);
+pub(crate) struct Scheduler {
+    rounds: Rc<Rounds>,
+}
 
 #[derive(Default)]
 struct Rounds {
     /// The shares that have requests, or a debt, or have run in this round.
     accounts: RefCell<BTreeMap<Share, Rc<Account>>>,
     /// The task that starts new rounds is running. It is needed only while requests wait.
-    has_rounds: Cell<bool>,
+    is_task_running: Cell<bool>,
 }
 
 #[derive(Default)]
@@ -51,9 +53,9 @@ struct Account {
     /// The time that the share may still use in this round. It is negative after a poll that took
     /// more than was left.
     credit_ns: Cell<i64>,
-    /// The number of its polls in this round.
+    /// How often the share's requests were polled in this round.
     polls: Cell<usize>,
-    /// Its requests that wait, by ticket, which is the order of their arrival.
+    /// The share's waiting requests, keyed by ticket, which is the order of their arrival.
     waiting: RefCell<BTreeMap<u64, Waker>>,
     next_ticket: Cell<u64>,
     /// Requests with a lower ticket have been woken, and may run while credit is left.
@@ -67,7 +69,7 @@ pub(crate) struct Turns<'a> {
     account: RefCell<Option<Rc<Account>>>,
     /// Set while the request waits.
     ticket: Cell<Option<u64>>,
-    /// The time that it has used and that is not yet charged.
+    /// Time that the request has used but that has not been charged to a share yet.
     uncharged: Cell<Duration>,
 }
 
@@ -87,7 +89,7 @@ impl Scheduler {
     }
 
     fn account(&self, share: Share) -> Rc<Account> {
-        let mut accounts = self.0.accounts.borrow_mut();
+        let mut accounts = self.rounds.accounts.borrow_mut();
         let account = accounts.entry(share).or_insert_with(|| {
             Rc::new(Account {
                 credit_ns: Cell::new(nanoseconds(QUANTUM_MIN)),
@@ -98,15 +100,15 @@ impl Scheduler {
     }
 
     fn start_rounds(&self) {
-        if self.0.has_rounds.replace(true) {
+        if self.rounds.is_task_running.replace(true) {
             return;
         }
-        let inner = self.0.clone();
+        let rounds = self.rounds.clone();
         io::spawn(async move {
-            while inner.next_round() {
+            while rounds.next_round() {
                 io::yield_now().await;
             }
-            inner.has_rounds.set(false);
+            rounds.is_task_running.set(false);
         });
     }
 }
@@ -123,11 +125,11 @@ impl Rounds {
             return false;
         }
         accounts.retain(|_, account| Rc::strong_count(account) > 1 || account.is_busy());
-        let busy = accounts
+        let busy_shares = accounts
             .values()
             .filter(|account| account.is_busy())
             .count();
-        let quantum_ns = (nanoseconds(ROUND) / busy as i64).max(nanoseconds(QUANTUM_MIN));
+        let quantum_ns = (nanoseconds(ROUND) / busy_shares as i64).max(nanoseconds(QUANTUM_MIN));
         for account in accounts.values() {
             account.next_round(quantum_ns);
         }
@@ -153,8 +155,8 @@ impl Account {
         if self.credit_ns.get() <= 0 {
             return;
         }
-        // It is not known in advance how many requests the credit will cover. Those that wake up to
-        // no credit keep their places.
+        // It is not known in advance how many requests the credit will cover. A request that is
+        // woken after the credit has run out keeps its place in the queue.
         for (ticket, waker) in self.waiting.borrow().iter().take(WAKE_MIN + 2 * polls) {
             self.woken_below.set(ticket + 1);
             waker.wake_by_ref();
@@ -179,7 +181,8 @@ impl Turns<'_> {
     }
 
     /// Assigns the request to a share, and waits for its turn. Returns how long that took. A
-    /// request whose credentials are in its body joins twice: first as an anonymous one.
+    /// request whose credentials are in its body joins twice: first the anonymous share, then its
+    /// caller's share.
     pub(crate) async fn join(&self, share: Share) -> Duration {
         // A running request has no ticket, so it leaves nothing behind in its former share.
         self.account.replace(Some(self.scheduler.account(share)));
@@ -305,7 +308,7 @@ mod tests {
             );
             assert_eq!(polls.get(), 1, "the first request has used up the credit");
             drop(second);
-            assert!(!scheduler.0.next_round());
+            assert!(!scheduler.rounds.next_round());
         })
         .unwrap();
     }

@@ -20,7 +20,7 @@ pub enum Stage {
     Receive,
     /// Waiting until the shards are durable.
     Sync,
-    /// Committing the object or part through Raft. A small one is also written in this stage.
+    /// Committing the object or part through Raft. A small blob is also written in this stage.
     Commit,
     /// Sending the response, and reading the object for it.
     Send,
@@ -38,13 +38,13 @@ struct Laps {
 }
 
 impl Stopwatch {
-    /// Starts a stopwatch, which does nothing unless it `is_on`.
-    pub(crate) fn start(is_on: bool, at: Instant) -> Stopwatch {
+    /// Starts a stopwatch, which does nothing unless `is_on` is true.
+    pub(crate) fn start(is_on: bool, started: Instant) -> Stopwatch {
         if !is_on {
             return Stopwatch(None);
         }
         let laps = Laps {
-            last: Cell::new(at),
+            last: Cell::new(started),
             times: Default::default(),
         };
         Stopwatch(Some(Box::new(laps)))
@@ -54,8 +54,8 @@ impl Stopwatch {
     #[inline]
     pub(crate) fn lap(&self, stage: Stage) {
         if let Some(laps) = &self.0 {
-            let at = now();
-            let elapsed = at - laps.last.replace(at);
+            let lap_end = now();
+            let elapsed = lap_end - laps.last.replace(lap_end);
             laps.times[stage as usize].update(|time| time + elapsed);
         }
     }

@@ -24,7 +24,7 @@ const RESTRICT_POLICY: &str = "RestrictPublicBuckets";
 pub fn ownership_named(name: &str) -> Option<Ownership> {
     OWNERSHIPS
         .into_iter()
-        .find(|(known, _)| *known == name)
+        .find(|(candidate, _)| *candidate == name)
         .map(|(_, ownership)| ownership)
 }
 
@@ -33,7 +33,10 @@ pub fn write_ownership(ownership: Ownership, out: &mut Vec<u8>) {
     let mut xml = Xml::document(out);
     xml.root("OwnershipControls");
     xml.open("Rule");
-    if let Some((name, _)) = OWNERSHIPS.iter().find(|(_, known)| *known == ownership) {
+    if let Some((name, _)) = OWNERSHIPS
+        .iter()
+        .find(|(_, candidate)| *candidate == ownership)
+    {
         xml.text("ObjectOwnership", name);
     }
     xml.close("Rule");
@@ -61,10 +64,10 @@ pub fn write(owner: Owner<'_>, grants: u32, out: &mut Vec<u8>) {
     write_grant("CanonicalUser", &grantee, "FULL_CONTROL", &mut xml);
     for (uri, shift) in GROUPS {
         // FULL_CONTROL comes first, and stands for all four permissions.
-        let mut left = (grants >> shift) & FULL_CONTROL;
+        let mut unwritten_bits = (grants >> shift) & FULL_CONTROL;
         for (permission, _, bits) in PERMISSIONS {
-            if left & bits == bits {
-                left &= !bits;
+            if unwritten_bits & bits == bits {
+                unwritten_bits &= !bits;
                 write_grant("Group", &[("URI", uri)], permission, &mut xml);
             }
         }
@@ -106,7 +109,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Acl> {
         let name: String = grant.value_of("Permission")?.ok_or_else(malformed)?;
         let (.., permission) = PERMISSIONS
             .into_iter()
-            .find(|(known, ..)| *known == name)
+            .find(|(candidate, ..)| *candidate == name)
             .ok_or_else(malformed)?;
         let id: Option<String> = grantee.value_of("ID")?;
         let uri: Option<String> = grantee.value_of("URI")?;
@@ -132,7 +135,7 @@ pub async fn parse_block(document: &[u8]) -> S3Result<PublicAccessBlock> {
     })
 }
 
-/// Parses a child that is `true` or `false` in any case. An absent one is false.
+/// Parses a child that is `true` or `false` in any case. An absent child is false.
 fn flag(parent: &Element, name: &str) -> S3Result<bool> {
     match parent.value_of::<String>(name)? {
         Some(text) => text.to_ascii_lowercase().parse().map_err(|_| malformed()),

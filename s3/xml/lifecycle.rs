@@ -56,7 +56,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
 }
 
 /// Parses a child that counts days or versions.
-fn positive(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
+fn parse_count(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
     let Some(number) = element.value_of::<i64>(name)? else {
         return Ok(None);
     };
@@ -116,16 +116,16 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
     }
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
         noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
-        rule.noncurrent_days = positive(noncurrent, "NoncurrentDays", DAYS_MAX)?;
+        rule.noncurrent_days = parse_count(noncurrent, "NoncurrentDays", DAYS_MAX)?;
         rule.noncurrent_kept =
-            positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
+            parse_count(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
         if !has_noncurrent_expiration(&rule) {
             return Err(malformed());
         }
     }
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
         abort.only(&["DaysAfterInitiation"])?;
-        let days = positive(abort, "DaysAfterInitiation", DAYS_MAX)?;
+        let days = parse_count(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
     check(&rule)?;
@@ -138,7 +138,7 @@ fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<
         return Err(Code::MalformedXML
             .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
     }
-    rule.days = positive(expiration, "Days", DAYS_MAX)?;
+    rule.days = parse_count(expiration, "Days", DAYS_MAX)?;
     if let Some(text) = expiration.text_of("Date")? {
         match parse_iso8601_ms(text.trim().as_bytes()) {
             Some(ms) if ms.is_multiple_of(DAY_MS) => rule.date_ms = Some(ms),

@@ -97,20 +97,30 @@ pub(super) fn entries<T>(
     }
 }
 
-fn objects(xml: &mut Xml<'_>, url: bool, owner: Option<Owner<'_>>, found: &[Listed<ListedObject>]) {
-    entries(xml, url, found, |xml, ListedObject { key, version }| {
-        xml.open("Contents");
-        xml.key("Key", key, url);
-        xml.second("LastModified", version.modified_ms);
-        xml.etag(&version.etag());
-        write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
-        xml.number("Size", version.size);
-        if let Some(owner) = owner {
-            owner.write("Owner", xml);
-        }
-        write_storage_class(version.storage_class.as_deref(), xml);
-        xml.close("Contents");
-    });
+fn objects(
+    xml: &mut Xml<'_>,
+    url: bool,
+    owner: Option<Owner<'_>>,
+    page_entries: &[Listed<ListedObject>],
+) {
+    entries(
+        xml,
+        url,
+        page_entries,
+        |xml, ListedObject { key, version }| {
+            xml.open("Contents");
+            xml.key("Key", key, url);
+            xml.second("LastModified", version.modified_ms);
+            xml.etag(&version.etag());
+            write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
+            xml.number("Size", version.size);
+            if let Some(owner) = owner {
+                owner.write("Owner", xml);
+            }
+            write_storage_class(version.storage_class.as_deref(), xml);
+            xml.close("Contents");
+        },
+    );
 }
 
 /// Appends `ListBucketResult` of ListObjects, which names the owner of each object.
@@ -150,7 +160,7 @@ pub struct Continuation<'a> {
 pub fn objects_v2(
     echo: ListEcho<'_>,
     continuation: Continuation<'_>,
-    found: &[Listed<ListedObject>],
+    page_entries: &[Listed<ListedObject>],
     owner: Option<Owner<'_>>,
     out: &mut Vec<u8>,
 ) {
@@ -163,8 +173,8 @@ pub fn objects_v2(
     xml.optional("ContinuationToken", continuation.token);
     xml.optional("NextContinuationToken", continuation.next_token);
     echo.write_rest(continuation.next_token.is_some(), &mut xml);
-    objects(&mut xml, echo.url, owner, found);
-    xml.number("KeyCount", found.len() as u64);
+    objects(&mut xml, echo.url, owner, page_entries);
+    xml.number("KeyCount", page_entries.len() as u64);
     xml.close("ListBucketResult");
 }
 

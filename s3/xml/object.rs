@@ -38,32 +38,32 @@ pub struct Attributes {
 pub fn attributes(
     version: &VersionRecord,
     checksum: Option<&Checksum>,
-    wanted: &Attributes,
+    selection: &Attributes,
     out: &mut Vec<u8>,
 ) {
     let mut xml = Xml::document(out);
     xml.root("GetObjectAttributesResponse");
-    if wanted.etag {
+    if selection.etag {
         // Without quotes, unlike everywhere else.
         xml.text("ETag", &version.etag());
     }
-    if wanted.checksum
+    if selection.checksum
         && let Some(checksum) = checksum
     {
         xml.open("Checksum");
         checksum.write(&mut xml);
         xml.close("Checksum");
     }
-    if wanted.parts && version.part_count > 0 {
+    if selection.parts && version.part_count > 0 {
         xml.open("ObjectParts");
-        parts(version, checksum, wanted, &mut xml);
+        parts(version, checksum, selection, &mut xml);
         xml.number("PartsCount", version.part_count.into());
         xml.close("ObjectParts");
     }
-    if wanted.storage_class {
+    if selection.storage_class {
         write_storage_class(version.storage_class.as_deref(), &mut xml);
     }
-    if wanted.size {
+    if selection.size {
         xml.number("ObjectSize", version.size);
     }
     xml.close("GetObjectAttributesResponse");
@@ -72,31 +72,34 @@ pub fn attributes(
 /// Writes the parts of an object (AWS, "GetObjectAttributesParts").
 fn parts(
     version: &VersionRecord,
-    whole: Option<&Checksum>,
-    wanted: &Attributes,
+    object_checksum: Option<&Checksum>,
+    selection: &Attributes,
     xml: &mut Xml<'_>,
 ) {
-    let mut rest = version
+    let mut remaining_parts = version
         .blobs
         .iter()
-        .filter(|blob| blob.part_number > wanted.marker);
-    let page: Vec<_> = rest.by_ref().take(wanted.max_parts as usize).collect();
-    xml.number("PartNumberMarker", wanted.marker.into());
+        .filter(|blob| blob.part_number > selection.marker);
+    let page: Vec<_> = remaining_parts
+        .by_ref()
+        .take(selection.max_parts as usize)
+        .collect();
+    xml.number("PartNumberMarker", selection.marker.into());
     xml.number(
         "NextPartNumberMarker",
         page.last().map_or(0, |blob| blob.part_number.into()),
     );
-    xml.number("MaxParts", wanted.max_parts.into());
-    xml.boolean("IsTruncated", rest.next().is_some());
+    xml.number("MaxParts", selection.max_parts.into());
+    xml.boolean("IsTruncated", remaining_parts.next().is_some());
     for blob in page {
         xml.open("Part");
         xml.number("PartNumber", blob.part_number.into());
         xml.number("Size", blob.size);
-        if let Some(whole) = whole
+        if let Some(object_checksum) = object_checksum
             && !blob.checksum.is_empty()
         {
             xml.text(
-                checksum::element(whole.algorithm),
+                checksum::element(object_checksum.algorithm),
                 &checksum::base64_encode(&blob.checksum),
             );
         }

@@ -101,9 +101,11 @@ impl<'a> Elements<'a> {
                 io::yield_now().await;
             }
             match self.reader.read_event().map_err(|_| malformed())? {
-                Event::Start(start) => return self.open(local(start.local_name().as_ref())?),
+                Event::Start(start) => {
+                    return self.open(name_to_string(start.local_name().as_ref())?);
+                }
                 Event::Empty(start) => {
-                    let name = local(start.local_name().as_ref())?;
+                    let name = name_to_string(start.local_name().as_ref())?;
                     self.pending_close = true;
                     return self.open(name);
                 }
@@ -162,7 +164,7 @@ impl<'a> Elements<'a> {
     /// Opens the root, which must have this name.
     pub async fn root(&mut self, name: &str) -> Result<(), S3Error> {
         match self.node().await? {
-            Node::Open(found) if found == name => Ok(()),
+            Node::Open(root_name) if root_name == name => Ok(()),
             _ => Err(malformed()),
         }
     }
@@ -194,6 +196,6 @@ impl<'a> Elements<'a> {
     }
 }
 
-fn local(name: impl AsRef<[u8]>) -> Result<String, S3Error> {
+fn name_to_string(name: impl AsRef<[u8]>) -> Result<String, S3Error> {
     String::from_utf8(name.as_ref().to_vec()).map_err(|_| malformed())
 }

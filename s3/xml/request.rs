@@ -170,7 +170,7 @@ pub async fn complete(document: &[u8]) -> Result<Vec<CompletePart>, S3Error> {
 async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Error> {
     let mut number = None;
     let mut etag = None;
-    let mut found = None;
+    let mut part_checksum = None;
     while let Some(name) = elements.child().await? {
         let text = elements.text().await?;
         match name.as_str() {
@@ -182,7 +182,7 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
                 // have no value.
                 if !text.trim().is_empty() {
                     set_once(
-                        &mut found,
+                        &mut part_checksum,
                         checksum::parse(algorithm, text.trim().as_bytes())?,
                     )?;
                 }
@@ -192,12 +192,12 @@ async fn complete_part(elements: &mut Elements<'_>) -> Result<CompletePart, S3Er
     Ok(CompletePart {
         number: number.ok_or_else(malformed)?,
         etag: etag.ok_or_else(malformed)?,
-        checksum: found,
+        checksum: part_checksum,
     })
 }
 
-/// A number out of range is an invalid argument; anything that is not a number makes the document
-/// malformed.
+/// Parses a part number. A number out of range is an invalid argument; anything that is not a
+/// number makes the document malformed.
 fn part_number(text: &str) -> Result<PartNumber, S3Error> {
     let number = text.parse().map_err(|_| malformed())?;
     PartNumber::new(number).ok_or_else(|| PartNumber::invalid(text))

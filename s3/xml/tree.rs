@@ -40,14 +40,14 @@ impl Element {
     /// Parses a document of at most `max` bytes with this root.
     pub(crate) async fn parse(document: &[u8], root: &str, max: usize) -> S3Result<Element> {
         let mut elements = bounded_parser(document, max)?;
-        let mut open = vec![Element::default()];
+        let mut open_elements = vec![Element::default()];
         debug_assert!(max <= DOCUMENT_BYTES_MAX);
         let mut elements_left = max / BYTES_PER_ELEMENT;
         loop {
             match elements.node().await? {
                 Node::Open(name) => {
                     elements_left = elements_left.checked_sub(1).ok_or_else(too_many_elements)?;
-                    open.push(Element {
+                    open_elements.push(Element {
                         name,
                         ..Element::default()
                     });
@@ -55,10 +55,10 @@ impl Element {
                 Node::Close(text) => {
                     let mut closed = Element {
                         text,
-                        ..open.pop().ok_or_else(malformed)?
+                        ..open_elements.pop().ok_or_else(malformed)?
                     };
                     closed.children.shrink_to_fit();
-                    let siblings = &mut open.last_mut().ok_or_else(malformed)?.children;
+                    let siblings = &mut open_elements.last_mut().ok_or_else(malformed)?.children;
                     if siblings.is_empty() {
                         // Many elements have one child, and a list would begin with room for four.
                         siblings.reserve_exact(1);
@@ -66,16 +66,18 @@ impl Element {
                     siblings.push(closed);
                 }
                 Node::End => {
-                    let found = open.pop().and_then(|mut document| document.children.pop());
-                    return found
-                        .filter(|found| found.name == root)
+                    let root_element = open_elements
+                        .pop()
+                        .and_then(|mut document| document.children.pop());
+                    return root_element
+                        .filter(|root_element| root_element.name == root)
                         .ok_or_else(malformed);
                 }
             }
         }
     }
 
-    /// Checks that it has no text, and only children with these names.
+    /// Checks that the element has no text, and only children with these names.
     pub(crate) fn only(&self, names: &[&str]) -> S3Result<&Element> {
         let mut children = self.children.iter();
         let has_other_child = children.any(|child| !names.contains(&child.name.as_str()));
@@ -85,12 +87,12 @@ impl Element {
         Ok(self)
     }
 
-    /// The number of its children.
+    /// The number of child elements.
     pub(crate) fn len(&self) -> usize {
         self.children.len()
     }
 
-    /// Returns its children with this name.
+    /// Returns the children with this name.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Element> {
         self.children.iter().filter(move |child| child.name == name)
     }
@@ -110,7 +112,7 @@ impl Element {
         self.child(name)?.ok_or_else(malformed)
     }
 
-    /// Returns its text. It must have no children.
+    /// Returns the element's text; fails if the element has children.
     pub(crate) fn text(&self) -> S3Result<String> {
         if !self.children.is_empty() {
             return Err(malformed());

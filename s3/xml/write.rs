@@ -108,9 +108,9 @@ impl<'a> Xml<'a> {
 
     /// Writes an element that contains a key or prefix, percent-encoded if the request has
     /// `encoding-type=url`.
-    pub fn key(&mut self, name: &str, key: &str, url: bool) {
+    pub fn key(&mut self, name: &str, key: &str, is_url_encoded: bool) {
         self.open(name);
-        if url {
+        if is_url_encoded {
             uri::encode_into(key.as_bytes(), EncodeSet::ListEncoding, self.out);
         } else {
             escape(key, self.out);
@@ -140,8 +140,8 @@ pub fn is_xml_char(character: char) -> bool {
 /// U+FFFD.
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
-    let mut clean = 0;
-    for (at, &byte) in bytes.iter().enumerate() {
+    let mut copied_up_to = 0;
+    for (offset, &byte) in bytes.iter().enumerate() {
         let (length, replacement): (usize, &[u8]) = match byte {
             b'&' => (1, b"&amp;"),
             b'<' => (1, b"&lt;"),
@@ -151,14 +151,14 @@ pub fn escape(text: &str, out: &mut Vec<u8>) {
             b'\t' | b'\n' | 0x20..=0x7f => continue,
             ..0x20 => (1, REPLACEMENT),
             // U+FFFE and U+FFFF are the other two that XML 1.0 forbids.
-            0xef if matches!(bytes[at..], [_, 0xbf, 0xbe | 0xbf, ..]) => (3, REPLACEMENT),
+            0xef if matches!(bytes[offset..], [_, 0xbf, 0xbe | 0xbf, ..]) => (3, REPLACEMENT),
             0x80.. => continue,
         };
-        out.extend_from_slice(&bytes[clean..at]);
+        out.extend_from_slice(&bytes[copied_up_to..offset]);
         out.extend_from_slice(replacement);
-        clean = at + length;
+        copied_up_to = offset + length;
     }
-    out.extend_from_slice(&bytes[clean..]);
+    out.extend_from_slice(&bytes[copied_up_to..]);
 }
 
 /// U+FFFD, the replacement character.

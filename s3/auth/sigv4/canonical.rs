@@ -26,19 +26,21 @@ fn lower_case(text: &[u8]) -> LowerCase {
 /// 500 MiB.
 pub(crate) fn check_signed_headers(
     head: &RequestHead,
-    signed: &[u8],
+    signed_headers: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
-    let signed = lower_case(signed);
-    let mut names: SmallVec<[&[u8]; 16]> =
-        signed.split(|b| *b == b';').take(HEADERS_MAX + 1).collect();
+    let signed_headers = lower_case(signed_headers);
+    let mut names: SmallVec<[&[u8]; 16]> = signed_headers
+        .split(|b| *b == b';')
+        .take(HEADERS_MAX + 1)
+        .collect();
     names.sort_unstable();
     if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice, or more headers than a request may have."));
     }
-    let listed = |name: &[u8]| names.binary_search(&name).is_ok();
-    if !listed(b"host") {
+    let is_signed = |name: &[u8]| names.binary_search(&name).is_ok();
+    if !is_signed(b"host") {
         return Err(not_signed("host"));
     }
     for (name, _) in head.sent_headers() {
@@ -47,7 +49,7 @@ pub(crate) fn check_signed_headers(
             .is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
         let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
             || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
-        if is_amz && !always_signed && !listed(&lower_case(name)) {
+        if is_amz && !always_signed && !is_signed(&lower_case(name)) {
             return Err(not_signed(
                 &String::from_utf8_lossy(name).to_ascii_lowercase(),
             ));
@@ -56,13 +58,13 @@ pub(crate) fn check_signed_headers(
     // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use
     // it to lift that condition.
     let adds_if_match =
-        presigned && head.sent_header_all("if-match").next().is_some() && !listed(b"if-match");
+        presigned && head.sent_header_all("if-match").next().is_some() && !is_signed(b"if-match");
     if adds_if_match && head.header("if-unmodified-since").is_some() {
         let is_in_query = head
             .query()
             .pairs()
             .any(|(name, _)| is_unmodified_since(name));
-        if is_in_query || listed(b"if-unmodified-since") {
+        if is_in_query || is_signed(b"if-unmodified-since") {
             return Err(not_signed("if-match"));
         }
     }
@@ -84,7 +86,7 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
 /// is omitted.
 pub(crate) fn request(
     head: &RequestHead,
-    signed: &[u8],
+    signed_headers: &[u8],
     payload: &[u8],
     presigned: bool,
     out: &mut Vec<u8>,
@@ -112,33 +114,33 @@ pub(crate) fn request(
     }
     // The sort is stable, so the lines of one header keep their order.
     headers.sort_by_key(|(name, _)| *name);
-    let signed = lower_case(signed);
-    for name in signed.split(|b| *b == b';') {
+    let signed_headers = lower_case(signed_headers);
+    for name in signed_headers.split(|b| *b == b';') {
         out.extend_from_slice(name);
         out.push(b':');
         let mut first = true;
-        let start = headers.partition_point(|(sent, _)| *sent < name);
+        let start = headers.partition_point(|(sent_name, _)| *sent_name < name);
         for (_, value) in headers[start..]
             .iter()
-            .take_while(|(sent, _)| *sent == name)
+            .take_while(|(sent_name, _)| *sent_name == name)
         {
             if !first {
                 out.push(b',');
             }
             first = false;
-            collapse(value, out);
+            collapse_spaces(value, out);
         }
         out.push(b'\n');
     }
     out.push(b'\n');
-    out.extend_from_slice(&signed);
+    out.extend_from_slice(&signed_headers);
     out.push(b'\n');
     out.extend_from_slice(payload);
 }
 
 /// Appends a trimmed value with each run of spaces and tabs collapsed to one space, as boto3 and
 /// the SDK for Rust sign it.
-fn collapse(value: &[u8], out: &mut Vec<u8>) {
+fn collapse_spaces(value: &[u8], out: &mut Vec<u8>) {
     if memchr::memchr2(b' ', b'\t', value).is_none() {
         out.extend_from_slice(value);
         return;
@@ -168,17 +170,19 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
         }
         let start = text.len();
         uri::recode_into(name, EncodeSet::Unreserved, Plus::Space, &mut text);
-        let middle = text.len();
+        let value_start = text.len();
         uri::recode_into(value, EncodeSet::Unreserved, Plus::Space, &mut text);
-        spans.push((start, middle, text.len()));
+        spans.push((start, value_start, text.len()));
     }
-    spans.sort_by_key(|&(start, middle, end)| (&text[start..middle], &text[middle..end]));
-    for (at, (start, middle, end)) in spans.into_iter().enumerate() {
-        if at > 0 {
+    spans.sort_by_key(|&(start, value_start, end)| {
+        (&text[start..value_start], &text[value_start..end])
+    });
+    for (index, (start, value_start, end)) in spans.into_iter().enumerate() {
+        if index > 0 {
             out.push(b'&');
         }
-        out.extend_from_slice(&text[start..middle]);
+        out.extend_from_slice(&text[start..value_start]);
         out.push(b'=');
-        out.extend_from_slice(&text[middle..end]);
+        out.extend_from_slice(&text[value_start..end]);
     }
 }

@@ -124,9 +124,10 @@ pub struct AwsChunked {
     pending: VecDeque<[u8; 32]>,
     /// The claimed signature of the current chunk.
     signature: [u8; 32],
-    /// The declared length of the content, and the remainder that chunk sizes have not yet covered.
+    /// The declared length of the content.
     decoded_length: u64,
-    left: u64,
+    /// The part of `decoded_length` that the chunk headers so far have not covered.
+    remaining_length: u64,
     /// The names announced by `x-amz-trailer`, in lower case.
     announced: SmallVec<[String; 1]>,
     trailers: SmallVec<[(String, String); 1]>,
@@ -218,7 +219,7 @@ impl Coding {
             pending: VecDeque::new(),
             signature: [0; 32],
             decoded_length,
-            left: decoded_length,
+            remaining_length: decoded_length,
             announced,
             trailers: SmallVec::new(),
             trailer_bytes: 0,
@@ -249,7 +250,7 @@ impl AwsChunked {
     /// The number of content bytes remaining in the current chunk.
     pub fn content_left(&self) -> u64 {
         match self.state {
-            Expecting::Data(left) => left,
+            Expecting::Data(bytes_left) => bytes_left,
             _ => 0,
         }
     }
@@ -257,12 +258,12 @@ impl AwsChunked {
     /// Advances over `count` content bytes, at most [`Self::content_left`], that the caller read
     /// without the decoder.
     pub fn skip_content(&mut self, count: u64) {
-        if let Expecting::Data(left) = self.state {
-            debug_assert!(count <= left);
-            self.state = if left == count {
+        if let Expecting::Data(bytes_left) = self.state {
+            debug_assert!(count <= bytes_left);
+            self.state = if bytes_left == count {
                 Expecting::Ended { last: false }
             } else {
-                Expecting::Data(left - count)
+                Expecting::Data(bytes_left - count)
             };
         }
     }
@@ -272,11 +273,11 @@ impl AwsChunked {
     /// `ChunkEnd`. The caller must call `verify_chunk` for each, leaving at most [`PENDING_MAX`]
     /// unverified.
     pub fn feed(&mut self, input: &[u8], max_len: usize) -> Result<Step, S3Error> {
-        let mut at = 0;
+        let mut offset = 0;
         loop {
-            let rest = &input[at..];
+            let rest = &input[offset..];
             match self.state {
-                Expecting::Done => return Ok(Step::Done(at)),
+                Expecting::Done => return Ok(Step::Done(offset)),
                 Expecting::Ended { last } => {
                     self.state = if last {
                         Expecting::Trailers
@@ -290,18 +291,18 @@ impl AwsChunked {
                             );
                         }
                         self.pending.push_back(self.signature);
-                        return Ok(Step::ChunkEnd(at));
+                        return Ok(Step::ChunkEnd(offset));
                     }
                 }
                 _ if rest.is_empty() => return Ok(Step::NeedMore),
-                Expecting::Data(left) => {
-                    let len = left.min(rest.len().min(max_len) as u64);
+                Expecting::Data(bytes_left) => {
+                    let len = bytes_left.min(rest.len().min(max_len) as u64);
                     self.skip_content(len);
-                    return Ok(Step::Data(at..at + len as usize));
+                    return Ok(Step::Data(offset..offset + len as usize));
                 }
                 Expecting::Size | Expecting::DataEnd | Expecting::Trailers => {
                     match self.take_line(rest)? {
-                        Some(used) => at += used,
+                        Some(line_bytes) => offset += line_bytes,
                         None => return Ok(Step::NeedMore),
                     }
                 }
@@ -318,7 +319,7 @@ impl AwsChunked {
             LINE_BYTES_MAX
         };
         let mut buffer = std::mem::take(&mut self.line);
-        let taken = match buffer.take(rest, max) {
+        let result = match buffer.take(rest, max) {
             Ok(None) => {
                 self.line = buffer;
                 return Ok(None);
@@ -328,7 +329,7 @@ impl AwsChunked {
         };
         buffer.clear();
         self.line = buffer;
-        taken
+        result
     }
 
     fn framing_line(&mut self, line: Line<'_>) -> Result<(), S3Error> {
@@ -349,23 +350,26 @@ impl AwsChunked {
 
     /// Parses a chunk header: `size` or `size;chunk-signature=hex`.
     fn chunk_header(&mut self, line: &[u8]) -> Result<(), S3Error> {
-        let at = memchr::memchr(b';', line);
-        let size = hex_size(&line[..at.unwrap_or(line.len())])
+        let semicolon = memchr::memchr(b';', line);
+        let size = hex_size(&line[..semicolon.unwrap_or(line.len())])
             .ok_or_else(|| malformed("a chunk's size is not a hexadecimal number"))?;
-        let extension = at.map_or(&[][..], |at| &line[at + 1..]);
+        let extension = semicolon.map_or(&[][..], |semicolon| &line[semicolon + 1..]);
         if self.chain.is_some() {
             let hex = extension.strip_prefix(b"chunk-signature=".as_slice());
             self.signature = hex
                 .and_then(hex32)
                 .ok_or_else(|| malformed("a chunk has no well-formed chunk-signature"))?;
-        } else if at.is_some() {
+        } else if semicolon.is_some() {
             return Err(malformed(
                 "a chunk has an extension in a mode without signatures",
             ));
         }
 
-        self.left = self.left.checked_sub(size).ok_or_else(wrong_length)?;
-        if size == 0 && self.left > 0 {
+        self.remaining_length = self
+            .remaining_length
+            .checked_sub(size)
+            .ok_or_else(wrong_length)?;
+        if size == 0 && self.remaining_length > 0 {
             return Err(wrong_length());
         }
         self.state = if size == 0 {
@@ -432,10 +436,10 @@ impl AwsChunked {
     /// no more bytes.
     pub fn finish(&mut self) -> Result<(), S3Error> {
         // Some clients omit the last empty line if there are no trailers.
-        let bare_end = self.state == Expecting::Trailers
+        let omits_final_line = self.state == Expecting::Trailers
             && self.announced.is_empty()
             && self.trailer_bytes == 0;
-        if self.state != Expecting::Done && !bare_end {
+        if self.state != Expecting::Done && !omits_final_line {
             return Err(
                 Code::IncompleteBody.with("The aws-chunked body ends before its last chunk.")
             );

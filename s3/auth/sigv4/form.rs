@@ -9,7 +9,7 @@ use crate::http::time::parse_amz_date;
 use crate::iam::principal::Principal;
 
 impl Verifier {
-    /// Verifies a form. One without credentials is anonymous.
+    /// Verifies a form. A form without credentials is anonymous.
     pub fn verify_form(&mut self, fields: &Fields, now_s: u64) -> S3Result<Verified> {
         if has_any(
             fields,

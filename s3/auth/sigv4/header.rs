@@ -6,20 +6,20 @@ use crate::http::head::RequestHead;
 use crate::http::time;
 
 impl Verifier {
-    /// Verifies a request by its Authorization header. `other` is set for a service other than S3:
-    /// its name, and the hash of the body in hexadecimal.
+    /// Verifies a request by its Authorization header. `other_service` is set for a service other
+    /// than S3: its name, and the hash of the body in hexadecimal.
     pub(super) fn verify_header(
         &mut self,
         head: &RequestHead,
         authorization: &[u8],
-        other: Option<(&'static str, &[u8])>,
+        other_service: Option<(&'static str, &[u8])>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
         let (credential, signed_headers, signature) = parse_authorization(authorization)?;
         let scope = scope(credential, Code::AuthorizationHeaderMalformed)?;
         let mut date = [0u8; 16];
         let (timestamp, signed_s) = timestamp(head, &mut date, now_s)?;
-        let (service, body_hash) = other.unzip();
+        let (service, body_hash) = other_service.unzip();
         let payload_text = body_hash
             .or_else(|| head.header("x-amz-content-sha256"))
             .ok_or_else(|| {
@@ -106,8 +106,8 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
     let mut signed_headers = None;
     let mut signature = None;
     loop {
-        let (field, more) = match split_at(rest, b',') {
-            Some((field, more)) => (field, Some(more)),
+        let (field, next_fields) = match split_at(rest, b',') {
+            Some((field, next_fields)) => (field, Some(next_fields)),
             None => (rest, None),
         };
         let (name, value) = split_at(field.trim_ascii(), b'=').ok_or_else(|| {
@@ -124,8 +124,8 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
                 "The authorization header is malformed; a field is given twice.",
             ));
         }
-        match more {
-            Some(more) => rest = more,
+        match next_fields {
+            Some(next_fields) => rest = next_fields,
             None => break,
         }
     }
@@ -142,6 +142,6 @@ fn parse_authorization(authorization: &[u8]) -> Result<(&str, &[u8], [u8; 32]), 
 
 /// Splits at the first `byte`.
 fn split_at(bytes: &[u8], byte: u8) -> Option<(&[u8], &[u8])> {
-    let at = memchr::memchr(byte, bytes)?;
-    Some((&bytes[..at], &bytes[at + 1..]))
+    let offset = memchr::memchr(byte, bytes)?;
+    Some((&bytes[..offset], &bytes[offset + 1..]))
 }

@@ -183,8 +183,8 @@ pub(crate) fn update(mac: &mut HmacSha256, pieces: &[&[u8]]) {
 
 /// Compares `claimed` with the MAC's result in constant time.
 pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
-    let ours: [u8; 32] = mac.finalize().into_bytes().into();
-    ours.ct_eq(claimed).into()
+    let computed_mac: [u8; 32] = mac.finalize().into_bytes().into();
+    computed_mac.ct_eq(claimed).into()
 }
 
 /// A cache of signing keys: one per access key and day, for this endpoint's region. A lookup must

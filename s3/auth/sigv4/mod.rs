@@ -40,7 +40,7 @@ pub struct Verified {
     pub principal: Principal,
     /// How the body must be checked.
     pub payload: PayloadMode,
-    /// The kind of its signature; `None` if it has none.
+    /// The properties of the request's signature; `None` if the request is unsigned.
     pub signature: Option<Signature>,
 }
 
@@ -60,7 +60,7 @@ impl Verified {
 pub struct Signature {
     /// Where in the request the signature is.
     pub auth_type: AuthType,
-    /// When it was made, in seconds since 1970; `None` for version 2.
+    /// When the request was signed, in seconds since 1970; `None` for version 2.
     pub signed_s: Option<u64>,
 }
 
@@ -74,7 +74,8 @@ impl Signature {
         }
     }
 
-    /// Its age in milliseconds. Version 2 does not state its time, so it counts as made in 1970.
+    /// The signature's age in milliseconds. Version 2 does not state its time, so it counts as made
+    /// in 1970.
     pub fn age_ms(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.signed_s.unwrap_or(0) * 1000)
     }
@@ -109,8 +110,7 @@ pub enum PayloadMode {
     Unsigned,
     /// The body must have this SHA-256.
     Signed([u8; 32]),
-    /// aws-chunked; the signature of each chunk continues the chain, as does that of the trailers,
-    /// if any.
+    /// aws-chunked; the signatures of the chunks, and of any trailers, form a chain.
     SignedChunks {
         /// The chain, starting at the request's own signature.
         chain: Box<chunks::ChunkVerifier>,
@@ -234,11 +234,12 @@ impl Verifier {
         if let Some(roots) = self.identities.refresh() {
             self.keys.retain_current(roots);
         }
-        let by_query = head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
-        let by_v2_query =
-            !by_query && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
+        let is_v4_presigned =
+            head.query().has("X-Amz-Algorithm") || head.query().has("X-Amz-Signature");
+        let is_v2_presigned =
+            !is_v4_presigned && head.query().has("AWSAccessKeyId") && head.query().has("Signature");
         let mut authorizations = head.header_all("authorization");
-        match (authorizations.next(), by_query || by_v2_query) {
+        match (authorizations.next(), is_v4_presigned || is_v2_presigned) {
             (Some(_), true) => Err(Code::InvalidArgument.with(
                 "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, \
                  Signature query string parameter or the Authorization header should be \
@@ -249,7 +250,7 @@ impl Verifier {
                     .with("There is more than one Authorization header."))
             }
             (Some(authorization), false) => self.verify_header(head, authorization, None, now_s),
-            (None, _) if by_query => self.verify_query(head, now_s),
+            (None, _) if is_v4_presigned => self.verify_query(head, now_s),
             (None, true) => {
                 let principal =
                     super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
@@ -307,10 +308,10 @@ impl Verifier {
         scope: &Scope<'_>,
         timestamp: &[u8],
         service: &str,
-        malformed: Code,
+        error_code: Code,
     ) -> Result<(), S3Error> {
         if scope.day.as_bytes() != &timestamp[..8] {
-            return Err(malformed.with(format!(
+            return Err(error_code.with(format!(
                 "Invalid credential date \"{}\". This date is not the same as X-Amz-Date.",
                 scope.day
             )));
@@ -321,10 +322,10 @@ impl Verifier {
                 "The region '{}' is wrong; expecting '{}'",
                 scope.region, self.region
             );
-            return Err(malformed.with(text).field("Region", self.region.clone()));
+            return Err(error_code.with(text).field("Region", self.region.clone()));
         }
         if scope.service != service {
-            return Err(malformed.with(format!(
+            return Err(error_code.with(format!(
                 "Incorrect service \"{}\". This endpoint belongs to \"{service}\".",
                 scope.service
             )));
@@ -340,13 +341,13 @@ impl Verifier {
         content: ContentSha256,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        let (malformed, auth_type) = if claim.presigned {
+        let (error_code, auth_type) = if claim.presigned {
             (Code::AuthorizationQueryParametersError, AuthType::Query)
         } else {
             (Code::AuthorizationHeaderMalformed, AuthType::Header)
         };
         let scope = &claim.scope;
-        self.check_scope(scope, claim.timestamp, claim.service, malformed)?;
+        self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
         canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
@@ -445,9 +446,9 @@ fn payload_without_version_4(head: &RequestHead) -> Result<PayloadMode, S3Error>
 }
 
 /// Splits `access-key/day/region/service/aws4_request`; the access key itself may contain slashes.
-fn scope(credential: &str, malformed: Code) -> Result<Scope<'_>, S3Error> {
+fn scope(credential: &str, error_code: Code) -> Result<Scope<'_>, S3Error> {
     split_scope(credential).ok_or_else(|| {
-        malformed.with(
+        error_code.with(
             "The Credential is malformed; expecting \
          \"<YOUR-AKID>/YYYYMMDD/REGION/SERVICE/aws4_request\".",
         )
@@ -472,8 +473,8 @@ fn split_scope(credential: &str) -> Option<Scope<'_>> {
 
 /// Splits at the last slash. memchr is several times faster than `str::rsplit_once`.
 fn split_last(text: &str) -> Option<(&str, &str)> {
-    let at = memchr::memrchr(b'/', text.as_bytes())?;
-    Some((&text[..at], &text[at + 1..]))
+    let slash = memchr::memrchr(b'/', text.as_bytes())?;
+    Some((&text[..slash], &text[slash + 1..]))
 }
 
 /// Encodes 32 bytes as 64 lower-case hexadecimal digits.

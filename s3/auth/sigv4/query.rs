@@ -70,11 +70,11 @@ impl Verifier {
 
 /// Rejects a URL that is not yet valid or has expired.
 fn check_expiry(signed_s: u64, expires: &str, now_s: u64) -> Result<(), S3Error> {
-    let digits = !expires.is_empty() && expires.bytes().all(|b| b.is_ascii_digit());
+    let is_numeric = !expires.is_empty() && expires.bytes().all(|b| b.is_ascii_digit());
     let expires: u64 = match expires.parse() {
         Ok(0) => return Err(malformed("X-Amz-Expires must be at least 1 second")),
-        Ok(seconds) if digits && seconds <= EXPIRES_SECONDS_MAX => seconds,
-        _ if digits => {
+        Ok(seconds) if is_numeric && seconds <= EXPIRES_SECONDS_MAX => seconds,
+        _ if is_numeric => {
             return Err(malformed(
                 "X-Amz-Expires must be less than a week (in seconds)",
             ));

@@ -45,11 +45,11 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let page = ex
         .scan(metadata.list_objects(request.query(bucket, &marker)))
         .await?;
-    let next = page.next.as_deref().map(write_token);
+    let next_token = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
         start_after: start_after.as_deref(),
         token: token.as_deref(),
-        next_token: next.as_deref(),
+        next_token: next_token.as_deref(),
     };
     Ok(Reply::xml(|out| {
         list::objects_v2(

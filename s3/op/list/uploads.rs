@@ -21,7 +21,7 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id_marker = query
         .get("upload-id-marker")?
         .filter(|id| !id.is_empty() && !key_marker.is_empty());
-    let after = match &id_marker {
+    let after_upload = match &id_marker {
         Some(text) => Some(Bytes16::from_hex(text).ok_or_else(|| {
             Code::InvalidArgument
                 .with("Invalid uploadId marker")
@@ -32,7 +32,7 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let page = ex
-        .scan(metadata.list_uploads(request.query(bucket, &key_marker), after))
+        .scan(metadata.list_uploads(request.query(bucket, &key_marker), after_upload))
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
@@ -61,10 +61,10 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket()?;
     let key = ex.key()?;
     let metadata = &ex.service.metadata;
-    let found = ex
+    let parts_page = ex
         .scan(metadata.list_parts(bucket, key, id, marker, max as usize))
         .await?;
-    let Some(page) = found else {
+    let Some(page) = parts_page else {
         return Err(missing_upload(ex).await);
     };
     encryption::check_upload_key_if_needed(&page.upload, customer_key.as_ref())?;

@@ -22,11 +22,14 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::InvalidArgument
             .with("A version-id marker cannot be specified without a key marker."));
     }
-    let after = version_marker.as_deref().map(marker).transpose()?;
+    let after_version = version_marker
+        .as_deref()
+        .map(parse_version_marker)
+        .transpose()?;
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let page = ex
-        .scan(metadata.list_versions(request.query(bucket, &key_marker), after))
+        .scan(metadata.list_versions(request.query(bucket, &key_marker), after_version))
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
@@ -42,7 +45,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }))
 }
 
-fn marker(text: &str) -> S3Result<VersionMarker> {
+fn parse_version_marker(text: &str) -> S3Result<VersionMarker> {
     Ok(match parse_version_id(text)? {
         Selector::Id(id) => VersionMarker::Id(id),
         Selector::Null(_) | Selector::Current(_) => VersionMarker::Null,

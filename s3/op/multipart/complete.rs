@@ -149,8 +149,8 @@ async fn read_document(ex: &mut Exchange<'_, '_>) -> S3Result<Document> {
 }
 
 /// Checks the part list of an upload that was created with a checksum: its numbers have no gaps,
-/// and for a composite checksum each part states its own (AWS, "CompletedPart"; "Checking object
-/// integrity").
+/// and for a composite checksum each part includes its checksum (AWS, "CompletedPart"; "Checking
+/// object integrity").
 fn check_parts(
     parts: &[CompletePart],
     algorithm: ChecksumAlgorithm,
@@ -225,12 +225,12 @@ fn object_size(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
     }
 }
 
-/// The checksum that the client expects the object to have, from a header; a composite one may end
-/// in `-N`.
+/// The checksum that the client expects the object to have, from a header; a composite checksum may
+/// end in `-N`.
 fn object_checksum(
     ex: &Exchange<'_, '_>,
 ) -> S3Result<Option<(hash::Checksum, Option<ChecksumType>)>> {
-    let mut found = None;
+    let mut expected_checksum = None;
     for algorithm in ChecksumAlgorithm::ALL {
         let Some(text) = ex.head.header(checksum::header(algorithm)) else {
             continue;
@@ -242,10 +242,10 @@ fn object_checksum(
         if checksum::is_placeholder(ex.head, &value) {
             continue;
         }
-        if found.is_some() {
+        if expected_checksum.is_some() {
             return Err(checksum::multiple_checksums_error());
         }
-        found = Some((value, kind));
+        expected_checksum = Some((value, kind));
     }
-    Ok(found)
+    Ok(expected_checksum)
 }

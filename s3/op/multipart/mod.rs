@@ -20,7 +20,7 @@ use crate::xml;
 
 /// Handles CreateMultipartUpload.
 pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let requested = checksum::multipart_from_head(ex.head)?;
+    let checksum_spec = checksum::multipart_from_head(ex.head)?;
     let headers = object_headers::stored_headers(ex.head)?;
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
@@ -45,7 +45,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         key: key.clone(),
         created_ms: ex.now_ms,
         headers: Some(headers),
-        checksum: requested,
+        checksum: checksum_spec,
         storage_class,
         lock,
         tags,
@@ -63,7 +63,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     expiry::write_abort_headers(ex, ex.now_ms, &mut lines);
     let encrypts = ex.service.master_key().is_some();
     encryption::write_upload_headers(encrypts, customer_key.as_ref(), &mut lines);
-    if let Some((algorithm, kind)) = requested.and_then(ChecksumSpec::known) {
+    if let Some((algorithm, kind)) = checksum_spec.and_then(ChecksumSpec::known) {
         lines
             .header("x-amz-checksum-algorithm", checksum::name(algorithm))
             .header("x-amz-checksum-type", checksum::type_name(kind));
@@ -132,20 +132,20 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
-    let requested = upload.checksum.and_then(|spec| spec.algorithm());
-    let sent = checksum::DeclaredDigests::from_head(ex.head)?.algorithm();
-    if let Some(requested) = requested
-        && let Some(sent) = sent
-        && requested != sent
+    let upload_algorithm = upload.checksum.and_then(|spec| spec.algorithm());
+    let part_algorithm = checksum::DeclaredDigests::from_head(ex.head)?.algorithm();
+    if let Some(upload_algorithm) = upload_algorithm
+        && let Some(part_algorithm) = part_algorithm
+        && upload_algorithm != part_algorithm
     {
         return Err(Code::InvalidRequest.with(format!(
             "Checksum Type mismatch occurred, expected checksum Type: {}, actual checksum Type: {}",
-            checksum::name(requested).to_lowercase(),
-            checksum::name(sent).to_lowercase()
+            checksum::name(upload_algorithm).to_lowercase(),
+            checksum::name(part_algorithm).to_lowercase()
         )));
     }
     let partition = part_partition(ex, number)?;
-    let algorithm = requested.unwrap_or(checksum::DEFAULT);
+    let algorithm = upload_algorithm.unwrap_or(checksum::DEFAULT);
     let received = receive::receive(ex, partition, algorithm, customer_key.as_ref()).await?;
     let checksum = received.checksum();
     let part = received.put_part(ex, id, number).await?;

@@ -15,7 +15,7 @@ use crate::xml::object::{Attributes, attributes};
 
 /// Handles GetObjectAttributes.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let wanted = Attributes {
+    let selection = Attributes {
         marker: number(ex.head, "x-amz-part-number-marker")?.unwrap_or(0),
         max_parts: number(ex.head, "x-amz-max-parts")?
             .unwrap_or(LIST_KEYS_MAX)
@@ -39,7 +39,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         let (value, _parts) = split_composite(&checksum.text);
         checksum.text.truncate(value.len());
     }
-    let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &wanted, out));
+    let mut reply = Reply::xml(|out| attributes(&version, checksum.as_ref(), &selection, out));
     let mut lines = reply.lines();
     lines.last_modified(version.modified_ms);
     if let Some(id) = &version_id {
@@ -51,7 +51,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// Parses `x-amz-object-attributes`, a list of names that may span several lines.
 fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
     const HEADER: &str = "x-amz-object-attributes";
-    let mut wanted = Attributes::default();
+    let mut selection = Attributes::default();
     let mut is_empty = true;
     for name in head
         .header_all(HEADER)
@@ -59,11 +59,11 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
     {
         match name.trim_ascii() {
             b"" => continue,
-            b"ETag" => wanted.etag = true,
-            b"Checksum" => wanted.checksum = true,
-            b"ObjectParts" => wanted.parts = true,
-            b"StorageClass" => wanted.storage_class = true,
-            b"ObjectSize" => wanted.size = true,
+            b"ETag" => selection.etag = true,
+            b"Checksum" => selection.checksum = true,
+            b"ObjectParts" => selection.parts = true,
+            b"StorageClass" => selection.storage_class = true,
+            b"ObjectSize" => selection.size = true,
             name => return Err(invalid("Invalid attribute name specified.", HEADER, name)),
         }
         is_empty = false;
@@ -74,7 +74,7 @@ fn parse_names(head: &RequestHead) -> S3Result<Attributes> {
              or empty"
         )));
     }
-    Ok(wanted)
+    Ok(selection)
 }
 
 /// Parses a header that contains a number of parts or a part number.

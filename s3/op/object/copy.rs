@@ -65,13 +65,13 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         ));
     }
     let is_versioned = bucket.versioning() == Versioning::Enabled;
-    let reserved = if is_versioned {
+    let reserved_id = if is_versioned {
         Some(reserve_version_id(ex).await?)
     } else {
         None
     };
-    let early = early_headers(ex, reserved, customer_key.as_ref());
-    let source = Source::open(ex, &source_name, &early, whole_source).await?;
+    let early_lines = early_headers(ex, reserved_id, customer_key.as_ref());
+    let source = Source::open(ex, &source_name, &early_lines, whole_source).await?;
     let source_id = source.id.clone();
     let headers = match directive {
         MetadataDirective::Copy => source.version.headers.clone(),
@@ -79,26 +79,26 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    // A copy keeps the algorithm of its source. The value is computed again, since a composite one
-    // does not apply to a single blob.
+    // A copy keeps the algorithm of its source. The value is computed again, since a composite
+    // checksum does not apply to a single blob.
     let stored = source.version.checksum.as_ref();
     let algorithm = requested
         .or_else(|| stored?.spec().algorithm())
         .unwrap_or(checksum::DEFAULT);
-    let copied = source
+    let new_blob = source
         .copy(ex, ex.partition()?, algorithm, customer_key.as_ref())
         .await?;
     let mut version_id = ex.service.new_id(ex.now_ms).into();
-    match reserved {
-        Some(reserved) if ex.early_reply.has_begun() => {
-            version_id = reserved;
+    match reserved_id {
+        Some(reserved_id) if ex.early_reply.has_begun() => {
+            version_id = reserved_id;
             precondition.get_or_insert_default().keeps_version_id = true;
         }
         // The state machine decides the id, so the reply waits for the commit.
         Some(_) => ex.early_reply.forbid(),
         None => {}
     }
-    let new = NewObject {
+    let new_object = NewObject {
         version_id,
         headers,
         storage_class,
@@ -107,7 +107,7 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         grants,
         precondition,
     };
-    let version = copied.put_version(ex, new).await?;
+    let version = new_blob.put_version(ex, new_object).await?;
     let checksum = headers::checksum_of(&version);
     let mut reply = Reply::xml(|out| {
         xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
@@ -163,11 +163,11 @@ async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let newest = newest.map_or(0, |newest| {
         u128::from_be_bytes(newest.version_id.to_bytes())
     });
-    let fresh = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
-    let behind_ms = (newest >> RANDOM_BITS).saturating_sub(fresh >> RANDOM_BITS);
+    let new_id = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
+    let behind_ms = (newest >> RANDOM_BITS).saturating_sub(new_id >> RANDOM_BITS);
     let ahead_ms = behind_ms + u128::from(RESERVED_AHEAD_MS);
-    let reserved = fresh.saturating_add(ahead_ms << RANDOM_BITS);
-    Ok(reserved.to_be_bytes().into())
+    let reserved_id = new_id.saturating_add(ahead_ms << RANDOM_BITS);
+    Ok(reserved_id.to_be_bytes().into())
 }
 
 /// The header lines that describe the target, for a reply that begins before the copy ends.
@@ -204,8 +204,8 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let upload = upload(ex, id).await?;
     encryption::check_upload_key(upload.customer_key, customer_key.as_ref())?;
-    let early = early_headers(ex, None, customer_key.as_ref());
-    let source = Source::open(ex, &source_name, &early, |version| {
+    let early_lines = early_headers(ex, None, customer_key.as_ref());
+    let source = Source::open(ex, &source_name, &early_lines, |version| {
         part_of_source(version, range)
     })
     .await?;
@@ -215,12 +215,12 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .and_then(|spec| spec.algorithm())
         .unwrap_or(checksum::DEFAULT);
     let partition = part_partition(ex, number)?;
-    let copied = source
+    let new_blob = source
         .copy(ex, partition, algorithm, customer_key.as_ref())
         .await?;
     // As at AWS, the reply has a checksum only if the upload has asked for one.
-    let checksum = upload.checksum.and(copied.checksum());
-    let part = copied.put_part(ex, id, number).await?;
+    let checksum = upload.checksum.and(new_blob.checksum());
+    let part = new_blob.put_part(ex, id, number).await?;
     let mut reply = Reply::xml(|out| {
         xml::multipart::part_copied(&part.md5.to_hex(), part.modified_ms, checksum.as_ref(), out);
     });
@@ -242,15 +242,15 @@ struct Source {
     _permit: (FairPermit, Permit),
 }
 
-/// Waits for a permit to copy `size` bytes. Keys take turns, so the long copies of one do not keep
-/// the others waiting.
+/// Waits for a permit to copy `size` bytes. Access keys take turns, so one key's long copies do not
+/// block other keys.
 async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(FairPermit, Permit)> {
     let is_small = size <= SMALL_BLOB_BYTES as u64;
-    let both = async {
-        let place = service.admission.admit_copy(share, is_small).await?;
-        Some((place, service.shard_store.copy_permit(size).await))
+    let acquire_permits = async {
+        let share_permit = service.admission.admit_copy(share, is_small).await?;
+        Some((share_permit, service.shard_store.copy_permit(size).await))
     };
-    match engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, both).await {
+    match engine::io::timeout(limits::COPY_QUEUE_TIMEOUT, acquire_permits).await {
         Ok(Some(permits)) => Ok(permits),
         Ok(None) | Err(_) => Err(Code::SlowDown.with("Too many copies are in progress.")),
     }
@@ -258,30 +258,30 @@ async fn copy_permit(service: &Service, share: Share, size: u64) -> S3Result<(Fa
 
 impl Source {
     /// Resolves the version that `name` refers to, checks the conditions on it, and opens the part
-    /// of it that `range` selects. From then on the reply may begin, with the header lines `early`
-    /// and the version id of the source.
+    /// of it that `range` selects. From then on the reply may begin, with the header lines
+    /// `early_lines` and the version id of the source.
     async fn open(
         ex: &mut Exchange<'_, '_>,
         name: &CopySource,
-        early: &[u8],
+        early_lines: &[u8],
         range: impl Fn(&VersionRecord) -> S3Result<Range<u64>>,
     ) -> S3Result<Source> {
         let key = ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?;
         let mut reclaimed = Reclaimed::default();
         // The permit from an earlier round, and whether it is for a small copy.
-        let mut acquired = None;
+        let mut held_permit = None;
         // The version that an early reply has already named.
-        let mut chosen = None;
+        let mut announced_version = None;
         loop {
             // Resolve first, so that an invalid or missing source fails without waiting for a
             // permit. After a wait, the key may resolve to another version.
-            let version = match chosen.take() {
+            let version = match announced_version.take() {
                 Some(version) => version,
                 None => find_source(ex, name, key.as_ref()).await?,
             };
             let range = range(&version)?;
             let id = headers::reported_version_id(ex, name.bucket.as_str(), &version).await?;
-            let mut lines = early.to_vec();
+            let mut lines = early_lines.to_vec();
             write_source_id(&mut ResponseHead::lines(&mut lines), id.as_deref());
             if !ex.early_reply.allow(lines) {
                 return Err(
@@ -291,13 +291,16 @@ impl Source {
             let size = range.end - range.start;
             // Small and large copies have separate permits, and the size may have changed during
             // the wait.
-            let small = size <= SMALL_BLOB_BYTES as u64;
-            let Some((_, permit)) = acquired.take().filter(|(for_small, _)| *for_small == small)
+            let is_small = size <= SMALL_BLOB_BYTES as u64;
+            let Some((_, permit)) = held_permit
+                .take()
+                .filter(|(for_small, _)| *for_small == is_small)
             else {
                 let permit = pin!(copy_permit(ex.service, ex.share(), size));
-                acquired = Some((small, ex.with_keepalive(permit).await?));
+                held_permit = Some((is_small, ex.with_keepalive(permit).await?));
                 // An early reply has already sent the source's version id, so keep that version.
-                chosen = (ex.early_reply.has_begun() && !version.null_version).then_some(version);
+                announced_version =
+                    (ex.early_reply.has_begun() && !version.null_version).then_some(version);
                 continue;
             };
             let opened = ObjectStream::open(

@@ -23,8 +23,8 @@ use crate::service::audit::ListedDelete;
 use crate::xml::object::{Deleted, deleted};
 use crate::xml::request::{self, DeleteObject};
 
-/// The maximum length of a version id or an ETag in a DeleteObjects request, in bytes. No real one
-/// is longer.
+/// The maximum length of a version id or an ETag in a DeleteObjects request, in bytes. Valid ids
+/// and ETags are never longer.
 const LISTED_ID_BYTES_MAX: usize = 64;
 
 /// Handles DeleteObject.
@@ -77,8 +77,8 @@ fn conditional_delete_of_version() -> S3Error {
     Code::NotImplemented.with("Conditional deletes of a version by its id are not implemented.")
 }
 
-/// Whether the request asks to bypass retentions in governance mode. Only buckets with Object Lock
-/// have them.
+/// Whether the request asks to bypass retentions in governance mode. Fails if it asks to and the
+/// bucket has no Object Lock.
 async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     let bypasses = asks_to_bypass(ex.head);
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
@@ -114,14 +114,14 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::MaxMessageLengthExceeded
             .with("The result would be too long: list fewer objects."));
     }
-    // A short reply takes hardly any memory, so it need not queue behind long ones that nobody
-    // reads.
+    // A short reply takes hardly any memory, so it need not queue behind long replies whose clients
+    // have stopped reading.
     let mut share = None;
     if reply_bytes > UNCHARGED_REPLY_BYTES {
         let admission = &ex.service.admission;
         share = Some(admission.admit_reply(ex.share(), reply_bytes).await?);
     }
-    let reserved = Reply::reserve(ex.holder, reply_bytes).await?;
+    let reply_memory = Reply::reserve(ex.holder, reply_bytes).await?;
     let results = delete_all(ex, &request.objects, bypasses_governance).await?;
     let entries = request
         .objects
@@ -140,9 +140,9 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             },
         });
     let mut reply = Reply::xml(|out| deleted(request.quiet, entries, out));
-    reply.reserved = Some(reserved);
+    reply.reserved = Some(reply_memory);
     reply.share = share;
-    let listed = request
+    let audit_entries = request
         .objects
         .into_iter()
         .zip(results)
@@ -151,7 +151,7 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             error: result.as_ref().err().map(S3Error::code),
             version_id: object.version_id.or(result.unwrap_or_default()),
         });
-    ex.access.audit.get_mut().listed = listed.collect();
+    ex.access.audit.get_mut().listed = audit_entries.collect();
     Ok(reply)
 }
 
@@ -161,14 +161,14 @@ fn result_bytes(object: &DeleteObject) -> usize {
     let version_id = object.version_id.as_deref().unwrap_or_default();
     // The longest entity, `&quot;`, has six bytes.
     let echoed = object.key.bytes().chain(version_id.bytes());
-    let escaped: usize = echoed
+    let escaped_bytes: usize = echoed
         .map(|byte| if b"&<>\"\r".contains(&byte) { 6 } else { 1 })
         .sum();
-    MARKUP_BYTES + escaped
+    MARKUP_BYTES + escaped_bytes
 }
 
 /// Treats an empty version id as none if the bucket was never versioned, where it can only mean the
-/// one version of its key. minio-js sends one for each object of a listing.
+/// one version of its key. minio-js sends an empty id for each object of a listing.
 async fn drop_empty_version_ids(
     ex: &Exchange<'_, '_>,
     objects: &mut [DeleteObject],
@@ -185,7 +185,7 @@ async fn drop_empty_version_ids(
 }
 
 /// Deletes the objects of a DeleteObjects request. If permissions change before a delete takes
-/// effect, it is authorised and proposed again.
+/// effect, that delete is authorised and proposed again.
 async fn delete_all(
     ex: &mut Exchange<'_, '_>,
     objects: &[DeleteObject],
@@ -231,7 +231,7 @@ async fn delete_remaining(
             continue;
         }
         let permit = ex.wait_for_commit(pin!(permits.acquire(1))).await;
-        match listed_command(ex, object, bypasses_governance, &cache) {
+        match command_for_entry(ex, object, bypasses_governance, &cache) {
             Ok(command) => {
                 let service = ex.service.clone();
                 let share = ex.share();
@@ -275,7 +275,7 @@ async fn delete_remaining(
 }
 
 /// Authorises the delete of one object of a DeleteObjects request.
-fn authorise_listed(
+fn authorise_entry(
     ex: &Exchange<'_, '_>,
     object: &DeleteObject,
     bypasses_governance: bool,
@@ -316,7 +316,7 @@ fn authorise_listed(
 
 /// Validates and authorises the delete of one object of a DeleteObjects request, and returns its
 /// command.
-fn listed_command(
+fn command_for_entry(
     ex: &Exchange<'_, '_>,
     object: &DeleteObject,
     bypasses_governance: bool,
@@ -331,7 +331,7 @@ fn listed_command(
             "A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes."
         )));
     }
-    authorise_listed(ex, object, bypasses_governance, cache)?;
+    authorise_entry(ex, object, bypasses_governance, cache)?;
     if object.size.is_some() || object.modified_s.is_some() {
         return Err(
             Code::NotImplemented.with("Deletes conditional on size or time are not implemented.")
@@ -342,7 +342,7 @@ fn listed_command(
     }
     let selector = match object.version_id.as_deref() {
         None => Selector::Current(true),
-        // The client may have meant an older version. The code is that of AWS.
+        // The client may have meant an older version. AWS returns the same error code.
         Some("") => {
             return Err(Code::NoSuchVersion
                 .with("The VersionId is empty: give an id, or omit the element."));

@@ -30,14 +30,14 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut reclaimed = Reclaimed::default();
     // The version may be reclaimed between the lookup and the read. The key is then resolved again.
     loop {
-        let found = find(ex, &read.version, Lookup::RecordAndLocation).await?;
-        let selection = read.select(&found)?;
-        let mut reply = read.reply_head(ex, &found, &selection);
+        let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
+        let selection = read.select(&object)?;
+        let mut reply = read.reply_head(ex, &object, &selection);
         if selection.length == 0 {
             return Ok(reply);
         }
         let range = selection.offset..selection.offset + selection.length;
-        if let Some(payload) = cached_payload(&ex.service.shard_store, &found.version) {
+        if let Some(payload) = cached_payload(&ex.service.shard_store, &object.version) {
             reply.body = ReplyBody::Memory(payload, selection.offset as usize..range.end as usize);
             return Ok(reply);
         }
@@ -45,8 +45,8 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             BlobAccess::new(ex.service, read.customer_key.as_ref()),
             ex.holder,
             &mut reclaimed,
-            found.version,
-            found.located,
+            object.version,
+            object.located,
             range,
         );
         if let Some(mut stream) = opened.await? {
@@ -70,9 +70,9 @@ fn cached_payload(shard_store: &ByteStore, version: &VersionRecord) -> Option<Rc
 /// Handles HeadObject: like GetObject, but without the body.
 pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
-    let found = find(ex, &read.version, Lookup::Record).await?;
-    let selection = read.select(&found)?;
-    let mut reply = read.reply_head(ex, &found, &selection);
+    let object = find(ex, &read.version, Lookup::Record).await?;
+    let selection = read.select(&object)?;
+    let mut reply = read.reply_head(ex, &object, &selection);
     reply.body = ReplyBody::LengthOnly(selection.length);
     Ok(reply)
 }
@@ -137,14 +137,14 @@ impl<'h> ReadRequest<'h> {
     }
 
     /// Checks the client's key and the conditions, then selects the requested bytes.
-    fn select(&self, found: &FoundObject) -> S3Result<Selection> {
-        let version = &*found.version;
+    fn select(&self, object: &FoundObject) -> S3Result<Selection> {
+        let version = &*object.version;
         encryption::check_customer_key(version, self.customer_key.as_ref())?;
         if self.conditions != Conditions::default() {
             self.conditions
                 .check_read(&version.etag(), version.modified_ms)
                 .map_err(|error| match error.code() {
-                    Code::NotModified => self.not_modified(error, found),
+                    Code::NotModified => self.not_modified(error, object),
                     _ => error,
                 })?;
         }
@@ -172,20 +172,20 @@ impl<'h> ReadRequest<'h> {
 
     /// Adds to a 304 the headers of the corresponding 200 that caches use (RFC 9110, 15.4.5). Vary
     /// is omitted: no reply depends on headers that caches would have to compare.
-    fn not_modified(&self, error: S3Error, found: &FoundObject) -> S3Error {
-        let version = &found.version;
+    fn not_modified(&self, error: S3Error, object: &FoundObject) -> S3Error {
+        let version = &object.version;
         let mut error = error
             .header("ETag", format!("\"{}\"", version.etag()))
             .header(
                 "Last-Modified",
                 http_date_string(version.modified_ms / 1000),
             );
-        if let Some(id) = &found.version_id {
+        if let Some(id) = &object.version_id {
             error = error.header("x-amz-version-id", id);
         }
-        let none = ObjectHeaders::default();
-        let stored = version.headers.as_ref().unwrap_or(&none);
-        for (name, value) in object_headers::system_headers(stored, &self.overrides) {
+        let no_headers = ObjectHeaders::default();
+        let stored_headers = version.headers.as_ref().unwrap_or(&no_headers);
+        for (name, value) in object_headers::system_headers(stored_headers, &self.overrides) {
             if matches!(name, "Cache-Control" | "Expires") {
                 error = error.header(name, value);
             }
@@ -197,10 +197,10 @@ impl<'h> ReadRequest<'h> {
     fn reply_head(
         &self,
         ex: &Exchange<'_, '_>,
-        found: &FoundObject,
+        object: &FoundObject,
         selection: &Selection,
     ) -> Reply {
-        let version = &*found.version;
+        let version = &*object.version;
         // A 206 must state its range, and an empty range cannot be expressed.
         let partial = selection.partial && selection.length > 0;
         let mut reply = Reply::empty(if partial { 206 } else { 200 });
@@ -216,15 +216,15 @@ impl<'h> ReadRequest<'h> {
                 format!("bytes {}-{last}/{}", selection.offset, version.size),
             );
         }
-        if let Some(id) = &found.version_id {
+        if let Some(id) = &object.version_id {
             lines.header("x-amz-version-id", id);
         }
         if selection.part.is_some() {
             lines.number("x-amz-mp-parts-count", u64::from(version.part_count));
         }
-        let none = ObjectHeaders::default();
-        let stored = version.headers.as_ref().unwrap_or(&none);
-        object_headers::write_headers(stored, &self.overrides, &mut lines);
+        let no_headers = ObjectHeaders::default();
+        let stored_headers = version.headers.as_ref().unwrap_or(&no_headers);
+        object_headers::write_headers(stored_headers, &self.overrides, &mut lines);
         if let Some(class) = &version.storage_class {
             lines.header("x-amz-storage-class", class);
         }
@@ -301,11 +301,11 @@ fn write_checksum(
     if !enabled {
         return;
     }
-    let Some(whole) = headers::checksum_of(version) else {
+    let Some(object_checksum) = headers::checksum_of(version) else {
         return;
     };
     // As at AWS, the parts of an object with a full-object checksum have none of their own.
-    let part = match whole.kind {
+    let part = match object_checksum.kind {
         ChecksumType::Composite => selection
             .part
             .and_then(|number| version.blobs.iter().find(|blob| blob.part_number == number))
@@ -315,11 +315,14 @@ fn write_checksum(
     let text = match part {
         Some(value) if value.is_empty() => return,
         Some(value) => checksum::base64_encode(value),
-        // The checksum of the whole does not apply to a range.
+        // The checksum of the whole object does not apply to a range.
         None if selection.partial && selection.length != version.size => return,
-        None => whole.text,
+        None => object_checksum.text,
     };
     lines
-        .header(checksum::header(whole.algorithm), text)
-        .header("x-amz-checksum-type", checksum::type_name(whole.kind));
+        .header(checksum::header(object_checksum.algorithm), text)
+        .header(
+            "x-amz-checksum-type",
+            checksum::type_name(object_checksum.kind),
+        );
 }

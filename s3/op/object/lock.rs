@@ -13,11 +13,11 @@ use crate::xml::object_lock as xml;
 
 /// The lock of the object that the request names.
 async fn lock(ex: &Exchange<'_, '_>) -> S3Result<ObjectLock> {
-    let found = existing_object(ex).await?;
+    let object = existing_object(ex).await?;
     if ex.bucket_record().await?.object_lock.is_none() {
         return Err(not_enabled());
     }
-    Ok(found.version.lock.unwrap_or_default())
+    Ok(object.version.lock.unwrap_or_default())
 }
 
 /// Handles GetObjectRetention.
@@ -46,16 +46,17 @@ pub(crate) async fn put_retention(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> 
 
 /// Handles GetObjectLegalHold.
 pub(crate) async fn get_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let on = lock(ex)
+    let has_hold = lock(ex)
         .await?
         .legal_hold
         .ok_or(Code::NoSuchObjectLockConfiguration)?;
-    Ok(Reply::xml(|out| xml::write_legal_hold(on, out)))
+    Ok(Reply::xml(|out| xml::write_legal_hold(has_hold, out)))
 }
 
 /// Handles PutObjectLegalHold.
 pub(crate) async fn put_legal_hold(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
-    let on = xml::parse_legal_hold(&document).await?;
-    ex.change_version(VersionChange::LegalHold(on), 200).await
+    let has_hold = xml::parse_legal_hold(&document).await?;
+    ex.change_version(VersionChange::LegalHold(has_hold), 200)
+        .await
 }

@@ -76,7 +76,7 @@ impl Buffer {
         })
     }
 
-    fn unused(&self) -> &[u8] {
+    fn buffered(&self) -> &[u8] {
         &self.bytes[..self.filled]
     }
 
@@ -118,7 +118,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut form = Form::new(ex.head.header_str("content-type").unwrap_or_default())?;
     let mut buffer = Buffer::new(ex).await?;
     loop {
-        if let Some(start) = form.parse_fields(buffer.unused())? {
+        if let Some(start) = form.parse_fields(buffer.buffered())? {
             buffer.consume(start);
             break;
         }
@@ -129,14 +129,14 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     form.expand_filename()?;
     ex.route.key = Some(ObjectKey::parse(form::required(&form.fields, "key")?)?);
     // The policy's conditions must see the request's bucket, whatever the form says.
-    let named = form
+    let form_bucket = form
         .fields
         .insert("bucket".to_owned(), ex.bucket()?.to_owned());
-    let claimed = match form.fields.get("x-amz-credential") {
+    let claimed_access_key = match form.fields.get("x-amz-credential") {
         Some(credential) => audit::access_key_of(credential),
         None => form.fields.get("awsaccesskeyid").map(String::as_str),
     };
-    ex.access.audit.get_mut().form_access_key = claimed.map(str::to_owned);
+    ex.access.audit.get_mut().form_access_key = claimed_access_key.map(str::to_owned);
     let verified = ex
         .service
         .authenticate(ex.access.client, |verifier| {
@@ -152,7 +152,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if let Some(policy) = &policy {
         policy.check(&form.fields, engine::io::unix_ms())?;
     }
-    if named.is_some_and(|named| Some(&named) != form.fields.get("bucket")) {
+    if form_bucket.is_some_and(|form_bucket| Some(&form_bucket) != form.fields.get("bucket")) {
         return Err(Code::AccessDenied
             .with("The form's bucket field does not match the bucket of the request."));
     }
@@ -171,21 +171,21 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         turns: ex.turns,
     };
     let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
-    let (version, stored) = admitted
+    let (version, put_reply) = admitted
         .run(
             ex.holder,
             Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
         )
         .await?;
-    respond(ex, &form.fields, &version, &stored)
+    respond(ex, &form.fields, &version, &put_reply)
 }
 
-/// Builds the head of the PutObject that the fields describe. Of the real headers it keeps only
-/// those that describe the client.
-async fn equivalent_head(real: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
+/// Builds the head of the PutObject that the fields describe. From the POST request, only the
+/// headers that describe the client are kept.
+async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
     let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
     for name in ["referer", "user-agent", "x-forwarded-proto"] {
-        for value in real.header_all(name) {
+        for value in post_head.header_all(name) {
             push_header(name, value, &mut text)?;
         }
     }
@@ -250,7 +250,7 @@ async fn store(
     sizes: RangeInclusive<u64>,
 ) -> S3Result<(std::sync::Arc<VersionRecord>, Reply)> {
     check_head(ex, Operation::PutObject).await?;
-    let (new, customer_key) = put::describe(ex).await?;
+    let (new_object, customer_key) = put::describe(ex).await?;
     let declared = DeclaredDigests::from_head(ex.head)?;
     let plan = Plan {
         md5: true,
@@ -259,13 +259,13 @@ async fn store(
     };
     let (mut writer, key) =
         receive::new_writer(ex, ex.partition()?, None, plan, customer_key.as_ref())?;
-    let largest = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
+    let max_size = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
     loop {
-        let (length, is_last) = form.file_content(buffer.unused());
-        if writer.received() + length as u64 > largest {
-            return Err(Code::EntityTooLarge.field("MaxSizeAllowed", largest.to_string()));
+        let (length, is_last) = form.file_content(buffer.buffered());
+        if writer.received() + length as u64 > max_size {
+            return Err(Code::EntityTooLarge.field("MaxSizeAllowed", max_size.to_string()));
         }
-        let mut content = &buffer.unused()[..length];
+        let mut content = &buffer.buffered()[..length];
         while !content.is_empty() {
             let space = writer.space().await?;
             let count = space.len().min(content.len());
@@ -283,7 +283,7 @@ async fn store(
     }
     // Read what follows the file.
     while buffer.fill(ex, Some(&mut writer)).await? {}
-    form.check_end(buffer.unused())?;
+    form.check_end(buffer.buffered())?;
     drop(buffer);
     if writer.received() < *sizes.start() {
         return Err(Code::EntityTooSmall
@@ -293,7 +293,7 @@ async fn store(
     let mut received = Received::finish(writer, key).await?;
     received.hide_md5(ex, customer_key.as_ref())?;
     let received = received.verify(ex, &declared).await?;
-    put::commit(ex, received, new, customer_key.as_ref()).await
+    put::commit(ex, received, new_object, customer_key.as_ref()).await
 }
 
 /// Builds the reply that the form asks for: a redirect, a document, or none.
@@ -301,7 +301,7 @@ fn respond(
     ex: &Exchange<'_, '_>,
     fields: &Fields,
     version: &VersionRecord,
-    stored: &Reply,
+    put_reply: &Reply,
 ) -> S3Result<Reply> {
     let bucket = ex.bucket()?;
     let key = ex.key()?;
@@ -337,7 +337,7 @@ fn respond(
     };
     reply
         .lines()
-        .raw(&stored.headers)
+        .raw(&put_reply.headers)
         .header("Location", location);
     Ok(reply)
 }

@@ -16,7 +16,7 @@ const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 
 /// Handles PutObject.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let (new, customer_key) = describe(ex).await?;
+    let (new_object, customer_key) = describe(ex).await?;
     if let Some(size) = ex.body.declared_length()
         && size >= EARLY_QUOTA_BYTES
     {
@@ -25,7 +25,7 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let partition = ex.partition()?;
     let received =
         receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
-    let (_version, reply) = commit(ex, received, new, customer_key.as_ref()).await?;
+    let (_version, reply) = commit(ex, received, new_object, customer_key.as_ref()).await?;
     Ok(reply)
 }
 
@@ -39,7 +39,7 @@ pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
     ex.bucket_for_write().await?;
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    let new = NewObject {
+    let new_object = NewObject {
         version_id: Bytes16::default(),
         headers,
         storage_class,
@@ -48,10 +48,10 @@ pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
         grants,
         precondition,
     };
-    Ok((new, customer_key))
+    Ok((new_object, customer_key))
 }
 
-/// Refuses a body that certainly exceeds the quota. Apply checks again and decides.
+/// Refuses a body that certainly exceeds the quota. The state machine makes the final check.
 async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
     let usage = ex.service.metadata.usage(ex.bucket()?).await?;
     if usage.allows(0, size) {
@@ -59,12 +59,12 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
     }
     // The bytes that the write may free. With suspended versioning they are not looked up, so the
     // write passes.
-    let replaced = match ex.bucket_record().await?.versioning() {
+    let freed_bytes = match ex.bucket_record().await?.versioning() {
         Versioning::Enabled => 0,
         Versioning::Unversioned => ex.current_object().await?.map_or(0, |current| current.size),
         Versioning::Suspended => size,
     };
-    if usage.allows(0, size.saturating_sub(replaced)) {
+    if usage.allows(0, size.saturating_sub(freed_bytes)) {
         Ok(())
     } else {
         Err(Code::QuotaExceeded.into())
@@ -75,13 +75,19 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
 pub(crate) async fn commit(
     ex: &mut Exchange<'_, '_>,
     received: Received,
-    new: NewObject,
+    new_object: NewObject,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<(Arc<VersionRecord>, Reply)> {
     let checksum = received.checksum();
     let version_id = ex.service.new_id(ex.now_ms).into();
     let version = received
-        .put_version(ex, NewObject { version_id, ..new })
+        .put_version(
+            ex,
+            NewObject {
+                version_id,
+                ..new_object
+            },
+        )
         .await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
