@@ -92,7 +92,7 @@ pub fn verify(
         route::selecting_parameters().filter(|name| !SIGNED_PARAMETERS.contains(name));
     if let Some(name) = unsigned.find(|name| query.has(name)) {
         return Err(Code::AccessDenied.with(format!(
-            "Version 2 does not sign the parameter {name}: use a version 4 URL."
+            "Signature Version 2 does not sign the parameter {name}: use a version 4 URL."
         )));
     }
     let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;

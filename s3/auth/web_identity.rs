@@ -114,7 +114,7 @@ impl fmt::Display for KeySetError {
             KeySetError::Malformed(error) => write!(f, "it is not a JSON Web Key Set: {error}"),
             KeySetError::KeyCount(count) => write!(
                 f,
-                "it has {count} public signature keys, and must have 1 to {KEYS_MAX}"
+                "it has {count} public signature keys, but must have 1 to {KEYS_MAX}"
             ),
         }
     }
@@ -188,7 +188,9 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
     validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
     validation.set_issuer(&[&trust.issuer]);
     validation.set_audience(&[&trust.audience]);
-    let mut claims = Err(invalid("the issuer has published no key with its id"));
+    let mut claims = Err(invalid(
+        "its key id (kid) matches none of the issuer's known keys",
+    ));
     for (jwk, key) in public_keys(&trust.jwks).map_err(invalid)? {
         if claims.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
             claims = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(invalid);
@@ -200,7 +202,7 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String>
         return Err(Code::ExpiredTokenException.into());
     }
     if nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
-        return Err(invalid("its nbf is in the future"));
+        return Err(invalid("its not-before time (nbf) is in the future"));
     }
     let mut patterns = trust.subjects.iter();
     let is_accepted = (1..=SUBJECT_BYTES_MAX).contains(&sub.len())

@@ -426,14 +426,16 @@ impl From<S3Error> for Unreadable {
 impl From<Unreadable> for S3Error {
     fn from(unreadable: Unreadable) -> S3Error {
         match unreadable {
-            Unreadable::NotStored => Code::InternalError.with("The object's bytes are not stored."),
+            Unreadable::NotStored => {
+                Code::InternalError.with("The object's data cannot be found in storage.")
+            }
             Unreadable::Failed(error) => error,
         }
     }
 }
 
 fn record_mismatch() -> S3Error {
-    Code::InternalError.with("The object's record and its bytes do not match.")
+    Code::InternalError.with("The object's stored data does not match its metadata.")
 }
 
 /// Converts a blob record to the byte store's reference type.

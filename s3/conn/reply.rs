@@ -216,7 +216,9 @@ fn charge_memory(holder: &Rc<BudgetHolder>, bytes: usize) -> Result<Option<Budge
     }
     match holder.try_acquire(class_of(bytes), bytes) {
         Some(permit) => Ok(Some(permit)),
-        None => Err(Code::SlowDown.with("The memory for responses is in use.")),
+        None => {
+            Err(Code::SlowDown.with("The server has no free memory for the response. Try again."))
+        }
     }
 }
 

@@ -108,7 +108,9 @@ impl ChunkedDecoder {
                 size => Expecting::Data(size),
             },
             Expecting::DataEnd if text.is_empty() => Expecting::Size,
-            Expecting::DataEnd => return Err(malformed("a chunk is longer than its size")),
+            Expecting::DataEnd => {
+                return Err(malformed("a chunk is longer than its declared size"));
+            }
             _ if text.is_empty() => Expecting::Done,
             state => state,
         };

@@ -97,10 +97,14 @@ impl ResourceKind {
 
     fn advice(self) -> String {
         match self {
-            ResourceKind::Service => "it needs the resource *, in the policy of a key".to_owned(),
+            ResourceKind::Service => {
+                "it needs the resource * and works only in an access key's policy".to_owned()
+            }
             ResourceKind::Bucket => format!("it needs a bucket, such as {S3_ARN}BUCKET"),
             ResourceKind::Object => format!("it needs objects, such as {S3_ARN}BUCKET/*"),
-            ResourceKind::Role => "it needs a role, in the policy of a key".to_owned(),
+            ResourceKind::Role => {
+                "it needs a role ARN and works only in an access key's policy".to_owned()
+            }
         }
     }
 }
@@ -149,7 +153,7 @@ fn check_statement(
     let mut listed_resources = resources.iter().flatten();
     if let Some(resource) = listed_resources.find(|resource| names_an_impossible_bucket(resource)) {
         return Err(PolicyError::new(format!(
-            "the resource \"{resource}\" can match no bucket: a bucket's name has only \
+            "the resource \"{resource}\" can match no bucket, because bucket names contain only \
              lower-case letters, digits, dots and hyphens"
         )));
     }
@@ -240,8 +244,8 @@ fn check_conditions(
         deniable = deniable & actions_with_key;
         if deniable.is_empty() {
             return Err(PolicyError::new(format!(
-                "the condition key \"{name}\" applies to no action that the statement's \
-                 resources and other conditions apply to"
+                "the condition key \"{name}\" applies only to actions that the statement's \
+                 resources or other conditions exclude"
             )));
         }
         // The set shrinks only a few times, so the patterns are not searched for each condition.

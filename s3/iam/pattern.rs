@@ -94,7 +94,7 @@ impl Pattern {
         while let Some(first) = text.chars().next() {
             if has_variables && let Some(rest) = text.strip_prefix("${") {
                 let (name, rest) = rest.split_once('}').ok_or_else(|| {
-                    PolicyError::new(format!("the variable in \"{text}\" has no end"))
+                    PolicyError::new(format!("the variable in \"{text}\" has no closing brace"))
                 })?;
                 match name {
                     "*" | "?" | "$" => pattern.push_text(name),

@@ -149,8 +149,8 @@ impl Policy {
         }
         if parsed.iter().map(Statement::cost).sum::<usize>() > COST_MAX {
             return Err(PolicyError::new(format!(
-                "its patterns have over {COST_MAX} parts after a wildcard: use prefixes, which \
-                 end with *"
+                "the patterns are too complex (over {COST_MAX} parts after a wildcard): use * \
+                 only at the end of a pattern"
             )));
         }
         Ok(Policy { statements: parsed })
@@ -163,8 +163,8 @@ impl Policy {
             Err(why) => {
                 tracing::error!(
                     %holder,
-                    "cannot parse a stored policy, which therefore denies everything: {why}; \
-                     replace it"
+                    "cannot parse a stored policy, so it denies everything until you replace it: \
+                     {why}"
                 );
                 Policy {
                     statements: vec![Statement::deny_all()],
@@ -227,7 +227,7 @@ impl Policy {
 fn parse_json(text: &str) -> Result<Json, PolicyError> {
     if text.len() > POLICY_BYTES_MAX {
         return Err(PolicyError::new(format!(
-            "the policy has {} bytes, and the limit is {POLICY_BYTES_MAX}",
+            "the policy has {} bytes, but the limit is {POLICY_BYTES_MAX}",
             text.len()
         )));
     }
@@ -260,7 +260,7 @@ fn take_negatable<'a>(
         (Some(value), None) => Ok((value, false)),
         (None, Some(value)) => Ok((value, true)),
         _ => Err(PolicyError::new(format!(
-            "it needs either {name} or Not{name}"
+            "it needs either {name} or Not{name}, but not both"
         ))),
     }
 }
@@ -312,8 +312,8 @@ impl Statement {
             .any(|condition| matches!(condition.key, Key::ExistingTag(_)));
         if tests_existing_tags && !actions.iter().any(Action::sees_object_tags) {
             return Err(PolicyError::new(
-                "s3:ExistingObjectTag applies to none of its actions: writes and deletes do \
-                 not have it",
+                "s3:ExistingObjectTag applies to none of the statement's actions (it is not \
+                 available when an object is written or deleted)",
             ));
         }
         refuse_unknown_members(&members)?;
@@ -444,12 +444,12 @@ fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {
             Ok(())
         }
         (Holder::Bucket(policy_bucket), _) => Err(PolicyError::new(format!(
-            "the resource \"{text}\" is not in this bucket, {S3_ARN}{policy_bucket}"
+            "the resource \"{text}\" is not in this bucket ({S3_ARN}{policy_bucket})"
         ))),
         (Holder::Key, Some(bucket)) if !bucket.is_empty() => Ok(()),
         (Holder::Key, _) if text.starts_with(&format!("arn:aws:iam::{ACCOUNT_ID}:role/")) => Ok(()),
         (Holder::Key, _) => Err(PolicyError::new(format!(
-            "the resource \"{text}\" is none of *, {S3_ARN}BUCKET[/KEY] and \
+            "the resource \"{text}\" must be *, {S3_ARN}BUCKET[/KEY] or \
              arn:aws:iam::{ACCOUNT_ID}:role/NAME"
         ))),
     }

@@ -88,7 +88,7 @@ fn an_element_that_is_not_understood_is_refused() {
         ),
         (
             json!({"Resource": "arn:aws:s3:::b/${aws:username"}),
-            "no end",
+            "no closing brace",
         ),
         (
             json!({"Resource": "arn:aws:s3:::b/${aws:Referer}"}),

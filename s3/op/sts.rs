@@ -141,7 +141,8 @@ fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
     match key_of_arn(&arn) {
         Some(name) => Ok(Some(name.to_owned())),
         None => Err(Code::ValidationError.with(format!(
-            "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, with the name of a key."
+            "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, where NAME is the name of an \
+             access key."
         ))),
     }
 }
@@ -167,8 +168,10 @@ fn new_session(
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
     if !(2..=64).contains(&name.len()) || !has_valid_characters {
-        return Err(Code::ValidationError
-            .with("RoleSessionName must have 2 to 64 letters, digits and _+=,.@-"));
+        return Err(Code::ValidationError.with(
+            "RoleSessionName must be 2 to 64 characters long, using only letters, digits and \
+             _+=,.@-",
+        ));
     }
     Ok(SessionToken {
         access_key_id: format!("ASIA{:016X}", random_u128() as u64),
@@ -190,7 +193,7 @@ fn session_policy(text: &str) -> S3Result<String> {
     let compact = json.to_string();
     if compact.len() > POLICY_BYTES_MAX {
         return Err(invalid_session_policy(format!(
-            "it has {} bytes, and the limit is {POLICY_BYTES_MAX}",
+            "it has {} bytes, but the limit is {POLICY_BYTES_MAX}",
             compact.len()
         )));
     }
@@ -214,9 +217,10 @@ async fn session_for_signed_request(
     let caller_key_id = match principal.access_key() {
         Some(id) if principal.session().is_none() => id,
         _ => {
-            return Err(
-                Code::AccessDenied.with("Temporary credentials cannot obtain further ones.")
-            );
+            return Err(Code::AccessDenied.with(
+                "Temporary credentials cannot request new credentials. Sign the request with a \
+                 permanent access key.",
+            ));
         }
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());

@@ -19,8 +19,8 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::BucketAlreadyExists { same_owner: false } => Code::BucketAlreadyExists.into(),
         Outcome::BucketNotEmpty => Code::BucketNotEmpty.into(),
         Outcome::LockNeedsVersioning => Code::InvalidBucketState.with(
-            "Object Lock needs versioning: enable versioning first, and don't suspend it \
-                 afterwards.",
+            "Object Lock needs versioning to be enabled. Versioning cannot be suspended on a \
+             bucket with Object Lock.",
         ),
         Outcome::NoObjectLock => object_lock::not_enabled(),
         Outcome::ObjectLocked => {
@@ -45,7 +45,7 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
             .field("ProposedSize", size.to_string())
             .field("MinSizeAllowed", crate::limits::PART_BYTES_MIN.to_string()),
         Outcome::NotEncrypted => Code::SlowDown
-            .with("The cluster has just begun to encrypt with another key. Try again."),
+            .with("The cluster's encryption key changed during this write. Try again."),
         Outcome::EntityTooLarge => Code::EntityTooLarge.into(),
         Outcome::BadChecksum => Code::BadDigest.into(),
         Outcome::SizeMismatch => {
@@ -72,7 +72,8 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
 /// The error for a write whose permissions changed before each of its attempts took effect.
 pub(crate) fn permissions_keep_changing() -> S3Error {
     Code::SlowDown.with(
-        "The permissions of the key or the bucket kept changing during this request. Try again.",
+        "The permissions of the access key or the bucket kept changing during this request. Try \
+         again.",
     )
 }
 
@@ -98,10 +99,12 @@ impl From<engine::Error> for S3Error {
             engine::Error::Full => Code::InsufficientStorage.into(),
             engine::Error::Busy(why) => Code::SlowDown.with(why),
             engine::Error::DiskStalled => {
-                Code::SlowDown.with("a disk of this node does not respond")
+                Code::SlowDown.with("A disk of this node is not responding. Try again.")
             }
             engine::Error::Closed => Code::ServiceUnavailable.into(),
-            engine::Error::Unreachable => Code::SlowDown.with("too few nodes can be reached"),
+            engine::Error::Unreachable => {
+                Code::SlowDown.with("Too few nodes can be reached. Try again.")
+            }
             other => Code::InternalError.with(other.to_string()),
         }
     }

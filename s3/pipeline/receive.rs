@@ -187,7 +187,8 @@ pub(crate) fn verify_body(
             let mut trailers = ex.body.trailers();
             let Some((_, text)) = trailers.find(|(name, _)| name.eq_ignore_ascii_case(header))
             else {
-                return Err(Code::MalformedTrailerError.with("The announced trailer is missing."));
+                return Err(Code::MalformedTrailerError
+                    .with("The checksum trailer listed in x-amz-trailer is missing."));
             };
             Some(checksum::parse(algorithm, text.as_bytes())?)
         }

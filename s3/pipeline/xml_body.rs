@@ -36,7 +36,7 @@ pub(crate) struct Document {
 }
 
 fn no_memory() -> S3Error {
-    Code::SlowDown.with("The memory for documents is in use.")
+    Code::SlowDown.with("The server has no free memory for the request body. Try again.")
 }
 
 impl Document {
@@ -175,7 +175,7 @@ mod tests {
                 )
                 .await;
             assert!(
-                head.starts_with("HTTP/1.1 503 ") && body.contains("memory for documents"),
+                head.starts_with("HTTP/1.1 503 ") && body.contains("memory for the request body"),
                 "{head}{body}"
             );
         });

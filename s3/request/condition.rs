@@ -36,8 +36,8 @@ pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
         if bytes > LIST_BYTES_MAX || tags.nth(TAGS_MAX).is_some() {
             return Err(Code::InvalidArgument
                 .with(format!(
-                    "The header {name} may list at most {TAGS_MAX} ETags, in {LIST_BYTES_MAX} \
-                     bytes."
+                    "The header {name} may list at most {TAGS_MAX} ETags and must not exceed \
+                     {LIST_BYTES_MAX} bytes."
                 ))
                 .field("ArgumentName", name));
         }

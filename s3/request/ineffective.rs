@@ -81,7 +81,7 @@ fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
         if is_if_none_match(name) && !is_read(operation) && condition::is_empty_list(value) {
             return Err(invalid(
                 name,
-                "is empty, so it would always hold: send * or an ETag",
+                "is empty, so the condition would always be true: send * or an ETag",
             ));
         }
         if is_protective_date(name) && time::parse_http_date(value).is_none() {
@@ -104,7 +104,7 @@ fn refuse_parameters(head: &RequestHead, operation: Operation) -> S3Result<()> {
         if is_protective(&name) && head.header(&String::from_utf8_lossy(&name)).is_none() {
             return Err(invalid(
                 &name,
-                "is a parameter only in a presigned URL: send it as a header",
+                "is allowed as a query parameter only in a presigned URL: send it as a header",
             ));
         }
         // A read that ignores a parameter destroys nothing.

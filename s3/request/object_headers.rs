@@ -338,7 +338,7 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
             require(Feature::ObjectLock, "Object lock is")
         }
         _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument.with(format!(
-            "x-amz-{} is not a header of Object Lock.",
+            "x-amz-{} is not a valid Object Lock header.",
             String::from_utf8_lossy(name)
         ))),
         _ if name.starts_with(b"server-side-encryption-customer-")
@@ -382,7 +382,7 @@ fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
     }
     let is_account_id = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
     if is_account_id {
-        Err(Code::AccessDenied.with("The bucket's owner is not the one expected."))
+        Err(Code::AccessDenied.with("The expected bucket owner does not match the bucket's owner."))
     } else {
         Err(Code::InvalidBucketOwnerAWSAccountID.into())
     }

@@ -154,7 +154,7 @@ impl Admission {
             .await;
         permit.ok_or_else(|| {
             self.shed_commands.update(|count| count + 1);
-            Code::SlowDown.with("too many commands are pending")
+            Code::SlowDown.with("Too many metadata writes are pending. Try again.")
         })
     }
 
@@ -165,7 +165,9 @@ impl Admission {
     /// of its key are shed first.
     pub(crate) async fn admit_scan(&self, share: Share) -> S3Result<FairPermit> {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
-        permit.ok_or_else(|| Code::SlowDown.with("This key has too many listings in progress."))
+        permit.ok_or_else(|| {
+            Code::SlowDown.with("This access key has too many listings in progress. Try again.")
+        })
     }
 
     /// Waits until a request may read a document of `bytes`. Hold the permit as long as the
@@ -178,8 +180,11 @@ impl Admission {
             .documents
             .acquire_within(share, bytes, QUEUE_TIMEOUT)
             .await;
-        permit
-            .ok_or_else(|| Code::SlowDown.with("This key has too many long documents in progress."))
+        permit.ok_or_else(|| {
+            Code::SlowDown.with(
+                "This access key is sending too many large request bodies at once. Try again.",
+            )
+        })
     }
 
     /// Waits until a write may reserve `bytes` for its reply. Hold the permit until the reply is
@@ -192,7 +197,10 @@ impl Admission {
             .replies
             .acquire_within(share, bytes, QUEUE_TIMEOUT)
             .await;
-        permit.ok_or_else(|| Code::SlowDown.with("This key has too many long replies in progress."))
+        permit.ok_or_else(|| {
+            Code::SlowDown
+                .with("This access key has too many large responses in progress. Try again.")
+        })
     }
 
     /// Waits until a copy may queue for a copy permit. Returns `None` after [`COPY_QUEUE_TIMEOUT`].
@@ -216,7 +224,8 @@ impl Admission {
         tracing::warn!(
             key = caller.name().unwrap_or("(anonymous)"),
             class = class.name(),
-            "a key sends more requests than its share of a core can serve; they get 503 SlowDown"
+            "refusing requests with 503 SlowDown because an access key exceeds its share of a \
+             core"
         );
         Code::SlowDown.into()
     }

@@ -101,7 +101,8 @@ impl Service {
             self.counters.auth_throttled.update(|count| count + 1);
             tracing::warn!(
                 %address,
-                "an address sends wrong credentials to the S3 port too often; it gets 503 SlowDown"
+                "throttling an address with 503 SlowDown because it sends wrong credentials to \
+                 the S3 port too often"
             );
             let error = Code::SlowDown.with(
                 "Too many requests from this address had wrong credentials. Check them, and \

@@ -74,8 +74,8 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         .chain(element.all("NoncurrentVersionTransition"));
     if transitions.next().is_some() {
         return Err(Code::NotImplemented.with(
-            "Hamster stores all classes alike and does not implement transitions: remove them \
-             from the rule.",
+            "Hamster does not implement transitions, because it stores all storage classes in \
+             the same way. Remove the transitions from the rule.",
         ));
     }
     element.only(&[
@@ -163,13 +163,13 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
         .text_of("Prefix")?
         .is_some_and(|prefix| prefix.is_empty());
     if filter.len() > 1 + usize::from(has_empty_prefix) {
-        return Err(
-            Code::MalformedXML.with("A Filter with several predicates must put them into And.")
-        );
+        return Err(Code::MalformedXML
+            .with("A Filter with several predicates must wrap them in an And element."));
     }
     if filter.child("And")?.is_some_and(|and| and.len() == 0) {
         return Err(Code::MalformedXML.with(
-            "And needs predicates. To apply a rule to the whole bucket, give an empty Filter.",
+            "The And element must not be empty. To apply a rule to the whole bucket, give an \
+             empty Filter.",
         ));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
@@ -196,8 +196,8 @@ fn has_noncurrent_expiration(rule: &LifecycleRule) -> bool {
 fn check(rule: &LifecycleRule) -> S3Result<()> {
     if rule.id.chars().count() > ID_CHARS_MAX || rule.key_prefix().len() > KEY_BYTES_MAX {
         return Err(invalid(format!(
-            "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most \
-             {KEY_BYTES_MAX} bytes."
+            "A rule's ID must not exceed {ID_CHARS_MAX} characters, and its prefix must not \
+             exceed {KEY_BYTES_MAX} bytes."
         )));
     }
     if let Some(larger) = rule.larger_than

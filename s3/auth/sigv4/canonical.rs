@@ -37,7 +37,7 @@ pub(crate) fn check_signed_headers(
     names.sort_unstable();
     if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
         return Err(Code::AccessDenied
-            .with("SignedHeaders names a header twice, or more headers than a request may have."));
+            .with("SignedHeaders names a header twice or lists too many headers."));
     }
     let is_signed = |name: &[u8]| names.binary_search(&name).is_ok();
     if !is_signed(b"host") {

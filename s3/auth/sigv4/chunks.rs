@@ -343,7 +343,7 @@ impl AwsChunked {
                 self.state = Expecting::Size;
                 Ok(())
             }
-            Expecting::DataEnd => Err(malformed("a chunk is longer than its size")),
+            Expecting::DataEnd => Err(malformed("a chunk is longer than its declared size")),
             _ => self.trailer_line(line),
         }
     }
@@ -361,7 +361,7 @@ impl AwsChunked {
                 .ok_or_else(|| malformed("a chunk has no well-formed chunk-signature"))?;
         } else if semicolon.is_some() {
             return Err(malformed(
-                "a chunk has an extension in a mode without signatures",
+                "an unsigned chunk must not have a chunk extension",
             ));
         }
 

@@ -69,7 +69,7 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let spec = spec.unwrap_or(ChecksumSpec::DEFAULT);
     if let Some(kind) = kind.filter(|kind| *kind != spec.kind()) {
         return Err(Code::InvalidRequest.with(format!(
-            "The checksum type {} is not that of the upload, {}.",
+            "The checksum type {} does not match the upload's checksum type, {}.",
             checksum::type_name(kind),
             checksum::type_name(spec.kind())
         )));

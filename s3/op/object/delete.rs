@@ -111,8 +111,9 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     drop_empty_version_ids(ex, &mut request.objects).await?;
     let reply_bytes = request.objects.iter().map(result_bytes).sum();
     if reply_bytes > XML_BODY_BYTES_MAX {
-        return Err(Code::MaxMessageLengthExceeded
-            .with("The result would be too long: list fewer objects."));
+        return Err(Code::MaxMessageLengthExceeded.with(
+            "The DeleteObjects response would be too large. Delete fewer objects per request.",
+        ));
     }
     // A short reply takes hardly any memory, so it need not queue behind long replies whose clients
     // have stopped reading.
@@ -328,7 +329,7 @@ fn command_for_entry(
     let mut ids = object.version_id.iter().chain(&object.etag);
     if ids.any(|id| id.len() > LISTED_ID_BYTES_MAX) {
         return Err(Code::InvalidArgument.with(format!(
-            "A VersionId or an ETag has at most {LISTED_ID_BYTES_MAX} bytes."
+            "A VersionId or an ETag must not exceed {LISTED_ID_BYTES_MAX} bytes."
         )));
     }
     authorise_entry(ex, object, bypasses_governance, cache)?;

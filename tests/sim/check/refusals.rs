@@ -118,10 +118,11 @@ fn explains_500(request: &Request, ago: Duration) -> bool {
 pub fn needs_no_fault(message: &str) -> bool {
     match message {
         // A slow client caused a shortage of memory or disk space, or this is a HEAD response, which has no message.
-        "" | "Please reduce your request rate." | "The memory for responses is in use." => true,
+        "" | "Please reduce your request rate." => true,
+        "The server has no free memory for the response. Try again." => true,
         "the disk space for bodies in progress is reserved" => true,
         // An operator has just enabled encryption or changed the key.
-        "The cluster has just begun to encrypt with another key. Try again." => true,
+        "The cluster's encryption key changed during this write. Try again." => true,
         _ => false,
     }
 }
