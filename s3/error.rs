@@ -12,12 +12,13 @@ use engine::io::Instant;
 /// The messages of 503 responses that the simulator's clients recognise.
 pub mod retry {
     /// Other responses have taken the memory that this one needs.
-    pub const NO_RESPONSE_MEMORY: &str = "The memory for responses is in use.";
+    pub const NO_RESPONSE_MEMORY: &str =
+        "The server has no free memory for the response. Try again.";
     /// The write's placement is no longer safe enough.
     pub const DRIVES_CHANGED: &str = "The cluster's drives changed during this write. Try again.";
     /// An operator enabled encryption or rotated the master key during the write.
     pub const KEY_CHANGED: &str =
-        "The cluster has just begun to encrypt with another key. Try again.";
+        "The cluster's encryption key changed during this write. Try again.";
     /// The write may or may not have been committed.
     pub const OUTCOME_UNKNOWN: &str = "The outcome of the write is unknown. Try again.";
 }
@@ -41,6 +42,14 @@ pub enum Fault {
     Server,
 }
 
+/// A row of the table of error codes.
+struct CodeRow {
+    fault: Fault,
+    name: &'static str,
+    status: u16,
+    message: &'static str,
+}
+
 macro_rules! codes {
     ($($fault:ident { $($name:ident $status:literal $message:literal,)+ })+) => {
         /// An S3 error code, named as at AWS.
@@ -53,9 +62,14 @@ macro_rules! codes {
             /// Every code, in the table's order.
             pub const ALL: &'static [Code] = &[$($(Code::$name,)+)+];
 
-            const fn row(self) -> (Fault, &'static str, u16, &'static str) {
+            const fn row(self) -> CodeRow {
                 match self {
-                    $($(Code::$name => (Fault::$fault, stringify!($name), $status, $message),)+)+
+                    $($(Code::$name => CodeRow {
+                        fault: Fault::$fault,
+                        name: stringify!($name),
+                        status: $status,
+                        message: $message,
+                    },)+)+
                 }
             }
         }
@@ -164,22 +178,22 @@ codes! {
 impl Code {
     /// AWS's name for the error, as it appears in the body's `<Code>`.
     pub const fn name(self) -> &'static str {
-        self.row().1
+        self.row().name
     }
 
     /// The HTTP status of the response.
     pub const fn status(self) -> u16 {
-        self.row().2
+        self.row().status
     }
 
     /// The category of the error.
     pub const fn fault(self) -> Fault {
-        self.row().0
+        self.row().fault
     }
 
     /// The default message.
     pub const fn message(self) -> &'static str {
-        self.row().3
+        self.row().message
     }
 
     /// Creates an error with this code and a more specific message than the table's.

@@ -56,7 +56,7 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
 }
 
 /// Parses a child that counts days or versions.
-fn positive(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
+fn parse_count(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
     let Some(number) = element.value_of::<i64>(name)? else {
         return Ok(None);
     };
@@ -74,8 +74,8 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         .chain(element.all("NoncurrentVersionTransition"));
     if transitions.next().is_some() {
         return Err(Code::NotImplemented.with(
-            "Hamster stores all classes alike and does not implement transitions: remove them \
-             from the rule.",
+            "Hamster does not implement transitions, because it stores all storage classes in \
+             the same way. Remove the transitions from the rule.",
         ));
     }
     element.only(&[
@@ -116,16 +116,16 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
     }
     if let Some(noncurrent) = element.child("NoncurrentVersionExpiration")? {
         noncurrent.only(&["NoncurrentDays", "NewerNoncurrentVersions"])?;
-        rule.noncurrent_days = positive(noncurrent, "NoncurrentDays", DAYS_MAX)?;
+        rule.noncurrent_days = parse_count(noncurrent, "NoncurrentDays", DAYS_MAX)?;
         rule.noncurrent_kept =
-            positive(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
+            parse_count(noncurrent, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?;
         if !has_noncurrent_expiration(&rule) {
             return Err(malformed());
         }
     }
     if let Some(abort) = element.child("AbortIncompleteMultipartUpload")? {
         abort.only(&["DaysAfterInitiation"])?;
-        let days = positive(abort, "DaysAfterInitiation", DAYS_MAX)?;
+        let days = parse_count(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
     check(&rule)?;
@@ -138,7 +138,7 @@ fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<
         return Err(Code::MalformedXML
             .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
     }
-    rule.days = positive(expiration, "Days", DAYS_MAX)?;
+    rule.days = parse_count(expiration, "Days", DAYS_MAX)?;
     if let Some(text) = expiration.text_of("Date")? {
         match parse_iso8601_ms(text.trim().as_bytes()) {
             Some(ms) if ms.is_multiple_of(DAY_MS) => rule.date_ms = Some(ms),
@@ -163,13 +163,13 @@ fn parse_filter(filter: &Element, rule: &mut LifecycleRule) -> S3Result<()> {
         .text_of("Prefix")?
         .is_some_and(|prefix| prefix.is_empty());
     if filter.len() > 1 + usize::from(has_empty_prefix) {
-        return Err(
-            Code::MalformedXML.with("A Filter with several predicates must put them into And.")
-        );
+        return Err(Code::MalformedXML
+            .with("A Filter with several predicates must wrap them in an And element."));
     }
     if filter.child("And")?.is_some_and(|and| and.len() == 0) {
         return Err(Code::MalformedXML.with(
-            "And needs predicates. To apply a rule to the whole bucket, give an empty Filter.",
+            "The And element must not be empty. To apply a rule to the whole bucket, give an \
+             empty Filter.",
         ));
     }
     let predicates = filter.child("And")?.unwrap_or(filter).only(&PREDICATES)?;
@@ -196,8 +196,8 @@ fn has_noncurrent_expiration(rule: &LifecycleRule) -> bool {
 fn check(rule: &LifecycleRule) -> S3Result<()> {
     if rule.id.chars().count() > ID_CHARS_MAX || rule.key_prefix().len() > KEY_BYTES_MAX {
         return Err(invalid(format!(
-            "A rule's ID has at most {ID_CHARS_MAX} characters, and its prefix at most \
-             {KEY_BYTES_MAX} bytes."
+            "A rule's ID must not exceed {ID_CHARS_MAX} characters, and its prefix must not \
+             exceed {KEY_BYTES_MAX} bytes."
         )));
     }
     if let Some(larger) = rule.larger_than
