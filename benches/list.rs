@@ -57,7 +57,7 @@ fn write(page: &Page, out: &mut Vec<u8>) {
     let echo = xml::ListEcho {
         bucket: BUCKET,
         max: 1000,
-        url: true,
+        is_url_encoded: true,
         ..xml::ListEcho::default()
     };
     let continuation = xml::Continuation {

@@ -53,7 +53,7 @@ pub struct ListEcho<'a> {
     /// The maximum number of entries per page.
     pub max: u32,
     /// `encoding-type=url` was requested.
-    pub url: bool,
+    pub is_url_encoded: bool,
     /// [`crate::MILLISECONDS_PARAMETER`] was given.
     pub has_milliseconds: bool,
 }
@@ -61,15 +61,15 @@ pub struct ListEcho<'a> {
 impl ListEcho<'_> {
     fn write(&self, xml: &mut Xml<'_>) {
         xml.text("Name", self.bucket);
-        xml.key("Prefix", self.prefix, self.url);
+        xml.key("Prefix", self.prefix, self.is_url_encoded);
     }
 
     fn write_rest(&self, truncated: bool, xml: &mut Xml<'_>) {
         if let Some(delimiter) = self.delimiter {
-            xml.key("Delimiter", delimiter, self.url);
+            xml.key("Delimiter", delimiter, self.is_url_encoded);
         }
         xml.number("MaxKeys", self.max.into());
-        if self.url {
+        if self.is_url_encoded {
             xml.text("EncodingType", "url");
         }
         xml.boolean("IsTruncated", truncated);
@@ -79,7 +79,7 @@ impl ListEcho<'_> {
 /// Writes the rows, then the common prefixes, in the order in which AWS sends them.
 pub(super) fn entries<T>(
     xml: &mut Xml<'_>,
-    url: bool,
+    is_url_encoded: bool,
     entries: &[Listed<T>],
     row: impl Fn(&mut Xml<'_>, &T),
 ) {
@@ -91,7 +91,7 @@ pub(super) fn entries<T>(
     for entry in entries {
         if let Listed::CommonPrefix(prefix) = entry {
             xml.open("CommonPrefixes");
-            xml.key("Prefix", prefix, url);
+            xml.key("Prefix", prefix, is_url_encoded);
             xml.close("CommonPrefixes");
         }
     }
@@ -99,17 +99,17 @@ pub(super) fn entries<T>(
 
 fn objects(
     xml: &mut Xml<'_>,
-    url: bool,
+    is_url_encoded: bool,
     owner: Option<Owner<'_>>,
     page_entries: &[Listed<ListedObject>],
 ) {
     entries(
         xml,
-        url,
+        is_url_encoded,
         page_entries,
         |xml, ListedObject { key, version }| {
             xml.open("Contents");
-            xml.key("Key", key, url);
+            xml.key("Key", key, is_url_encoded);
             xml.second("LastModified", version.modified_ms);
             xml.etag(&version.etag());
             write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
@@ -134,15 +134,15 @@ pub fn objects_v1(
     let mut xml = Xml::document(out);
     xml.root("ListBucketResult");
     echo.write(&mut xml);
-    xml.key("Marker", marker, echo.url);
+    xml.key("Marker", marker, echo.is_url_encoded);
     // Without a delimiter, clients continue after the last key (AWS, "ListObjects").
     if echo.delimiter.is_some()
         && let Some(next) = &page.next
     {
-        xml.key("NextMarker", next, echo.url);
+        xml.key("NextMarker", next, echo.is_url_encoded);
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    objects(&mut xml, echo.url, Some(owner), &page.entries);
+    objects(&mut xml, echo.is_url_encoded, Some(owner), &page.entries);
     xml.close("ListBucketResult");
 }
 
@@ -168,12 +168,12 @@ pub fn objects_v2(
     xml.root("ListBucketResult");
     echo.write(&mut xml);
     if let Some(start_after) = continuation.start_after {
-        xml.key("StartAfter", start_after, echo.url);
+        xml.key("StartAfter", start_after, echo.is_url_encoded);
     }
     xml.optional("ContinuationToken", continuation.token);
     xml.optional("NextContinuationToken", continuation.next_token);
     echo.write_rest(continuation.next_token.is_some(), &mut xml);
-    objects(&mut xml, echo.url, owner, page_entries);
+    objects(&mut xml, echo.is_url_encoded, owner, page_entries);
     xml.number("KeyCount", page_entries.len() as u64);
     xml.close("ListBucketResult");
 }
@@ -189,16 +189,19 @@ pub fn versions(
     let mut xml = Xml::document(out);
     xml.root("ListVersionsResult");
     echo.write(&mut xml);
-    xml.key("KeyMarker", key_marker, echo.url);
+    xml.key("KeyMarker", key_marker, echo.is_url_encoded);
     xml.text("VersionIdMarker", version_marker);
     if let Some((key, version)) = &page.next {
-        xml.key("NextKeyMarker", key, echo.url);
+        xml.key("NextKeyMarker", key, echo.is_url_encoded);
         xml.optional("NextVersionIdMarker", version.map(marker_text).as_deref());
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    entries(&mut xml, echo.url, &page.entries, |xml, listed| {
-        write_version(listed, echo, owner, xml)
-    });
+    entries(
+        &mut xml,
+        echo.is_url_encoded,
+        &page.entries,
+        |xml, listed| write_version(listed, echo, owner, xml),
+    );
     xml.close("ListVersionsResult");
 }
 
@@ -211,7 +214,7 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
         "Version"
     };
     xml.open(element);
-    xml.key("Key", &listed.key, echo.url);
+    xml.key("Key", &listed.key, echo.is_url_encoded);
     xml.text("VersionId", &version.public_id());
     xml.boolean("IsLatest", listed.is_latest);
     if echo.has_milliseconds {

@@ -73,7 +73,7 @@ pub struct PartsEcho<'a> {
     pub marker: u32,
     pub max: u32,
     /// `encoding-type=url` was requested.
-    pub url: bool,
+    pub is_url_encoded: bool,
 }
 
 /// Appends `ListPartsResult`.
@@ -81,8 +81,8 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
     let mut xml = Xml::document(out);
     xml.root("ListPartsResult");
     xml.text("Bucket", echo.bucket);
-    xml.key("Key", echo.key, echo.url);
-    if echo.url {
+    xml.key("Key", echo.key, echo.is_url_encoded);
+    if echo.is_url_encoded {
         xml.text("EncodingType", "url");
     }
     xml.text("UploadId", &page.upload.upload_id.to_hex());
@@ -125,31 +125,36 @@ pub fn uploads(
     let mut xml = Xml::document(out);
     xml.root("ListMultipartUploadsResult");
     xml.text("Bucket", echo.bucket);
-    xml.key("KeyMarker", key_marker, echo.url);
+    xml.key("KeyMarker", key_marker, echo.is_url_encoded);
     xml.text("UploadIdMarker", upload_id_marker);
     if let Some((key, id)) = &page.next {
-        xml.key("NextKeyMarker", key, echo.url);
+        xml.key("NextKeyMarker", key, echo.is_url_encoded);
         xml.optional("NextUploadIdMarker", id.map(Bytes16::to_hex).as_deref());
     }
-    xml.key("Prefix", echo.prefix, echo.url);
+    xml.key("Prefix", echo.prefix, echo.is_url_encoded);
     if let Some(delimiter) = echo.delimiter {
-        xml.key("Delimiter", delimiter, echo.url);
+        xml.key("Delimiter", delimiter, echo.is_url_encoded);
     }
-    if echo.url {
+    if echo.is_url_encoded {
         xml.text("EncodingType", "url");
     }
     xml.number("MaxUploads", echo.max.into());
     xml.boolean("IsTruncated", page.next.is_some());
-    entries(&mut xml, echo.url, &page.entries, |xml, upload| {
-        xml.open("Upload");
-        xml.key("Key", &upload.key, echo.url);
-        xml.text("UploadId", &upload.upload_id.to_hex());
-        owner.write("Initiator", xml);
-        owner.write("Owner", xml);
-        write_storage_class(upload.storage_class.as_deref(), xml);
-        xml.second("Initiated", upload.created_ms);
-        write_spec(upload.checksum, xml);
-        xml.close("Upload");
-    });
+    entries(
+        &mut xml,
+        echo.is_url_encoded,
+        &page.entries,
+        |xml, upload| {
+            xml.open("Upload");
+            xml.key("Key", &upload.key, echo.is_url_encoded);
+            xml.text("UploadId", &upload.upload_id.to_hex());
+            owner.write("Initiator", xml);
+            owner.write("Owner", xml);
+            write_storage_class(upload.storage_class.as_deref(), xml);
+            xml.second("Initiated", upload.created_ms);
+            write_spec(upload.checksum, xml);
+            xml.close("Upload");
+        },
+    );
     xml.close("ListMultipartUploadsResult");
 }

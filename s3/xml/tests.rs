@@ -105,7 +105,7 @@ fn objects_are_listed_before_prefixes() {
         prefix: "a ",
         delimiter: Some("/"),
         max: 2,
-        url: true,
+        is_url_encoded: true,
         has_milliseconds: false,
     };
     let found = [Listed::CommonPrefix("a /".into()), object("a k&", None)];
@@ -132,7 +132,7 @@ fn objects_are_listed_before_prefixes() {
         )
     );
     let echo = ListEcho {
-        url: false,
+        is_url_encoded: false,
         delimiter: None,
         ..echo
     };
@@ -302,7 +302,7 @@ fn parts_and_uploads_are_listed() {
         key: "k",
         marker: 0,
         max: 1,
-        url: false,
+        is_url_encoded: false,
     };
     let part = PartRecord {
         number: 1,

@@ -290,7 +290,7 @@ impl PeerClient {
             RPC_TIMEOUT,
         )
         .await;
-        response.map_err(|error| unreachable(&error))
+        response.map_err(|error| unreachable_error(&error))
     }
 
     /// Requests a vote or a pre-vote, unless this node may have forgotten a later vote or log entry.
@@ -303,7 +303,7 @@ impl PeerClient {
         if !fence.allows_log(request.last_log_id)
             || (kind == RpcKind::Vote && !fence.allows_campaign(&request.vote))
         {
-            return Err(unreachable(&io::Error::other(
+            return Err(unreachable_error(&io::Error::other(
                 "this node's data directory is not confirmed yet",
             )));
         }
@@ -315,7 +315,7 @@ impl PeerClient {
             .await?;
         self.shared.record_clock(self.number, reply.unix_ms);
         let response = VoteResponse::from(reply);
-        validate::term(&response.vote).map_err(|error| unreachable(&error))?;
+        validate::term(&response.vote).map_err(|error| unreachable_error(&error))?;
         Ok(response)
     }
 
@@ -430,7 +430,7 @@ impl PeerClient {
     }
 }
 
-pub(super) fn unreachable(error: &io::Error) -> RPCError<TypeConfig> {
+pub(super) fn unreachable_error(error: &io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(error))
 }
 
@@ -449,12 +449,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 .await?
                 .await
         };
-        Ok(match response.await.map_err(|error| unreachable(&error))? {
-            AppendEntriesResponse::Success if !is_whole => {
-                AppendEntriesResponse::PartialSuccess(last)
-            }
-            response => response,
-        })
+        Ok(
+            match response.await.map_err(|error| unreachable_error(&error))? {
+                AppendEntriesResponse::Success if !is_whole => {
+                    AppendEntriesResponse::PartialSuccess(last)
+                }
+                response => response,
+            },
+        )
     }
 
     fn stream_append<'s, S>(

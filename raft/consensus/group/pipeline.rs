@@ -16,7 +16,7 @@ use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
 use super::message::{Append, AppendReply, RpcKind};
-use super::network::{ProtocolState, RPC_TIMEOUT, message, send, unreachable};
+use super::network::{ProtocolState, RPC_TIMEOUT, message, send, unreachable_error};
 use super::validate;
 use crate::consensus::types::{LogId, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
@@ -147,7 +147,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         Poll::Ready(Some(
             response
                 .map(|response| response.into_stream_result(previous, last))
-                .map_err(|error| unreachable(&error)),
+                .map_err(|error| unreachable_error(&error)),
         ))
     }
 

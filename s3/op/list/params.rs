@@ -18,7 +18,7 @@ pub(crate) struct ListRequest<'a> {
     /// The maximum number of entries per page.
     max: u32,
     /// `encoding-type=url` was requested.
-    url: bool,
+    is_url_encoded: bool,
 }
 
 impl<'a> ListRequest<'a> {
@@ -30,7 +30,7 @@ impl<'a> ListRequest<'a> {
                 .get("delimiter")?
                 .filter(|delimiter| !delimiter.is_empty()),
             max: limit(query, max, LIST_KEYS_MAX)?,
-            url: url_encoding(query)?,
+            is_url_encoded: url_encoding(query)?,
         })
     }
 
@@ -49,7 +49,7 @@ impl<'a> ListRequest<'a> {
     /// would skip keys.
     pub(crate) fn check_next_marker(&self, next: Option<&str>) -> S3Result<()> {
         if let Some(next) = next
-            && !self.url
+            && !self.is_url_encoded
             && !next.chars().all(is_xml_char)
         {
             return Err(Code::InvalidArgument
@@ -69,7 +69,7 @@ impl<'a> ListRequest<'a> {
             prefix: &self.prefix,
             delimiter: self.delimiter.as_deref(),
             max: self.max,
-            url: self.url,
+            is_url_encoded: self.is_url_encoded,
             has_milliseconds: false,
         }
     }

@@ -50,7 +50,7 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let id = upload_id(ex).await?;
     let customer_key = ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?;
     let max = limit(&query, "max-parts", LIST_KEYS_MAX)?;
-    let url = url_encoding(&query)?;
+    let is_url_encoded = url_encoding(&query)?;
     let marker = match query.get("part-number-marker")?.as_deref() {
         None | Some("") => 0,
         Some(text) => text.parse::<u32>().map_err(|_| {
@@ -73,7 +73,7 @@ pub(crate) async fn parts(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         key,
         marker,
         max,
-        url,
+        is_url_encoded,
     };
     let mut reply = Reply::xml(|out| multipart::parts(echo, &page, OWNER, out));
     expiry::write_abort_headers(ex, page.upload.created_ms, &mut reply.lines());
