@@ -55,7 +55,7 @@ pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
         .map_err(|error| format!("{url} is not a discovery document: {error}"))?;
     if discovery.issuer != issuer {
         return Err(format!(
-            "{url} names the issuer \"{}\": give exactly that text",
+            "{url} names the issuer \"{}\": --oidc-issuer must match it exactly",
             discovery.issuer
         ));
     }

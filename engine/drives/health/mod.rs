@@ -591,7 +591,7 @@ impl DiskSpace {
             Some(fault) => {
                 tracing::error!(%path, "the drive is down for writes ({fault}); check dmesg")
             }
-            None => tracing::info!(%path, "the disk has recovered and accepts writes again"),
+            None => tracing::info!(%path, "the drive has recovered and accepts writes again"),
         }
     }
 

@@ -191,7 +191,7 @@ fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
 }
 
 fn drives(out: &mut Families, drives: &[DriveStats]) {
-    let help = "1 for the state of each drive of this node: active, out or draining";
+    let help = "1 for each drive of this node, labelled with its state: active, out or draining";
     let family = out.gauge("hamster_drive_state", help, &["drive", "state"]);
     for drive in drives {
         family.sample(&[&drive.number.to_string(), &drive.state], 1.0);
