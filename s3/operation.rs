@@ -5,7 +5,8 @@
 //! is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
 //! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations
-//! that Hamster lacks, so a subresource is never mistaken for the plain request.
+//! that Hamster lacks, so a request for a subresource is never mistaken for a request for the
+//! bucket or object itself.
 //!
 //! Source: AWS, "Amazon S3 API Reference", "Actions"; "Actions, resources, and condition keys for
 //! Amazon S3".

@@ -1,7 +1,8 @@
 //! Maps a request to its S3 operation, by the table in [`crate::operation`].
 //!
-//! A subresource is never mistaken for the plain request: with a method that it does not support it
-//! is refused. Parameters that select nothing are ignored, as at AWS.
+//! A request for a subresource, such as `?acl`, is never mistaken for a request for the bucket or
+//! object itself. If the subresource does not support the HTTP method, the request is refused.
+//! Parameters that select nothing are ignored, as at AWS.
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{Method, RequestHead};

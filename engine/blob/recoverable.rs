@@ -1,5 +1,5 @@
-//! Decides whether a blob with damaged shards can still be read. A damaged shard may have lost only some of its blocks, so that
-//! is decided for each stripe.
+//! Decides whether a blob with damaged shards can still be read. A damaged shard may have lost only
+//! some of its blocks, so each stripe is checked separately.
 
 use std::rc::Rc;
 

@@ -1,5 +1,5 @@
-//! Reads a run of consecutive blocks of one shard and verifies each, for rebuilding and for the scrub. A bad block or an
-//! unreadable sector costs only its own stripe.
+//! Reads a run of consecutive blocks of one shard and verifies each, for rebuilding and for the
+//! scrub. A bad block or an unreadable sector affects only the stripe that it belongs to.
 
 use std::ops::Range;
 use std::rc::Rc;

@@ -6,8 +6,9 @@
 //! all drives are assigned to the cores round-robin at each start. So the number of cores can
 //! change, and there are about as many open log segments as cores or drives, whichever is more.
 //!
-//! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so whatever still refers to an earlier one
-//! fails, and never touches the files of the later one.
+//! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so an
+//! operation that still refers to an earlier slot fails, and never touches the files of the
+//! reopened drive.
 
 mod health;
 mod pending;

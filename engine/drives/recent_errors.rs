@@ -1,5 +1,6 @@
-//! The drives of the cluster on which a write of this node has just failed. A drive counts as failing only after some seconds of
-//! errors, and a client's retries come sooner than that.
+//! The drives of the cluster on which a write of this node has just failed. A drive counts as
+//! failing only after some seconds of errors, but a client retries sooner, and its retry should
+//! avoid the drive.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -3,7 +3,8 @@
 //! A writer claims space before it grows a file. A granted claim leaves the requested reserve free, however many files
 //! grow concurrently. The file system's own count of free bytes does not include growth in progress; the claims do.
 //!
-//! Asking a file system for its free space can hang, so that is done on the drive's threads, and all else uses the last result.
+//! Asking a file system for its free space can hang, so the query runs on the drive's threads, and
+//! all other code uses the last result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

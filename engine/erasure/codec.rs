@@ -6,9 +6,10 @@
 //!
 //! With one parity shard, the code's parity is the XOR of the data, which is computed directly: the library would copy it twice.
 //!
-//! Its decoder is designed for thousands of shards, and is several times slower per stripe than necessary for a few. A
-//! lost shard is a linear combination of k others, with factors that depend only on which shards are known. So the
-//! decoder runs once to find the factors, which are cached.
+//! The library's decoder is designed for thousands of shards. With only a few shards, it is several
+//! times slower per stripe than necessary. A lost shard is a linear combination of k others, with
+//! factors that depend only on which shards are known. So the decoder runs once to find the
+//! factors, which are cached.
 
 use std::cell::RefCell;
 

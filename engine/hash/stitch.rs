@@ -1,5 +1,6 @@
-//! Computes MD5 and SHA-256 of one or two bodies in a single pass, if the CPU has SHA-NI. So few streams cannot fill SIMD lanes, and
-//! each step of MD5 waits for the one before it; SHA-256 then runs in those waits.
+//! Computes MD5 and SHA-256 of one or two bodies in a single pass, if the CPU has SHA-NI. One or
+//! two streams cannot fill SIMD lanes, and each step of MD5 waits for the one before it; SHA-256
+//! then runs in those waits.
 
 #![allow(unsafe_code)]
 

@@ -1,9 +1,10 @@
 //! The drives of a cluster with their failure domains, the cluster's profile, and the choice of drives for a blob's shards. Does
 //! no I/O.
 //!
-//! A blob gets the nearest drives of its partition (`rendezvous.rs`) that let it tolerate the most failures
-//! ([`super::spread`]). Two shards never share a drive. With several nodes, no node gets more shards than the profile can lose. On
-//! a single node, the same holds for several file systems.
+//! A blob gets the nearest drives of its partition (`rendezvous.rs`) that let it tolerate the most
+//! failures ([`super::spread`]). Two shards never share a drive. In a cluster of several nodes, no
+//! node gets more shards than the blob can afford to lose. On a single node with several file
+//! systems, no file system gets more shards than the blob can afford to lose.
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 

@@ -1,9 +1,11 @@
 //! The planner: decides the next step for the blobs of a placement group. Does no I/O.
 //!
-//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give it. A step moves one
-//! shard or re-encodes the blob, which puts the blob into another group; the planner is then asked again. With a fixed
-//! topology the steps end: each fills a hole, empties a draining drive, spreads the shards better, or keeps their spread
-//! and brings them closer to the partition's own drives.
+//! Repair, drain, replacement, rebalancing and `optimize` differ only in the layout that they give
+//! the planner. A step moves one shard or re-encodes the blob, which puts the blob into another
+//! group; the planner is then asked again. While the topology stays the same, the number of steps
+//! is finite, because each step makes progress: it restores a missing shard, moves a shard off a
+//! draining drive, spreads the shards better over the failure domains, or keeps their spread and
+//! moves a shard to a drive that ranks higher for the partition.
 
 use std::rc::Rc;
 
@@ -76,7 +78,7 @@ pub enum Reason {
     Spread,
     /// `hamster optimize` asked for the cluster's profile.
     Optimize,
-    /// A shard is not on one of the partition's own drives.
+    /// A shard is not on one of the drives that the layout chooses for its partition.
     Rebalance,
 }
 
@@ -510,8 +512,8 @@ impl Planner<'_> {
                 shard,
                 to: self.layout.drives()[position].id,
             };
-            // A missing shard is rebuilt on any drive. An intact shard waits for a better drive,
-            // because a drain has promised the operator a fault tolerance.
+            // A missing shard is rebuilt on any drive. An intact shard waits for a better drive, so
+            // that the blob keeps the fault tolerance that `hamster drain` predicted.
             if self.counts_for_tolerance(shard)
                 && !self.are_all_drives_usable()
                 && self

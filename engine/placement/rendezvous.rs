@@ -5,9 +5,11 @@
 //! new drive takes its share from all others, and nothing else changes. Only integer arithmetic and the basic operations of IEEE
 //! 754 are used, so every node computes the same order.
 //!
-//! A blob takes several drives, and only so many from one failure domain. With plain weights the small drives and domains would
-//! therefore get more than their share. The weights are corrected for that: a unit of weight w is among the nearest with a
-//! probability of about 1 - e^(-tw) (Rosén 1997, "Asymptotic theory for order sampling"), which can be solved for w.
+//! A blob takes several drives, but only a limited number from one failure domain. With plain
+//! weights the small drives and domains would therefore get more than their share. The weights are
+//! adjusted to remove this bias. For some constant t, a drive or domain whose weight is w is among
+//! the nearest with a probability of about 1 - e^(-tw) (Rosén 1997, "Asymptotic theory for order
+//! sampling"), which can be solved for w.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -184,7 +186,8 @@ fn distance(partition: Partition, drive: DriveId) -> u64 {
     minus_log2(mix64(mix64(u64::from(drive.0)) ^ u64::from(partition)) | 1)
 }
 
-/// Returns -log2 of a positive fraction of 2^64, with [`FRACTION_BITS`] fractional bits.
+/// Returns `-log2(fraction / 2^64)` as a fixed-point number with [`FRACTION_BITS`] fractional bits.
+/// `fraction` must not be zero.
 pub(super) fn minus_log2(fraction: u64) -> u64 {
     let whole = fraction.leading_zeros();
     // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.

@@ -3,10 +3,12 @@
 //! Zones come first, then hosts, nodes and file systems. A level on which no failure can be tolerated is ignored, so it costs
 //! neither the tolerance of a narrower level nor the balance of the drives.
 //!
-//! Each level has a *threshold*: the number of shards that one of its domains holds before it is crowded. With a threshold of θ
-//! and e shards beyond it, any t domains hold at most tθ + e shards, and for some θ that bound is exact. `best_thresholds` tries
-//! them, once for all partitions. For given thresholds, taking the least crowded drive shard by shard minimises the excess, because
-//! the domains nest; and any other placement reaches that minimum by moves of single shards, each of which lowers it.
+//! Each level has a *threshold*: the number of shards that one of its domains holds before it is
+//! crowded. With a threshold of θ and e shards beyond it, any t domains hold at most tθ + e shards,
+//! and for some θ that bound is exact. `best_thresholds` tries the possible thresholds, once for
+//! all partitions. For given thresholds, taking the least crowded drive shard by shard minimises
+//! the excess, because the domains nest; and any other placement reaches that minimum by moves of
+//! single shards, each of which lowers it.
 //!
 //! The result is optimal for up to four parity shards, unless a host has nodes in several zones. Otherwise a narrower level may
 //! tolerate less than it could. What a stored blob tolerates is always computed from its drives ([`super::redundancy`]).

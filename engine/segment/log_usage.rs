@@ -6,8 +6,9 @@
 //! segment of the deleted record. Segments that hold *older copies* (a segment that is being compacted, or was when the
 //! process ended) are called *shadowed*, and extend the range.
 //!
-//! Totals and the order of compaction are updated with each change, so that no operation visits all segments. For that, a needed
-//! tombstone is filed under one segment of its range, its *witness*, and is examined again only when the witness is removed.
+//! Totals and the order of compaction are updated with each change, so that no operation visits all
+//! segments. To make this possible, a needed tombstone is filed under one segment of its range, its
+//! *witness*, and is examined again only when the witness is removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,8 +1,9 @@
 //! The mesh: request/reply messaging between the cores of a node, over bounded mailboxes.
 //!
-//! Each core has two mailboxes, one for the requests sent to it and one for the replies to its own. A request takes one
-//! of the `capacity` permits that its core has for the target and its [`Lane`], and keeps it until the reply has arrived,
-//! even if the caller has stopped waiting. Both mailboxes hold as many messages as there are permits for them.
+//! Each core has two mailboxes, one for the requests sent to it and one for the replies to the
+//! requests that it sends. A request takes one of the `capacity` permits that its core has for the
+//! target and its [`Lane`], and keeps it until the reply has arrived, even if the caller has
+//! stopped waiting. Both mailboxes hold as many messages as there are permits for them.
 //!
 //! Guarantees: a message in flight never waits for mailbox space, so two cores that flood each other cannot deadlock;
 //! every request gets a reply or [`Error::Closed`]; requests from one core to another arrive in order.

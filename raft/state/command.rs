@@ -41,7 +41,8 @@ pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
 use super::record::{BlobRecord, Bytes16, DigestRecord};
 use crate::Result;
 
-/// The maximum length of an encoded command: a Complete of 10,000 parts with SHA-512 checksums takes 890 KiB.
+/// The maximum length of an encoded command: a `CompleteUpload` command for 10,000 parts with
+/// SHA-512 checksums takes 890 KiB.
 pub const MAX_COMMAND_BYTES: usize = 1024 * 1024;
 
 /// A command, as a log entry carries it.

@@ -1,7 +1,8 @@
 //! Generations: the versions of the commands, records and peer messages, which let a cluster be upgraded node by node.
 //!
-//! Each member reports the latest generation that its binary supports. Apply raises the cluster's generation to the lowest of
-//! them, and never lowers it. Until then a newer binary must write and send only what the cluster's generation contains.
+//! Each member reports the latest generation that its binary supports. Apply raises the cluster's
+//! generation to the lowest reported generation, and never lowers it. Until every member is
+//! upgraded, a newer binary must write and send only what the cluster's generation contains.
 //!
 //! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner does:
 //! 1. Raise [`GENERATION`], unless that was done since the last release.

@@ -11,8 +11,8 @@
 //!
 //! The string to sign does not escape its separators. A value that contains a separator could
 //! therefore swallow the fields after it, which would then be signed but have no effect.
-//! [`RequestHead`] refuses line feeds in headers, and this module refuses their counterpart in
-//! parameters.
+//! [`RequestHead`] refuses line feeds in headers, and this module refuses a parameter value in
+//! which `&` introduces another signed parameter.
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha1::Sha1;

@@ -3,7 +3,7 @@
 //!
 //! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as a
 //! keepalive while the work goes on, and then comes the document, or an `<Error>` for which the
-//! client must check. Short work keeps its proper status.
+//! client must check. A copy that ends quickly gets an ordinary reply with its real status code.
 
 use std::rc::Rc;
 use std::time::Duration;

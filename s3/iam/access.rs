@@ -1,9 +1,10 @@
 //! Decides whether a caller may perform an action (AWS, "Policy evaluation logic"; "How Amazon S3
 //! authorizes a request").
 //!
-//! In this order: a Deny in any policy refuses. A session's policy must allow. Then the root
-//! credential and admin keys may do everything, and others need an Allow in their own policy or in
-//! the bucket's, or a grant of an ACL.
+//! The rules apply in this order. A Deny in any policy refuses the action. If the caller's session
+//! has a policy, that policy must allow the action. Then the root credential and admin keys may do
+//! everything, and others need an Allow in their own policy or in the bucket's, or a grant of an
+//! ACL.
 
 use std::cell::Cell;
 use std::fmt;

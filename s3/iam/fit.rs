@@ -7,7 +7,7 @@
 //! an Allow without effect grants nothing.
 //!
 //! A condition on a key that an action lacks either always holds, as `StringNotEquals` does, or
-//! never. Only the second kind leaves a Deny without effect.
+//! never holds. Only a condition that never holds leaves a Deny without effect.
 
 use std::sync::LazyLock;
 

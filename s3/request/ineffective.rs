@@ -2,8 +2,8 @@
 //! operation does not evaluate. Ignoring it would let a request succeed without the protection that
 //! its sender relies on.
 //!
-//! [`super::object_headers::refuse_unsupported`] does the same for the `x-amz-*` headers of
-//! features.
+//! [`super::object_headers::refuse_unsupported`] refuses the `x-amz-*` headers that request an
+//! unsupported feature.
 
 use std::sync::LazyLock;
 

@@ -9,9 +9,9 @@
 //! no room. The size of an object and its service time do not matter either: only a queue that does
 //! not move causes a refusal.
 //!
-//! The places for requests, the commands, scans and documents in flight and the copy permits are
-//! each a `FairSemaphore`, and the core's time is divided by the `Scheduler`. So only a key that
-//! wants more than its part queues, and only its requests are shed.
+//! Separate `FairSemaphore`s limit the requests, commands, scans, XML documents and copies in
+//! progress, and the `Scheduler` divides the core's time. So only a key that wants more than its
+//! fair part has to queue, and only its requests are shed.
 
 use std::cell::Cell;
 use std::future::poll_fn;

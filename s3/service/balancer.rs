@@ -12,7 +12,8 @@
 //! working. Consecutive requests touch no shared memory.
 //!
 //! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets
-//! half as many connections as each other core, and from eight cores on a quarter.
+//! half as many connections as each other core, and with eight or more cores it gets a quarter as
+//! many.
 //!
 //! Choosing a core and counting the connection there is one step under a lock: cores that accept at
 //! the same time would otherwise all pick the same one.

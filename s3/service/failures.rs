@@ -3,11 +3,11 @@
 //! An address that has failed too often gets a late 503 in place of each further error. That makes
 //! a flood of bad requests cheap, and does not affect valid requests from the same address.
 //!
-//! That alone would not stop guessing, since a correct guess would still succeed. So the attempts
-//! of an address on a short secret are counted separately, and while they are over the limit, that
-//! address gets the same late 503 for the right secret too. A legitimate client is affected only if
-//! it shares the attacker's address and uses the short secret under attack. A longer secret avoids
-//! this.
+//! Delaying errors alone would not stop guessing, since a correct guess would still succeed. So the
+//! attempts of an address on a short secret are counted separately, and while they are over the
+//! limit, that address gets the same late 503 for the right secret too. A legitimate client is
+//! affected only if it shares the attacker's address and uses the short secret under attack. A
+//! longer secret avoids this.
 //!
 //! Nothing that an attacker can observe may depend on whether a throttled guess was right: neither
 //! the response time nor any metric.

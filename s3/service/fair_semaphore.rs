@@ -1,6 +1,7 @@
 //! A semaphore of one core that divides its units fairly between callers (max-min fairness).
 //!
-//! A share that is alone may take all units. When several compete:
+//! A *share* is a group of callers that count as one, such as a key and its sessions. A share
+//! without competitors may take all units. When several shares compete:
 //! - A share that stays within an equal part of the limit never waits, even if others hold
 //!   everything and never release it. The limit is then exceeded until they do, by at most such a
 //!   part, or one acquisition, for each share.

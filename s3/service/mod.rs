@@ -392,6 +392,8 @@ impl<'a> RequestRecord<'a> {
         }
     }
 
+    /// Creates the record of a request whose head could not be parsed. Only the status and the
+    /// request id are set.
     pub(crate) fn unparsed(status: u16, request_id: &RequestId) -> RequestRecord<'a> {
         RequestRecord {
             request_id: *request_id,

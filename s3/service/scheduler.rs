@@ -1,11 +1,11 @@
-//! Divides the time of a core between shares, by deficit round robin (Shreedhar and Varghese,
-//! SIGCOMM '95).
+//! Divides the time of a core between shares (groups of callers that count as one, such as a key
+//! and its sessions), by deficit round robin (Shreedhar and Varghese, SIGCOMM '95).
 //!
 //! The executor runs ready tasks in order, so a caller with 10,000 busy connections would get
 //! 10,000 turns for each turn of another. Here every poll of a request is timed and charged to its
 //! share. A share that has used up its credit waits, outside the executor's queue, for the next
 //! round. A round ends as soon as the executor has been through its queue, so the core never idles
-//! while a request waits, and a share that is alone gets all of it.
+//! while a request waits, and a share that is alone gets all of the core's time.
 //!
 //! A request runs freely until its caller is known, and that time is charged afterwards. Tasks that
 //! a request spawns, and its work on other cores, are not charged.

@@ -1,4 +1,4 @@
-//! The JSON forms of protobuf fields that have no natural one.
+//! The JSON forms of protobuf fields that have no natural representation in JSON.
 
 use serde::{Deserialize, Deserializer};
 

@@ -1,4 +1,5 @@
-//! Gives a node without an identity its place in a cluster, from a list of peers and a shared secret, without an operator.
+//! Lets a node that has no identity join or found a cluster without an operator, using a list of
+//! peers and a shared secret.
 //!
 //! The node asks all peers ([`super::discovery`]), itself included, until one of these holds:
 //! - A peer is a member. The node joins. But its empty directory may be a bare mount point, so if a member has its name or its

@@ -1,8 +1,10 @@
 //! Compares copies of the metadata, for `recover` and `join --readmit`. Does no I/O.
 //!
-//! Within one history, the copy with the higher term, and then the higher index, has every acknowledged write of the other. A
-//! recovery forks the history and begins a new term, so its copy looks later than a survivor that has more of the old writes.
-//! Such copies are compared by the entry at which they forked. Recoveries that both have been through do not count.
+//! Within one history, the copy with the higher term, and then the higher index, has every
+//! acknowledged write of the other. A recovery forks the history and begins a new term, so the
+//! recovered copy looks newer even if another surviving copy has more of the writes from before the
+//! recovery. Such copies are therefore compared by the log entry at which their histories forked. A
+//! recovery that is in the history of both copies is ignored.
 
 use std::fmt;
 
@@ -160,7 +162,8 @@ impl Position {
     }
 }
 
-/// Returns the entry from which the recovery after `shared` was made.
+/// Finds the recovery that follows `shared` in `recoveries`, and returns the last log entry that it
+/// kept.
 fn next_fork(recoveries: &[RecoveryRecord], shared: &RecoveryRecord) -> Option<LogEntry> {
     recoveries
         .iter()

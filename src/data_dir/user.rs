@@ -1,7 +1,8 @@
 //! Keeps root from leaving files in a data directory or on a drive that the node's own user cannot open.
 //!
-//! A command that runs once becomes that user. A node refuses to run instead, because it would lose privileges that its flags may
-//! need, and the operator has more likely bypassed the service by mistake.
+//! A short-lived command that root starts switches to the node's user. A node that root starts
+//! refuses to run instead, because by switching it would lose privileges that its flags may need,
+//! and the operator has more likely bypassed the service by mistake.
 
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};

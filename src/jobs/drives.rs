@@ -1,5 +1,5 @@
-//! Changes the drives of a running node: adds one for an operator, closes those that are missing or removed so that they can be
-//! unmounted, and takes back one that is mounted again.
+//! Changes the drives of a running node: adds a drive at an operator's request, closes missing or
+//! removed drives so that they can be unmounted, and reopens a drive that is mounted again.
 //!
 //! A new drive is recorded in the data directory first, then opened, and then reported to the
 //! metadata. Only then does it get shards. After a crash in between, the next start reports it.

@@ -1,5 +1,5 @@
-//! Compares the contents of this node's drives with the placement index, by mark and sweep: whenever one is opened, and after a failed
-//! write or delete. It reads no shards.
+//! Compares the contents of this node's drives with the placement index, by mark and sweep:
+//! whenever a drive is opened, and after a failed write or delete. It reads no shards.
 //!
 //! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
 //! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`]. After a

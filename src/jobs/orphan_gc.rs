@@ -6,7 +6,8 @@
 //! - A later incarnation of that node has started, so no command of the earlier one can be applied any more.
 //! - The writer reports that the write is no longer in flight.
 //!
-//! In both cases the read that finds no reference must have begun afterwards. No decision depends on a clock.
+//! In both cases the read that finds no reference must have begun after that start or report. No
+//! decision depends on a clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Opens the metadata store before the cores start. If the store or the Raft log is damaged and other members have a copy,
-//! both are set aside, and the node gets the metadata from the leader again. It keeps its identity and its shards.
+//! Opens the metadata store before the cores start. If the store or the Raft log is damaged and
+//! other members have a copy, the store and the log are both set aside, and the node gets the
+//! metadata from the leader again. It keeps its identity and its shards.
 
 use std::path::Path;
 use std::sync::Arc;

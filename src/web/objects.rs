@@ -1,6 +1,6 @@
 //! The console's S3 requests. Each is signed with the session's key, and served by a core like any
-//! other, with the browser's address and transport. So policies decide it, and the access log shows
-//! it.
+//! other, with the browser's address and transport. Policies therefore apply to these requests, and
+//! the access log shows them.
 //!
 //! Every response is an attachment of an inert type in a sandbox: no object can run in the
 //! console's origin.

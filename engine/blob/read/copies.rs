@@ -1,4 +1,5 @@
-//! Reads a small blob from one of its copies, and hedges with the others.
+//! Reads a small blob from one of its copies. If that read is slow, another copy is read too (a
+//! hedged read).
 
 use std::ops::Range;
 use std::pin::pin;

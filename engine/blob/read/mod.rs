@@ -1,7 +1,8 @@
 //! The read path: streams a blob (the bytes of one PUT or one part), or a range of it, from its shards.
 //!
-//! Only the blocks that the range covers are read, in pieces of up to 1 MiB per shard. The next piece is read ahead, and
-//! more of them if the network has delay. Each block is verified before any of its bytes are returned.
+//! Only the blocks that the range covers are read, in pieces of up to 1 MiB per shard. The reader
+//! fetches one piece ahead, or several pieces if the network's latency is high. Each block is
+//! verified before any of its bytes are returned.
 //!
 //! Guarantees: a reader returns the bytes that were written, or an error; extents are pinned while they are read;
 //! memory per request is bounded, and none is held after [`BlobReader::release`]. Not handled here: choosing the object

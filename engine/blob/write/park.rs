@@ -1,8 +1,9 @@
 //! Parks a stalled upload: releases most of its buffer memory until the client sends again.
 //!
-//! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its current block: the
-//! whole pages received are written to the block's final position on disk, and read back when the block is complete. If
-//! the blob is erasure-coded or goes to another node, the whole stripes are sent and the incomplete stripe stays.
+//! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its
+//! current block: the whole pages received are written to the block's final position on disk, and
+//! read back when the block is complete. If the blob is erasure-coded or goes to another node, the
+//! whole stripes are sent and the incomplete stripe stays in memory.
 
 use super::{BlobWriter, Filling, piece_blocks};
 use crate::buf::Buf;

@@ -310,7 +310,8 @@ fn a_shard_is_rebuilt_from_intact_blocks_only() {
     });
 }
 
-/// Each shard of a long blob has several extents, and more of them while much space is reserved.
+/// Each shard of a long blob has several extents. The number of extents is higher while much space
+/// is reserved.
 #[test]
 fn a_piece_ends_with_its_extent() {
     on_nodes(3, async |profile, stores, _| {

@@ -1,9 +1,9 @@
 //! The lifetime history of a drive: the counts of its faults, and whether it keeps corrupting
 //! shards.
 //!
-//! One bad region can cost hundreds of shards, so a count alone does not condemn a drive. A burst
-//! of corrupt shards triggers a scrub, which finds all that were damaged by then. Only a further
-//! burst shows that the drive goes on corrupting.
+//! One bad region can damage hundreds of shards, so a high count alone does not prove that a drive
+//! is faulty. A burst of corrupt shards triggers a scrub, which finds all that were damaged by
+//! then. Only a further burst shows that the drive goes on corrupting.
 
 use crate::io::unix_ms;
 

@@ -56,7 +56,8 @@ fn current() -> Rc<Core> {
 }
 
 impl Core {
-    /// Cancels every task.
+    /// Sets `ending`, then wakes the tasks until none is left. A task that is polled while `ending`
+    /// is set drops its future and returns `None`, so waking a task cancels it.
     async fn shut_down(&self) {
         self.ending.set(true);
         while !self.tasks.borrow().is_empty() {
@@ -258,8 +259,8 @@ fn set_up() -> io::Result<LocalExecutor> {
     }
 }
 
-/// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may be more of them than
-/// the machine has CPUs.
+/// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may
+/// be more executors than the machine has CPUs.
 ///
 /// # Errors
 /// The rings cannot be set up (io_uring is forbidden, the limit on locked memory is too low), or a thread cannot be

@@ -1,5 +1,5 @@
-//! A watchdog thread that checks that each core's event loop makes progress. It reports a core that is blocked, and aborts
-//! the process with a message when that lasts.
+//! A watchdog thread that checks that each core's event loop makes progress. It reports a core that
+//! is blocked, and aborts the process with a message if the core stays blocked.
 
 use std::io;
 use std::sync::Arc;

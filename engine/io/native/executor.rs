@@ -383,8 +383,8 @@ impl Drop for ExitGuard {
     }
 }
 
-/// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may be more of them than
-/// the machine has CPUs.
+/// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may
+/// be more executors than the machine has CPUs.
 ///
 /// # Errors
 /// The ring cannot be set up (io_uring is forbidden, the limit on locked memory is too low), or a thread cannot be

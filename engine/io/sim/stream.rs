@@ -1,4 +1,4 @@
-//! The methods of a simulated [`Stream`] that are built from its others.
+//! The methods of a simulated [`Stream`] that are built on its other methods.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;

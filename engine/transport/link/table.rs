@@ -1,8 +1,9 @@
 //! The state machine of one end of a link: its channels, their flow-control windows, and the send queue. It does no I/O
 //! and reads no clock.
 //!
-//! Each end closes a channel once, by sending its last message or by dropping it. When both ends have, the channel's
-//! slot is released. Ids are never reused, so a late frame cannot be mistaken for part of a newer channel.
+//! Each end closes a channel once, by sending its last message or by dropping it. When both ends
+//! have closed it, the channel's slot is released. Ids are never reused, so a late frame cannot be
+//! mistaken for part of a newer channel.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;

@@ -1,8 +1,8 @@
 //! Decides whether this node's data directory may take part in Raft.
 //!
 //! Raft assumes that a member never forgets a vote or an acknowledged entry. A directory that was
-//! emptied, restored from a backup or copied breaks that assumption. Evidence of it turns up at
-//! several moments of a node's life, and [`judge`] weighs all of it. The
+//! emptied, restored from a backup or copied breaks that assumption. Signs of such a directory can
+//! appear at several points while a node starts or runs, and [`judge`] evaluates each sign. The
 //! [fence](super::group::Fence) enforces the verdict.
 //!
 //! |     | when            | evidence                                                        | verdict     |

@@ -1,13 +1,14 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
-//! The [`freshness`](crate::consensus::freshness) table decides. If the directory is stale, the process ends, and every
-//! later start is refused.
+//! The [`freshness`](crate::consensus::freshness) table decides whether the directory can be
+//! trusted. If the directory is stale, the process ends, and every later start is refused.
 //!
-//! A new or copied directory is *unconfirmed*: it may be stale without proof. The node takes no part in Raft until it
-//! has heard from enough voters to intersect every quorum that it may have been part of. Their highest vote and log
-//! entry are its [`Floor`], and it acts as if it had cast that vote and held that log. This follows the recovery
-//! protocol of Liskov and Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once
-//! the node has applied its own start.
+//! A new or copied directory is *unconfirmed*: it may be stale, although nothing proves it. The
+//! node takes no part in Raft until it has heard from enough voters to intersect every quorum that
+//! it may have been part of. Their highest vote and log entry are its [`Floor`], and it acts as if
+//! it had cast that vote and held that log. This follows the recovery protocol of Liskov and
+//! Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once the
+//! node has applied its own start.
 //!
 //! A node that *resynchronises* has given up a damaged log or store. It is unconfirmed too, and its short log is no sign of
 //! staleness. Until that log has reached the floor it may name an earlier set of voters, so the node does not campaign.

@@ -1,9 +1,10 @@
 //! The read index: the log index that a node must have applied before a linearisable read may proceed (Ongaro, "Consensus:
 //! Bridging Theory and Practice", section 6.4).
 //!
-//! The leader returns an index only after a quorum has confirmed, since the read began, that it knows no later leader. No
-//! clock takes part in that, so a leader whose machine was paused cannot serve a stale read. A follower's request carries
-//! its vote and so is its own confirmation: with three voters, the leader asks nobody else.
+//! The leader returns an index only after a quorum has confirmed, since the read began, that it
+//! knows no later leader. This check uses no clock, so a leader whose machine was paused cannot
+//! serve a stale read. A follower's request carries its vote and so counts as that follower's
+//! confirmation: with three voters, the leader asks nobody else.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

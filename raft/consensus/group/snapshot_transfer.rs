@@ -4,8 +4,9 @@
 //! temporary file, and then replaces its rows. An interrupted transfer resumes at the last offset, as long as both
 //! files still exist.
 //!
-//! The leader keeps the log after the snapshot until the member has caught up. Otherwise a member whose transfer takes longer
-//! than the log lasts would need one snapshot after another.
+//! The leader keeps the log after the snapshot until the member has caught up. Otherwise those
+//! entries could be purged during a slow transfer, and the member would need one snapshot after
+//! another.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

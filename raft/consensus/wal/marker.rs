@@ -1,8 +1,9 @@
 //! The sync marker: a file beside the segments that says how far the log is known to have been synced.
 //!
-//! A torn last write and a corrupt last batch look alike, but only the second was acknowledged. The marker tells them apart
-//! (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST '18). It is written right after a sync, and
-//! nothing waits for it. It is therefore a lower bound: a crash can leave it behind the log, never ahead of it.
+//! A torn last write and a corrupt last batch look alike, but only the corrupt batch was
+//! acknowledged. The marker tells them apart (Alagappan et al., "Protocol-Aware Recovery for
+//! Consensus-Based Storage", FAST '18). It is written right after a sync, and nothing waits for it.
+//! It is therefore a lower bound: a crash can leave it behind the log, never ahead of it.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|

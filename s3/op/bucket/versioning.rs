@@ -43,6 +43,7 @@ async fn parse(document: &[u8]) -> S3Result<Versioning> {
         }
         Some(_) => return Err(malformed()),
     }
+    // The missing element is `Status`, although the message calls it "Versioning".
     state.ok_or_else(|| {
         Code::IllegalVersioningConfigurationException
             .with("The Versioning element must be specified")

@@ -1,5 +1,5 @@
 //! Saves the drives' fault counts across restarts. They are kept in the file `drive-history` of the
-//! data directory, because a failing drive could not store its own.
+//! data directory, because a failing drive could not store its own counts.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,8 @@
 //! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules change.
 //!
-//! The job only proposes candidates, and apply decides on each. The leader runs it, takes the buckets in turn a page at a time, and
-//! saves its position in each, so that another leader continues there.
+//! The job only proposes candidates, and apply decides whether each candidate expires. The leader
+//! runs the job, scans one page of each bucket in turn, and saves its position in each bucket, so
+//! that another leader continues there.
 
 pub mod clock;
 mod pass;

@@ -1,5 +1,6 @@
-//! Multipart uploads: parts that are sent twice, empty or copied; uploads that are aborted or left open; and a Complete
-//! that is retried until its outcome is known. Some uploads are used by several uncoordinated clients.
+//! Multipart uploads: parts that are sent twice, empty or copied; uploads that are aborted or left
+//! open; and a CompleteMultipartUpload request that is retried until its outcome is known. Some
+//! uploads are used by several uncoordinated clients.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -161,7 +162,8 @@ impl Worker {
                 .make(length, &mut self.random),
         };
         if self.random.one_in(4) {
-            // Other clients may name the part in a Complete before it has arrived.
+            // Other clients may name the part in CompleteMultipartUpload before the part has
+            // arrived.
             upload.parts.borrow_mut().insert(number, part);
         }
         let body = self.shared.values.borrow().get(part).contents.bytes();

@@ -151,8 +151,8 @@ fn a_complete_assembles_the_parts_it_lists_and_releases_the_rest() {
     );
 }
 
-/// Regression: a client that retried a Complete after a lost response got NoSuchUpload. It treated the finished upload
-/// as failed, and uploaded everything again.
+/// Regression: a client that retried CompleteMultipartUpload after a lost response got
+/// NoSuchUpload. It treated the finished upload as failed, and uploaded everything again.
 #[test]
 fn a_repeated_complete_gets_the_first_outcome_while_its_version_exists() {
     for versioning in [

@@ -3,8 +3,9 @@
 //! A node authorises a request when it arrives, but the write takes effect later, at its place in the log. Apply refuses the write
 //! if one of those records has changed in between, and the node then authorises it again.
 //!
-//! The *access version* of a key or a bucket is the id of the command that last changed what it allows. Ids are never reused, so a
-//! record that is deleted and created again has another version. A record has none until it changes in generation 8 or later.
+//! The *access version* of a key or a bucket is the id of the command that last changed what it
+//! allows. Ids are never reused, so a record that is deleted and created again has another version.
+//! A record has no access version until it changes in generation 8 or later.
 
 use crate::Result;
 use crate::state::apply::{Change, Session};

@@ -182,14 +182,15 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Handles a Complete whose upload no longer exists. If an identical request created a version that still exists,
-    /// returns the same outcome again, because the client may have missed the first response.
+    /// Handles a `CompleteUpload` command whose upload no longer exists. If an identical request
+    /// created a version that still exists, returns the same outcome again, because the client may
+    /// have missed the first response.
     fn repeated_complete(&self, name: Name<'_>, command: &CompleteUpload) -> Result<Outcome> {
         let Some(row) = read::completed_row(&self.rows, name, command.upload_id)? else {
             return Ok(Outcome::NoSuchUpload);
         };
-        // Refuse before loading the blobs if the version has more of them than the command lists,
-        // so that a small command cannot make apply read 10,000 rows.
+        // Refuse before loading the blobs if the version has more blobs than the command lists, so
+        // that a small command cannot make apply read 10,000 rows.
         let first_unlisted_row = name.version_part(
             row.version_id,
             u16::try_from(command.parts.len()).unwrap_or(u16::MAX),
@@ -295,7 +296,8 @@ impl CompleteUpload {
     }
 }
 
-/// Whether a Complete of the version's upload describes exactly this version.
+/// Whether `command` lists exactly the parts of `version`, and any size or checksum that the
+/// command expects matches too.
 fn matches_version(command: &CompleteUpload, version: &VersionRecord) -> bool {
     let same_parts = command.parts.len() == version.blobs.len()
         && command

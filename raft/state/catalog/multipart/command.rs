@@ -150,7 +150,7 @@ impl CommandSpec for AbortUpload {
     }
 }
 
-/// A part as the client lists it in a Complete.
+/// A part as the client lists it in a CompleteMultipartUpload request.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct CompletedPart {
     /// The part's number.

@@ -1,4 +1,5 @@
-//! The command that changes a bucket's quota or completes its usage.
+//! The command that changes a bucket's quota, or records what the bucket held before usage was
+//! tracked.
 
 use crate::Result;
 use crate::state::apply::{Change, Session};

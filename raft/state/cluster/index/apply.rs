@@ -1,4 +1,4 @@
-//! Maintains the placement index and the census as blobs come, move and go.
+//! Maintains the placement index and the census as blobs are added, moved and removed.
 
 use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
