@@ -391,7 +391,7 @@ mod tests {
         on_a_node(async |_, address| {
             for (length, expected) in [
                 (1_000_000, "MaxMessageLengthExceeded"),
-                (65, "at most 64 bytes"),
+                (65, "must not exceed 64 bytes"),
             ] {
                 let id = "\"".repeat(length);
                 let list = format!(
