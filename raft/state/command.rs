@@ -204,9 +204,7 @@ pub(crate) trait CommandSpec {
     ) -> Result<Outcome>;
 
     /// Whether S3 requests make this command, so that [`Authorised`] can carry it.
-    fn is_s3_write(&self) -> bool {
-        false
-    }
+    fn is_s3_write(&self) -> bool;
 
     /// Returns false if an enumeration in the command has a value from a later release.
     fn is_known(&self) -> bool {

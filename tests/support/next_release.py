@@ -20,6 +20,7 @@ pub struct Next {}
 impl CommandSpec for Next {
     fn generation(&self) -> u32 { crate::limits::GENERATION }
     fn scope(&self) -> Scope<'_> { Scope::Cluster }
+    fn is_s3_write(&self) -> bool { false }
     fn describe(&self) -> Option<String> { None }
     fn apply<R: Reader>(self, _: &mut Session<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
 }

@@ -50,4 +50,8 @@ impl CommandSpec for ChangeKey {
     ) -> Result<Outcome> {
         session.change_key(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }

@@ -65,6 +65,10 @@ impl CommandSpec for Authorised {
     fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         self.kind.as_mut()?.new_blob_mut()
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// The records on which the authorisation of a write depended.

@@ -38,4 +38,8 @@ impl CommandSpec for ChangeEncryption {
     ) -> Result<Outcome> {
         session.change_encryption(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }

@@ -61,6 +61,10 @@ impl CommandSpec for Expire {
     ) -> Result<Outcome> {
         session.expire(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// Saves the given state of the lifecycle job.
@@ -96,5 +100,9 @@ impl CommandSpec for SaveLifecycle {
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         session.save_lifecycle(&self)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }

@@ -49,4 +49,8 @@ impl CommandSpec for ChangeUsage {
     ) -> Result<Outcome> {
         session.change_usage(&self)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }

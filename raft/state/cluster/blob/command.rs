@@ -55,6 +55,10 @@ impl CommandSpec for ChangeBlob {
         // Only a re-encoded blob has a new id.
         (self.old.data_id != self.new.data_id).then_some(&self.new)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// Replaces the data key in one row if it is wrapped by the retiring master key.
@@ -99,6 +103,10 @@ impl CommandSpec for RewrapKeys {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         session.rewrap_keys(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }
 

@@ -48,6 +48,10 @@ impl CommandSpec for ChangeCa {
     fn is_known(&self) -> bool {
         self.step.is_some()
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// A step of a rotation.

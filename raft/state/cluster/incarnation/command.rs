@@ -48,6 +48,10 @@ impl CommandSpec for StartIncarnation {
     ) -> Result<Outcome> {
         session.start_incarnation(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// A command without effect.
@@ -73,5 +77,9 @@ impl CommandSpec for Noop {
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         Ok(Outcome::Cancelled)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }

@@ -57,6 +57,10 @@ impl CommandSpec for Join {
     ) -> Result<Outcome> {
         session.join(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// Changes a member's state if it still has the expected state.
@@ -93,6 +97,10 @@ impl CommandSpec for ChangeMember {
     ) -> Result<Outcome> {
         session.change_member(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// Records the drives that a running node has, as its start does. Since generation 8.
@@ -125,5 +133,9 @@ impl CommandSpec for ReportDrives {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         session.report_drives(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }

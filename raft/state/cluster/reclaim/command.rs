@@ -41,4 +41,8 @@ impl CommandSpec for Reclaimed {
     ) -> Result<Outcome> {
         session.reclaimed(self)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }

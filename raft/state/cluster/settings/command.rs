@@ -73,6 +73,10 @@ impl CommandSpec for ChangeSettings {
     ) -> Result<Outcome> {
         session.change_settings(self, changes)
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// Saves the progress of a node's scrub.
@@ -109,5 +113,9 @@ impl CommandSpec for SaveScrub {
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         Ok(session.save_scrub(&self))
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }

@@ -102,6 +102,10 @@ impl CommandSpec for ChangeTopology {
     fn is_known(&self) -> bool {
         TopologyChange::try_from(self.change).is_ok()
     }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
 }
 
 /// The protection that a layout gives to new blobs.
@@ -170,6 +174,10 @@ impl CommandSpec for ChangeLabels {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         session.change_labels(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
     }
 }
 
