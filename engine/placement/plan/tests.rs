@@ -50,7 +50,8 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
             .is_some_and(|drive| drive.role != Role::Out)
     });
     // The last resort rewrites a shard where it is, so it adds none to a node that has too many.
-    let is_last_resort = next.drives == group.drives
+    let is_last_resort = group.is_damaged(shard)
+        && next.drives == group.drives
         && topology.condition(group.drives[shard]) == Condition::Corrupting;
     if layout.has_several_nodes() && !is_last_resort {
         assert!(staying.count() <= group.profile.m.max(1).into());
