@@ -55,6 +55,8 @@ pub enum CheckKind {
     NodeDetached,
     /// A node reports a [`super::Warning`].
     NodeWarning,
+    /// A node has a master key, but the cluster does not encrypt.
+    EncryptionOff,
     /// A node cannot reach a node that others can reach.
     Partition,
     /// Links between nodes keep breaking or are very slow.
@@ -141,6 +143,7 @@ impl CheckKind {
             | Self::NodeNotReady
             | Self::NodeDetached
             | Self::NodeWarning
+            | Self::EncryptionOff
             | Self::Partition
             | Self::LinkFaulty
             | Self::SuspectShards

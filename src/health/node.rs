@@ -157,7 +157,12 @@ impl Warning {
     pub fn check(&self) -> Check {
         let kind = match self {
             Warning::Fallback { .. } => CheckKind::Fallback,
-            _ => CheckKind::NodeWarning,
+            Warning::EncryptionOff => CheckKind::EncryptionOff,
+            Warning::ClockSkew { .. }
+            | Warning::OldCredentialAccepted
+            | Warning::CredentialDiffers(_)
+            | Warning::DataDirFull
+            | Warning::IgnoredDriveFlag(_) => CheckKind::NodeWarning,
         };
         Check::new(kind, self.problem(), self.next_step())
     }

@@ -64,6 +64,9 @@ fn each_warning_has_a_named_check_with_a_next_step() {
     assert_finds(Warn, "node_not_ready", |status| {
         report(status, 1).waits_for.push("a key".into())
     });
+    assert_finds(Warn, "encryption_off", |status| {
+        report(status, 1).set_warnings(&[Warning::EncryptionOff])
+    });
     assert_finds(Warn, "node_warning", |status| {
         report(status, 1).set_warnings(&[Warning::DataDirFull])
     });

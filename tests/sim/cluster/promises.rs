@@ -312,10 +312,9 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     let totals = census::check(&rows)?.totals;
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
-    let encryption_off = hamster::health::Warning::EncryptionOff.problem();
-    let is_problem = |check: &&Check| {
-        check.status() != Severity::Ok && !check.message.ends_with(&encryption_off)
-    };
+    let encryption_off = hamster::health::CheckKind::EncryptionOff.name();
+    let is_problem =
+        |check: &&Check| check.status() != Severity::Ok && check.name != encryption_off;
     let problem = status.health.checks.iter().find(is_problem);
     if is_whole != problem.is_none()
         || problem.is_some_and(|check| check.status() > status.health.status())
