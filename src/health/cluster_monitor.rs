@@ -19,8 +19,8 @@ use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
 use crate::telemetry::metrics::{ClusterStats, DriveStats, StatsRegistry};
 
-/// For this long after the start, the verdict is not logged: the links and the drives' checks are
-/// not complete yet.
+/// For this long after the monitor starts, the verdict is not logged: the links and the drives'
+/// checks are not complete yet.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The timeout of reading the scrub's progress.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -64,6 +64,7 @@ impl ClusterMonitor {
     /// Runs for as long as the core runs. `local_status` builds the report without asking any peer.
     pub async fn run(self, local_status: impl Fn() -> Status) {
         let cluster = &self.peers.cluster;
+        let started = now();
         let mut logged_checks = BTreeSet::new();
         let mut logged_faults = BTreeMap::new();
         let mut scrub_finished_ms = None;
@@ -83,7 +84,7 @@ impl ClusterMonitor {
                 ..cluster_stats(&status)
             });
             log_drive_faults(cluster, &mut logged_faults);
-            if self.registry.uptime() > START_GRACE {
+            if started.elapsed() > START_GRACE {
                 log_verdict(&status.health, &mut logged_checks);
             }
             sleep(REPORT_INTERVAL).await;
