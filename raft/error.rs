@@ -102,7 +102,7 @@ impl std::error::Error for Error {}
 
 /// The reason for [`Error::Unavailable`] during a shutdown.
 pub const STOPPING: &str = "the node is stopping";
-/// The beginning of each error about a stale data directory.
+/// The beginning of each error about a data directory that must not take part in Raft.
 pub const STALE_DIRECTORY: &str = "this data directory is stale";
 /// The beginning of each error about a binary that is too old. The cluster's generation follows.
 pub const NEWER_GENERATION: &str = "the cluster has reached generation";

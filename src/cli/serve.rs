@@ -56,7 +56,7 @@ pub struct Flags {
     /// [default: --data-dir]
     #[arg(long, value_name = "DIR", help_heading = "Drives")]
     drive: Vec<PathBuf>,
-    /// Replace the drive with this number by a new, empty --drive, which may be at the same path
+    /// Replace the drive with this number by a new, empty --drive, which may be at the same path only at the first start with this flag
     #[arg(
         long,
         value_name = "NUMBER",

@@ -26,7 +26,8 @@
 //! | F17 | start committed | apply accepted it                                               | fresh       |
 //!
 //! [`reconcile`](super::reconcile) checks that the log and the store belong to each other, and the
-//! cluster port refuses a peer from another lineage.
+//! cluster port refuses a peer from another lineage. Two more checks need no Raft state, and are in
+//! the binary: that no drive is newer than the directory, and that no copy of the node is running.
 
 pub(crate) mod digest;
 pub(crate) mod history;
