@@ -88,6 +88,11 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
         assert (usage["objects"], usage["bytes"], usage["upload_bytes"]) == (len(sizes), sum(sizes), sum(parts))
     for pair in expected.get("keys", []):
         assert caller(node, *pair).boto3().list_objects_v2(Bucket=BUCKET)["Contents"]
-    for call, reply in expected.get("settings", {}).items():
-        assert {**getattr(s3, call)(Bucket=BUCKET), "ResponseMetadata": None} == reply
+    # The first change converts the bucket's record to the current form, which must keep the other settings.
+    for value in ("first", "second"):
+        for call, reply in expected.get("settings", {}).items():
+            assert {**getattr(s3, call)(Bucket=BUCKET), "ResponseMetadata": None} == reply
+        tag_set = [{"Key": "change", "Value": value}]
+        s3.put_bucket_tagging(Bucket=BUCKET, Tagging={"TagSet": tag_set})
+        assert s3.get_bucket_tagging(Bucket=BUCKET)["TagSet"] == tag_set
     assert node.report("quota", BUCKET)["quota_objects"] == expected.get("quota_objects")
