@@ -409,6 +409,14 @@ proptest! {
     }
 }
 
+fn count_file_systems(layout: &Layout, is_counted: impl Fn(&LayoutDrive) -> bool) -> usize {
+    let drives = layout.drives().iter().filter(|drive| is_counted(drive));
+    let file_systems: BTreeSet<String> = drives
+        .map(|drive| domain(layout, drive.id, FILE_SYSTEM))
+        .collect();
+    file_systems.len()
+}
+
 proptest! {
     #[test]
     fn every_write_that_is_placed_survives_the_loss_of_a_node(
@@ -423,7 +431,13 @@ proptest! {
         let placed = layout.place(partition, layout.profile(), is_writable);
         let drive_count = layout.drives().iter().filter(|drive| is_writable(drive.id)).count();
         let has_parity = layout.profile().m > 0;
-        let places = if layout.has_several_nodes() { writable.len() } else { drive_count };
+        let places = if layout.has_several_nodes() {
+            writable.len()
+        } else if count_file_systems(&layout, is_staying) > 1 {
+            count_file_systems(&layout, |drive| is_writable(drive.id))
+        } else {
+            drive_count
+        };
         prop_assert_eq!(placed.is_some(), places > usize::from(has_parity));
         if let Some((profile, drives)) = placed {
             prop_assert!(drives.len() == profile.shards() && drives.iter().all(|drive| is_writable(*drive)));
