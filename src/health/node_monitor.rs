@@ -26,7 +26,8 @@ use crate::telemetry::metrics::StatsRegistry;
 
 /// The timeout of a metadata read.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// For this long after the start, a missing quorum and members that are not up yet are not logged.
+/// For this long after the monitor starts, a missing quorum and members that are not up yet are
+/// not logged.
 const START_GRACE: Duration = Duration::from_secs(3);
 /// The clock skew or jump above which a warning is logged, milliseconds.
 const SKEW_WARNING_MS: u64 = 2000;
@@ -66,6 +67,7 @@ pub struct NodeMonitor {
     /// The cluster's credential and region, which change only with the members.
     signing: Option<SigningRecord>,
     logged: Logged,
+    started: Instant,
 }
 
 /// The state that was last logged.
@@ -95,6 +97,7 @@ impl NodeMonitor {
             members: Arc::default(),
             signing: None,
             logged: Logged::default(),
+            started: now(),
         }
     }
 
@@ -148,7 +151,7 @@ impl NodeMonitor {
     }
 
     fn has_just_started(&self) -> bool {
-        self.setup.registry.uptime() < START_GRACE
+        self.started.elapsed() < START_GRACE
     }
 
     fn has_wrong_credential(&self) -> bool {
