@@ -46,8 +46,8 @@ impl fmt::Display for IgnoredFlag {
             ),
             IgnoredFlag::ReplacesDrive(number) => write!(
                 out,
-                "--replaces-drive {number} has no effect, because no --drive names a possible \
-                 replacement: leave out the flag, or run `hamster drive replace`"
+                "--replaces-drive {number} has found no replacement, so the next new --drive will \
+                 replace that drive: leave out the flag, or run `hamster drive replace`"
             ),
         }
     }

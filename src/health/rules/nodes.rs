@@ -34,7 +34,8 @@ pub(super) fn check_state(findings: &mut Findings, member: &Member) {
             CheckKind::NodeDetached,
             format!("{name} was left out by `hamster recover`, and its shards are not used"),
             format!(
-                "if it has survived, run `hamster join --readmit` on it; otherwise run {remove}"
+                "if it has survived, run `hamster join --readmit` on it; otherwise run \
+                 `hamster remove --node {name} --force`"
             ),
         ),
         _ if !member.reachable => findings.add(
