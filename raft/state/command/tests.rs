@@ -661,6 +661,13 @@ fn the_requests_of_an_operator_are_described_and_housekeeping_is_not() {
             CommandKind::ChangeUsage(quota),
             Some("change the quota of the bucket b"),
         ),
+        (
+            CommandKind::ChangeBucket(ChangeBucket {
+                name: "b".into(),
+                setting: Some(Setting::Policy("public".into())),
+            }),
+            Some("change the policy of the bucket b"),
+        ),
         (CommandKind::ChangeUsage(count), None),
     ] {
         assert_eq!(kind.describe().as_deref(), description);

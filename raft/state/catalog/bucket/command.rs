@@ -127,7 +127,8 @@ impl CommandSpec for ChangeBucket {
     }
 
     fn describe(&self) -> Option<String> {
-        Some(format!("change the bucket {}", self.name))
+        let setting = self.setting.as_ref().map_or(UNKNOWN_SETTING, Setting::name);
+        Some(format!("change the {setting} of the bucket {}", self.name))
     }
 
     fn apply<R: Reader>(
@@ -194,7 +195,33 @@ pub enum Setting {
     Plain(StoredSetting),
 }
 
+/// Stands for the name of a setting that only a later version knows.
+const UNKNOWN_SETTING: &str = "configuration";
+
 impl Setting {
+    /// The setting's name in a command's description.
+    fn name(&self) -> &'static str {
+        match self {
+            Setting::Versioning(_) => "versioning",
+            Setting::ObjectLock(_) => "Object Lock configuration",
+            Setting::LegacyTags(_) => "tags",
+            Setting::LegacyEncryption(_) => "default encryption",
+            Setting::DeleteFence(_) => "delete fence",
+            Setting::Policy(_) => "policy",
+            Setting::LegacyCors(_) => "CORS rules",
+            Setting::Lifecycle(_) => "lifecycle rules",
+            Setting::PublicAccessBlock(_) | Setting::NoPublicAccessBlock(_) => {
+                "public access block"
+            }
+            Setting::Ownership(_) => "object ownership",
+            Setting::Grants(_) => "ACL",
+            Setting::Plain(stored) => stored
+                .setting
+                .as_ref()
+                .map_or(UNKNOWN_SETTING, PlainSetting::name),
+        }
+    }
+
     fn generation(&self) -> u32 {
         match self {
             Setting::Versioning(_)

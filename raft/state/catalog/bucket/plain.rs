@@ -54,6 +54,15 @@ impl PlainSetting {
         }
     }
 
+    /// The setting's name in a command's description.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            PlainSetting::Tags(_) => "tags",
+            PlainSetting::Cors(_) => "CORS rules",
+            PlainSetting::EncryptionConfigured(_) => "default encryption",
+        }
+    }
+
     fn is_empty(&self) -> bool {
         match self {
             PlainSetting::Tags(tags) => tags.all.is_empty(),
