@@ -149,6 +149,13 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             if let Some(damage) = damage {
                 lines.push(format!("- Only the intact part of it is used: {damage}."));
             }
+            if recovery.was_interrupted {
+                lines.push(
+                    "- An earlier recovery was interrupted. Any requests that it listed take \
+                     effect, even if they are not listed again."
+                        .to_owned(),
+                );
+            }
             let revived: Vec<String> = revived.iter().filter_map(CommandKind::describe).collect();
             if !revived.is_empty() {
                 lines.push(

@@ -30,6 +30,7 @@ use super::store::{log_at, offline_work, open_store};
 use crate::cluster::client::{answers, key_at};
 use crate::cluster::position::{Fork, LogEntry, Position};
 use crate::config::{IoMode, LISTEN_ADDRESS};
+use crate::data_dir::phase::Phase;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result};
 use crate::identity::{self, Identity, NodeRecord};
@@ -122,6 +123,8 @@ pub struct Recovery<'a> {
     pub summary: Summary,
     /// With a backup: how far the node's own metadata reaches, if it has any.
     pub own_position: Option<Position>,
+    /// Whether an earlier recovery began in this directory and did not finish.
+    pub was_interrupted: bool,
 }
 
 fn failed(error: raft::Error) -> Error {
@@ -211,6 +214,7 @@ impl<'a> Recovery<'a> {
             identity,
             tail: Tail::default(),
             replaces_store: false,
+            was_interrupted: Phase::read(data.path())? == Phase::Recovering,
             source: Source::Local {
                 damage: None,
                 revived: Vec::new(),
