@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::api::{self, Operation};
 use crate::cluster::REPLY_BYTES_MAX;
-use crate::cluster::client::{call_at, is_closed};
+use crate::cluster::client::{OUTCOME_UNKNOWN, call_at, is_closed};
 use crate::error::{Error, Result};
 use crate::net::http::{Endpoint, Signer, Signing};
 use crate::{data_dir, identity};
@@ -47,7 +47,7 @@ pub fn is_stopped(data_dir: &Path) -> bool {
 
 fn no_response(endpoint: &Endpoint, error: &ureq::Error) -> Error {
     Error::refused(format!(
-        "no response from {endpoint} ({error}): check --endpoint and --ca"
+        "no response from {endpoint} ({error}): check --endpoint and --ca. {OUTCOME_UNKNOWN}"
     ))
 }
 

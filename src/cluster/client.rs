@@ -18,6 +18,9 @@ use super::{
 use crate::error::{Error, Result};
 use crate::identity::{Identity, public_key};
 
+/// The advice after a request that got no response.
+pub const OUTCOME_UNKNOWN: &str = "If the command makes a change, check whether it took effect";
+
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total time limit of the handshake and all responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -53,7 +56,26 @@ pub fn call_at<M: Message + Default>(
     connection.extend_deadline(limit);
     connection
         .call(request, expected)
-        .map_err(|error| call_failed(address, error))
+        .map_err(|error| request_failed(address, error))
+}
+
+/// Classifies the failure of a request that the node may have received.
+fn request_failed(address: SocketAddr, error: io::Error) -> Error {
+    if RpcError::from_io(&error).is_some() {
+        return call_failed(address, error);
+    }
+    let cause = match error.kind() {
+        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => {
+            "it may be frozen or overloaded".to_owned()
+        }
+        io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => {
+            "it closed the connection".to_owned()
+        }
+        _ => error.to_string(),
+    };
+    Error::refused(format!(
+        "no response from the node at {address} ({cause}). {OUTCOME_UNKNOWN}"
+    ))
 }
 
 fn cannot_connect(address: SocketAddr, error: io::Error) -> Error {
@@ -250,4 +272,19 @@ pub fn dial_address(address: SocketAddr) -> SocketAddr {
 pub fn is_closed(address: SocketAddr) -> bool {
     std::net::TcpStream::connect_timeout(&dial_address(address), Duration::from_secs(1))
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: `key create` reported that it could not connect, although the key was created.
+    #[test]
+    fn a_request_without_a_response_has_an_unknown_outcome() {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
+        for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::TimedOut] {
+            let message = request_failed(address, kind.into()).to_string();
+            assert!(message.ends_with(OUTCOME_UNKNOWN), "{message}");
+        }
+    }
 }
