@@ -4,6 +4,7 @@
 //! - [`thread_pool`]: threads for blocking calls; [`isolation`]: a set of them for each drive.
 //! - [`direct_file`]: files with direct I/O; [`descriptor`]: shared file descriptors.
 //! - [`directory`]: directory operations; [`spool`]: temporary files.
+//! - [`tcp`]: new sockets and their options.
 //! - [`stream`]: a connection over a backend's socket; [`tls`]: TLS between nodes; [`resolver`]: DNS lookups.
 //! - [`load`]: counts requests in flight; [`os`]: time, randomness and threads.
 
@@ -15,10 +16,11 @@ pub mod direct_file;
 mod directory;
 pub mod isolation;
 mod load;
-mod os;
+pub mod os;
 mod resolver;
 mod spool;
 pub mod stream;
+pub mod tcp;
 pub mod thread_pool;
 mod tls;
 pub mod watchdog;

@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -109,4 +110,27 @@ pub fn end_process(line: &str, code: u8) -> ! {
     log_line(line);
     close_sockets();
     std::process::exit(i32::from(code))
+}
+
+/// Sets `TCP_NOTSENT_LOWAT` (Linux, tcp(7)), which rustix lacks.
+#[allow(unsafe_code)]
+pub fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
+    let length = size_of_val(&value) as libc::socklen_t;
+    let level = libc::IPPROTO_TCP;
+    let option = libc::TCP_NOTSENT_LOWAT;
+    // SAFETY: the descriptor is open, and `value` has `length` bytes.
+    let result = unsafe {
+        libc::setsockopt(
+            fd.as_raw_fd(),
+            level,
+            option,
+            (&raw const value).cast(),
+            length,
+        )
+    };
+    if result == 0 {
+        Ok(())
+    } else {
+        Err(io::Error::last_os_error())
+    }
 }

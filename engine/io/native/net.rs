@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::future::poll_fn;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,24 +17,17 @@ use futures_lite::{AsyncRead, AsyncWrite};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::net::{
-    AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown,
-    SocketFlags, SocketType, accept_with, bind, connect, getpeername, getsockname, listen, recv,
-    recvmsg, send, sendmsg, shutdown, socket_with, sockopt,
+    RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, accept_with, connect,
+    getpeername, getsockname, recv, recvmsg, send, sendmsg, shutdown, sockopt,
 };
 
 use super::executor;
 use super::readiness::Readiness;
+use crate::io::host::os::limit_unsent;
 use crate::io::host::stream;
+use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
 
-/// Maximum number of connections that wait to be accepted.
-const BACKLOG: i32 = 1024;
-const FLAGS: SocketFlags = SocketFlags::NONBLOCK.union(SocketFlags::CLOEXEC);
-
-/// Approximate limit on the bytes that a connection leaves unsent in the kernel. Without it, the kernel buffers 2.5 MiB
-/// for a client that reads nothing: thousands of such clients would exhaust the kernel's TCP memory and slow down all
-/// connections. Bytes in flight to the client are not limited, so high latency does not reduce throughput.
-const UNSENT_BYTES: libc::c_int = 128 << 10;
-/// The limit for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
+/// Replaces [`UNSENT_BYTES`] for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
 /// The core is woken less often, which saves a tenth of the CPU.
 const UNSENT_BYTES_BULK: libc::c_int = 4 << 20;
 const BULK_AFTER_BYTES: u64 = 2 << 20;
@@ -79,16 +72,6 @@ impl Socket {
             sent: Cell::new(0),
             bulk: Cell::new(None),
         }
-    }
-
-    fn open(address: SocketAddr) -> io::Result<Socket> {
-        let family = if address.is_ipv4() {
-            AddressFamily::INET
-        } else {
-            AddressFamily::INET6
-        };
-        let fd = socket_with(family, SocketType::STREAM, FLAGS, None)?;
-        Ok(Socket::new(fd))
     }
 
     /// Runs `attempt` when there may be something to read.
@@ -289,28 +272,6 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Sets `TCP_NOTSENT_LOWAT` (Linux, tcp(7)), which rustix lacks.
-fn limit_unsent(fd: &OwnedFd, value: libc::c_int) -> io::Result<()> {
-    let length = size_of_val(&value) as libc::socklen_t;
-    let level = libc::IPPROTO_TCP;
-    let option = libc::TCP_NOTSENT_LOWAT;
-    // SAFETY: the descriptor is open, and `value` has `length` bytes.
-    let result = unsafe {
-        libc::setsockopt(
-            fd.as_raw_fd(),
-            level,
-            option,
-            (&raw const value).cast(),
-            length,
-        )
-    };
-    if result == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::last_os_error())
-    }
-}
-
 /// A listening socket. Several cores may listen on one address; the kernel distributes the connections among them.
 pub struct Listener {
     socket: Socket,
@@ -319,14 +280,7 @@ pub struct Listener {
 impl Listener {
     /// Listens on `address`, shared with the other cores.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
-        let socket = Socket::open(address)?;
-        sockopt::set_socket_reuseaddr(&socket.fd, true)?;
-        sockopt::set_socket_reuseport(&socket.fd, true)?;
-        bind(&socket.fd, &address)?;
-        // Accepted sockets inherit both options.
-        sockopt::set_tcp_nodelay(&socket.fd, true)?;
-        limit_unsent(&socket.fd, UNSENT_BYTES)?;
-        listen(&socket.fd, BACKLOG)?;
+        let socket = Socket::new(tcp::listen_on(address)?);
         socket.readiness.readable.set(true);
         Ok(Listener { socket })
     }
@@ -365,7 +319,7 @@ pub type Stream = stream::Stream<Socket>;
 impl Stream {
     /// Connects to `address`.
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
-        let socket = Socket::open(address)?;
+        let socket = Socket::new(tcp::open(address)?);
         sockopt::set_tcp_nodelay(&socket.fd, true)?;
         match connect(&socket.fd, &address) {
             Err(Errno::INPROGRESS) => {
@@ -389,6 +343,8 @@ impl Stream {
 
 #[cfg(test)]
 mod tests {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+
     use super::*;
     use crate::io::block_on;
 
