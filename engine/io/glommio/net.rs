@@ -9,7 +9,7 @@ use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
 use glommio::net::{AcceptedTcpStream, TcpListener, TcpStream};
 
 use super::executor;
-use crate::io::host::stream;
+use crate::io::host::{stream, tcp};
 
 /// A listening socket. Several cores may listen on one address; the kernel distributes the connections among them.
 pub struct Listener {
@@ -19,9 +19,11 @@ pub struct Listener {
 impl Listener {
     /// Listens on `address`, shared with the other cores.
     pub fn bind(address: SocketAddr) -> io::Result<Listener> {
-        Ok(Listener {
-            inner: TcpListener::bind(address)?,
-        })
+        // glommio's own `bind` sets neither `SO_REUSEADDR` nor a limit on unsent bytes.
+        let socket = tcp::listen_on(address)?;
+        // SAFETY: the socket is listening, and `socket` is its only owner.
+        let inner = unsafe { TcpListener::from_raw_fd(socket.into_raw_fd()) };
+        Ok(Listener { inner })
     }
 
     /// Returns the local address, including the port that the system chose.
@@ -51,10 +53,7 @@ impl Accepted {
             .0
             .take()
             .unwrap_or_else(|| unreachable!("the socket is taken only once"));
-        let socket = accepted.bind_to_executor();
-        // A connection that has already ended refuses the option, and the first read reports the error.
-        let _ = socket.set_nodelay(true);
-        Stream::plain(socket)
+        Stream::plain(accepted.bind_to_executor())
     }
 }
 
