@@ -1,6 +1,7 @@
 //! Calls admin operations from the CLI, either with the certificate and the address in a node's
 //! data directory, or over the admin API with an admin key.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use engine::transport::wire;
 use prost::Message;
 
 use super::api::{self, Operation};
+use super::level::Level;
 use crate::cluster::REPLY_BYTES_MAX;
-use crate::cluster::client::{OUTCOME_UNKNOWN, call_at, is_closed};
+use crate::cluster::client::{Effect, call_at, is_closed};
 use crate::error::{Error, Result};
 use crate::net::http::{Endpoint, Signer, Signing};
 use crate::{data_dir, identity};
@@ -29,6 +31,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
     let identity = identity::load(data_dir)?;
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());
+    let effect = effect_of::<O>(request);
     let request = wire::encode(O::KIND, |out| request.encode_raw(out));
     call_at(
         &identity,
@@ -36,6 +39,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
         &request,
         O::KIND + 1,
         O::TIMEOUT + raft::limits::ABANDON_WAIT,
+        effect,
     )
 }
 
@@ -45,10 +49,33 @@ pub fn is_stopped(data_dir: &Path) -> bool {
         .is_ok_and(|addresses| addresses.is_none_or(|addresses| is_closed(addresses.listen)))
 }
 
-fn no_response(endpoint: &Endpoint, error: &ureq::Error) -> Error {
-    Error::refused(format!(
-        "no response from {endpoint} ({error}): check --endpoint and --ca. {OUTCOME_UNKNOWN}"
-    ))
+fn effect_of<O: Operation>(request: &O::Request) -> Effect {
+    match O::requirement(request).level {
+        Level::Observe => Effect::ReadOnly,
+        Level::Operate | Level::Local => Effect::MayChange,
+    }
+}
+
+fn no_response(endpoint: &Endpoint, error: &ureq::Error, effect: Effect) -> Error {
+    let may_have_arrived = match error {
+        ureq::Error::Timeout(stage) => {
+            !matches!(stage, ureq::Timeout::Resolve | ureq::Timeout::Connect)
+        }
+        ureq::Error::Io(error) => matches!(
+            error.kind(),
+            ErrorKind::ConnectionReset
+                | ErrorKind::ConnectionAborted
+                | ErrorKind::UnexpectedEof
+                | ErrorKind::TimedOut
+        ),
+        _ => false,
+    };
+    let advice = if may_have_arrived {
+        effect.advice()
+    } else {
+        "check --endpoint and --ca"
+    };
+    Error::refused(format!("no response from {endpoint} ({error}): {advice}"))
 }
 
 /// A client of one node's admin API.
@@ -67,7 +94,11 @@ impl HttpClient {
     /// # Errors
     /// As [`call_at`]. A refused credential is `Error::Failed`.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
-        let response = self.post(&api::path(O::NAME), &request.encode_to_vec())?;
+        let response = self.post(
+            &api::path(O::NAME),
+            &request.encode_to_vec(),
+            effect_of::<O>(request),
+        )?;
         O::Response::decode(&response[..]).map_err(|error| {
             Error::failed(format!(
                 "cannot decode the response of {}: {error}",
@@ -76,7 +107,7 @@ impl HttpClient {
         })
     }
 
-    fn post(&self, path: &str, body: &[u8]) -> Result<Vec<u8>> {
+    fn post(&self, path: &str, body: &[u8], effect: Effect) -> Result<Vec<u8>> {
         let endpoint = &self.endpoint;
         let request = endpoint
             .request("POST", path)
@@ -91,7 +122,7 @@ impl HttpClient {
             .configure_request(request)
             .timeout_global(Some(HTTP_TIMEOUT))
             .build();
-        let unreachable = |error| no_response(endpoint, &error);
+        let unreachable = |error| no_response(endpoint, &error, effect);
         let mut response = self.agent.run(request).map_err(unreachable)?;
         let body = response
             .body_mut()

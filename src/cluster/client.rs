@@ -18,12 +18,28 @@ use super::{
 use crate::error::{Error, Result};
 use crate::identity::{Identity, public_key};
 
-/// The advice after a request that got no response.
-pub const OUTCOME_UNKNOWN: &str = "If the command makes a change, check whether it took effect";
-
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The total time limit of the handshake and all responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What a request does, which decides the advice if its response is lost.
+#[derive(Clone, Copy)]
+pub enum Effect {
+    /// The request changes nothing.
+    ReadOnly,
+    /// The request may change the cluster.
+    MayChange,
+}
+
+impl Effect {
+    /// The next step after the node may have received the request, but has not responded.
+    pub fn advice(self) -> &'static str {
+        match self {
+            Effect::ReadOnly => "check the node and its log",
+            Effect::MayChange => "check whether the command took effect",
+        }
+    }
+}
 
 /// Sends an encoded request to the node of this identity, and returns its response, which has the message kind `expected`.
 /// `limit` is the time that the node may spend on the request.
@@ -37,6 +53,7 @@ pub fn call_at<M: Message + Default>(
     request: &[u8],
     expected: u16,
     limit: Duration,
+    effect: Effect,
 ) -> Result<M> {
     let address = dial_address(address);
     let hello = Hello {
@@ -56,11 +73,11 @@ pub fn call_at<M: Message + Default>(
     connection.extend_deadline(limit);
     connection
         .call(request, expected)
-        .map_err(|error| request_failed(address, error))
+        .map_err(|error| request_failed(address, error, effect))
 }
 
 /// Classifies the failure of a request that the node may have received.
-fn request_failed(address: SocketAddr, error: io::Error) -> Error {
+fn request_failed(address: SocketAddr, error: io::Error, effect: Effect) -> Error {
     if RpcError::from_io(&error).is_some() {
         return call_failed(address, error);
     }
@@ -74,7 +91,8 @@ fn request_failed(address: SocketAddr, error: io::Error) -> Error {
         _ => error.to_string(),
     };
     Error::refused(format!(
-        "no response from the node at {address} ({cause}). {OUTCOME_UNKNOWN}"
+        "no response from the node at {address} ({cause}): {}",
+        effect.advice()
     ))
 }
 
@@ -283,8 +301,8 @@ mod tests {
     fn a_request_without_a_response_has_an_unknown_outcome() {
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         for kind in [io::ErrorKind::UnexpectedEof, io::ErrorKind::TimedOut] {
-            let message = request_failed(address, kind.into()).to_string();
-            assert!(message.ends_with(OUTCOME_UNKNOWN), "{message}");
+            let message = request_failed(address, kind.into(), Effect::MayChange).to_string();
+            assert!(message.ends_with("took effect"), "{message}");
         }
     }
 }

@@ -201,7 +201,13 @@ fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Jo
             ..call.clone()
         },
     );
-    Ok(connection.call(&request, RpcKind::Joined as u16))
+    match connection.call(&request, RpcKind::Joined as u16) {
+        Err(error) if RpcError::from_io(&error).is_none() => {
+            let advice = "The cluster may have admitted this node, so repeat the command";
+            Err(refused(token, &format_args!("{error}. {advice}")))
+        }
+        response => Ok(response),
+    }
 }
 
 fn refused(token: &Token, cause: &dyn std::fmt::Display) -> Error {

@@ -11,7 +11,7 @@ use engine::io::{Listener, Stream, block_on, spawn, spawn_thread};
 use prost::Message;
 use raft::state::record::{Member, MemberRecord};
 
-use super::client::call_at;
+use super::client::{Effect, call_at};
 use super::dialler::Dialler;
 use super::join_client::join;
 use super::join_server::{Admission, Candidate, Join};
@@ -150,7 +150,14 @@ impl Handler for FakeNode {
 
 fn call(caller: &Identity, address: SocketAddr, kind: u16) -> Result<String> {
     let request = wire::encode(kind, |out| "text".to_owned().encode_raw(out));
-    call_at(caller, address, &request, kind + 1, Duration::ZERO)
+    call_at(
+        caller,
+        address,
+        &request,
+        kind + 1,
+        Duration::ZERO,
+        Effect::ReadOnly,
+    )
 }
 
 /// Issues a token that points to `address`.

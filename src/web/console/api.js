@@ -10,7 +10,8 @@ const unreachable = () =>
   failure(
     0,
     "Unreachable",
-    "The node is not responding. It may be stopped or frozen, or the network is down.",
+    "The node is not responding. It may be stopped or frozen, or the network is down. " +
+      "If you were making a change, check whether it took effect.",
   );
 
 function endSession(reason) {
