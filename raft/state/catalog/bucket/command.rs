@@ -127,6 +127,9 @@ impl CommandSpec for ChangeBucket {
     }
 
     fn describe(&self) -> Option<String> {
+        if let Some(Setting::DeleteFence(_)) = self.setting {
+            return None;
+        }
         let setting = self.setting.as_ref().map_or(UNKNOWN_SETTING, Setting::name);
         Some(format!("change the {setting} of the bucket {}", self.name))
     }

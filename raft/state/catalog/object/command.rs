@@ -221,8 +221,15 @@ impl CommandSpec for ChangeVersion {
     }
 
     fn describe(&self) -> Option<String> {
+        let attribute = match self.change {
+            Some(VersionChange::Retention(_)) => "retention",
+            Some(VersionChange::LegalHold(_)) => "legal hold",
+            Some(VersionChange::Tags(_)) => "tags",
+            Some(VersionChange::Grants(_)) => "ACL",
+            None => "metadata",
+        };
         Some(format!(
-            "change the lock, tags or ACL of {}/{}",
+            "change the {attribute} of {}/{}",
             self.bucket, self.key
         ))
     }

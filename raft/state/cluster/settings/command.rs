@@ -63,7 +63,28 @@ impl CommandSpec for ChangeSettings {
         if self.end_optimize.is_some() {
             return None;
         }
-        Some("change a setting of the cluster".to_owned())
+        let settings = [
+            ("repair rate", self.repair_rate.is_some()),
+            ("out delay", self.out_delay_ms.is_some()),
+            ("scrub interval", self.scrub_interval_ms.is_some()),
+            ("scrub rate", self.scrub_rate.is_some()),
+            ("profile", self.profile.is_some()),
+            ("optimize", self.optimize.is_some()),
+            ("scrub", self.scrub.is_some()),
+            ("backup interval", self.backup_interval_ms.is_some()),
+            ("ACLs by default", self.acls_by_default.is_some()),
+            ("confirmation of the recovery", self.end_recovery),
+        ];
+        let mut changed = Vec::new();
+        for (name, is_changed) in settings {
+            if is_changed {
+                changed.push(name);
+            }
+        }
+        Some(format!(
+            "change the cluster's settings ({})",
+            changed.join(", ")
+        ))
     }
 
     fn apply<R: Reader>(
