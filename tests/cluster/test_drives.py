@@ -65,8 +65,13 @@ def test_a_drive_is_added_filled_drained_and_removed(lab):
     node.restart()
     until(lambda: node.drive(new)["shards"], what="rebalancing")
     lab.healed()
-    used = [drive["used_bytes"] for drive in node.member(node)["drives"]]
-    assert used == pytest.approx([sum(used) / 4] * 4, rel=0.2)
+
+    def is_balanced():
+        used = [drive["used_bytes"] for drive in node.member(node)["drives"]]
+        return used == pytest.approx([sum(used) / 4] * 4, rel=0.2)
+
+    # A moved shard still takes space on its old drive until it has been reclaimed.
+    until(is_balanced, what="equal use of the drives")
     assert "drain" in node.refuses("remove", "--node", node.name, "--drive", old)
     node.does("drain", "--node", node.name, "--drive", old)
     assert (node.drive(old)["state"], node.drive(old)["shards"]) == ("draining", 0)
