@@ -155,6 +155,49 @@ fn an_accepted_connection_is_served_by_the_core_that_it_is_handed_to() {
 }
 
 #[test]
+fn a_stream_waits_for_readiness_without_a_buffer() {
+    use futures_lite::future::{poll_fn, zip};
+
+    const BRIEFLY: Duration = Duration::from_millis(200);
+    const LIMIT: Duration = Duration::from_secs(30);
+    run(async {
+        let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
+        let address = listener.local_addr().expect("address");
+        let mut client = Stream::connect(address).await.expect("connect");
+        let mut server = listener.accept().await.expect("accept");
+
+        let began = now();
+        let idle = timeout(BRIEFLY, poll_fn(|cx| server.poll_readable(cx))).await;
+        assert!(idle.is_err(), "an idle stream is readable");
+        let readable = timeout(LIMIT, poll_fn(|cx| server.poll_readable(cx)));
+        let (readable, written) = zip(readable, client.write_all(b"x")).await;
+        written.expect("write");
+        readable.expect("the stream becomes readable");
+
+        let mut bytes = vec![0; 16 << 10];
+        let mut unread = 0;
+        while timeout(BRIEFLY, poll_fn(|cx| server.poll_writable(cx)))
+            .await
+            .is_ok()
+        {
+            let written = timeout(LIMIT, poll_fn(|cx| server.poll_write(cx, &bytes))).await;
+            unread += written
+                .expect("a writable stream takes bytes")
+                .expect("write");
+        }
+        let drain = async {
+            while unread > 0 {
+                unread -= client.read(&mut bytes).await.expect("read");
+            }
+        };
+        let writable = timeout(LIMIT, poll_fn(|cx| server.poll_writable(cx)));
+        let (writable, ()) = zip(writable, drain).await;
+        writable.expect("the stream becomes writable");
+        assert!(began.elapsed() < LIMIT, "only a timeout woke the task");
+    });
+}
+
+#[test]
 fn bytes_put_back_are_read_again_first() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");

@@ -6,8 +6,7 @@
 //!   watchdog wakes each core every few milliseconds.
 //! - A stopping executor drops its tasks in the wrong order, so they are cancelled first.
 //!
-//! Limitations: tasks have no priorities, and a busy core does not batch I/O events. Sockets always
-//! report that they are ready, so a stalled client keeps its memory until it is evicted.
+//! Limitations: tasks have no priorities, and a busy core does not batch I/O events.
 
 #![allow(clippy::disallowed_methods)]
 

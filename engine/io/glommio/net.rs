@@ -2,11 +2,17 @@
 
 #![allow(unsafe_code)]
 
-use std::io;
+use std::cell::RefCell;
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
-use std::os::fd::{FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::pin::Pin;
+use std::task::{Context, Poll};
 
+use futures_lite::{AsyncRead, AsyncWrite};
+use glommio::io::{PollState, PollableFd};
 use glommio::net::{AcceptedTcpStream, TcpListener, TcpStream};
+use rustix::event::PollFlags;
 
 use super::executor;
 use crate::io::host::{stream, tcp};
@@ -53,7 +59,7 @@ impl Accepted {
             .0
             .take()
             .unwrap_or_else(|| unreachable!("the socket is taken only once"));
-        Stream::plain(accepted.bind_to_executor())
+        Stream::plain(Socket::new(accepted.bind_to_executor()))
     }
 }
 
@@ -68,30 +74,112 @@ impl Drop for Accepted {
     }
 }
 
-/// A connection.
-pub type Stream = stream::Stream<TcpStream>;
+/// A connected socket, which can also wait for readiness without a buffer.
+pub struct Socket {
+    // The waits are declared first, so that they are cancelled before the descriptor is closed.
+    read_wait: RefCell<PollState>,
+    write_wait: RefCell<PollState>,
+    stream: TcpStream,
+}
 
-impl stream::Socket for TcpStream {
+impl Socket {
+    fn new(stream: TcpStream) -> Socket {
+        Socket {
+            read_wait: RefCell::default(),
+            write_wait: RefCell::default(),
+            stream,
+        }
+    }
+
+    /// Waits for `event`, which is `IN` or `OUT`. A wait that fails counts as ready, because the
+    /// read or write that follows reports the error.
+    fn poll_event(&self, cx: &Context<'_>, event: PollFlags, wait: &mut PollState) -> Poll<()> {
+        // SAFETY: the stream keeps its descriptor open while it is borrowed.
+        let fd = unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
+        if tcp::is_ready(fd, event) {
+            *wait = PollState::new();
+            return Poll::Ready(());
+        }
+        let Ok(pollable) = PollableFd::new(fd) else {
+            return Poll::Ready(());
+        };
+        let mut cx = Context::from_waker(cx.waker());
+        if event == PollFlags::IN {
+            pollable.poll_readable(&mut cx, wait).map(drop)
+        } else {
+            pollable.poll_writable(&mut cx, wait).map(drop)
+        }
+    }
+}
+
+impl stream::Socket for Socket {
     fn peer_addr(&self) -> io::Result<SocketAddr> {
-        Ok(TcpStream::peer_addr(self)?)
+        Ok(self.stream.peer_addr()?)
     }
 
     fn park(self) -> io::Result<OwnedFd> {
         // SAFETY: the descriptor is open, and the stream gives up its ownership.
-        Ok(unsafe { OwnedFd::from_raw_fd(self.into_raw_fd()) })
+        Ok(unsafe { OwnedFd::from_raw_fd(self.stream.into_raw_fd()) })
     }
 
-    fn unpark(fd: OwnedFd) -> TcpStream {
+    fn unpark(fd: OwnedFd) -> Socket {
         // SAFETY: the descriptor is open, and `fd` is its only owner.
-        unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) }
+        Socket::new(unsafe { TcpStream::from_raw_fd(fd.into_raw_fd()) })
+    }
+
+    fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
+        self.poll_event(cx, PollFlags::IN, &mut self.read_wait.borrow_mut())
+    }
+
+    fn poll_writable(&self, cx: &Context<'_>) -> Poll<()> {
+        self.poll_event(cx, PollFlags::OUT, &mut self.write_wait.borrow_mut())
     }
 }
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, pieces)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_close(cx)
+    }
+}
+
+/// A connection.
+pub type Stream = stream::Stream<Socket>;
 
 impl Stream {
     /// Connects to `address`.
     pub async fn connect(address: SocketAddr) -> io::Result<Stream> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        Ok(Stream::plain(socket))
+        Ok(Stream::plain(Socket::new(socket)))
     }
 }

@@ -31,15 +31,11 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Sized {
     /// Binds a socket to this core.
     fn unpark(fd: OwnedFd) -> Self;
 
-    /// Returns `Pending` while there is certainly nothing to read. Only a hint: the default is always ready.
-    fn poll_readable(&self, _: &Context<'_>) -> Poll<()> {
-        Poll::Ready(())
-    }
+    /// Returns `Pending` while there is certainly nothing to read. `Ready` is only a hint.
+    fn poll_readable(&self, cx: &Context<'_>) -> Poll<()>;
 
     /// Returns `Pending` while a write would certainly block. Only a hint, like [`Socket::poll_readable`].
-    fn poll_writable(&self, _: &Context<'_>) -> Poll<()> {
-        Poll::Ready(())
-    }
+    fn poll_writable(&self, cx: &Context<'_>) -> Poll<()>;
 }
 
 /// Read-ahead size of a TLS connection. rustls reads 4 KiB at a time, which would cost one system call each.

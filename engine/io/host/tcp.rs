@@ -1,9 +1,10 @@
-//! Creates TCP sockets, with the same options for every backend.
+//! Creates and polls TCP sockets, in the same way for every backend.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
 
 use super::os::limit_unsent;
@@ -39,4 +40,11 @@ pub fn listen_on(address: SocketAddr) -> io::Result<OwnedFd> {
     limit_unsent(&socket, UNSENT_BYTES)?;
     listen(&socket, BACKLOG)?;
     Ok(socket)
+}
+
+/// Returns whether `socket` is ready for `event`, without waiting. A failed poll counts as ready,
+/// because the read or write that follows reports the error.
+pub fn is_ready(socket: impl AsFd, event: PollFlags) -> bool {
+    let mut polled = [PollFd::new(&socket, event)];
+    poll(&mut polled, Some(&Timespec::default())) != Ok(0)
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use futures_lite::{AsyncRead, AsyncWrite};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, Shutdown, accept_with, connect,
@@ -194,12 +194,8 @@ impl stream::Socket for Socket {
     }
 
     fn poll_writable(&self, cx: &Context<'_>) -> Poll<()> {
-        if !self.readiness.is_write_blocked() {
-            let mut polled = [PollFd::new(&self.fd, PollFlags::OUT)];
-            // A failed poll counts as writable: the write will report the error.
-            if poll(&mut polled, Some(&Timespec::default())) != Ok(0) {
-                return Poll::Ready(());
-            }
+        if !self.readiness.is_write_blocked() && tcp::is_ready(&self.fd, PollFlags::OUT) {
+            return Poll::Ready(());
         }
         self.watch_writes(cx);
         Poll::Pending
