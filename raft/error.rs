@@ -27,6 +27,15 @@ pub enum Error {
     Bytes(engine::shard::Error),
     /// The metadata store failed and accepts no more writes; the process must restart.
     Store(String),
+    /// A thread of the metadata layer cannot be started.
+    Thread {
+        /// The thread's name.
+        name: String,
+        /// The system's error.
+        cause: String,
+    },
+    /// openraft failed or has stopped. The cause may be an I/O error of the log or the store.
+    Raft(String),
     /// The node can't run on this data directory. The message gives the operator's next step.
     Refused(String),
     /// The cluster uses a [generation](crate::state::generation) that this binary does not support.
@@ -77,6 +86,15 @@ impl fmt::Display for Error {
                 f,
                 "the metadata store failed ({why}): check the disk, then restart"
             ),
+            Self::Thread { name, cause } => write!(
+                f,
+                "cannot start the thread {name} ({cause}): free memory or raise the limit on \
+                 threads (`ulimit -u`, or TasksMax in systemd), then restart"
+            ),
+            Self::Raft(why) => write!(
+                f,
+                "Raft failed ({why}): restart the node; after an I/O error, check its disk first"
+            ),
             Self::Refused(why) => f.write_str(why),
             Self::TooOld { needed, supported } => write!(
                 f,
@@ -115,6 +133,14 @@ pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a join token
     recover` if the other members no longer form a quorum";
 
 impl Error {
+    /// Returns the error for a thread that cannot be started.
+    pub(crate) fn thread(name: impl Into<String>, cause: impl fmt::Display) -> Error {
+        Error::Thread {
+            name: name.into(),
+            cause: cause.to_string(),
+        }
+    }
+
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Refused(format!(

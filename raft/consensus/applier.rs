@@ -258,7 +258,7 @@ pub fn start<K: Kv>(
         generation,
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
-        .map_err(|error| crate::Error::Store(format!("cannot start the apply thread: {error}")))?;
+        .map_err(|error| crate::Error::thread("apply", error))?;
     Ok((ApplierHandle { jobs, stats }, contents))
 }
 
@@ -351,7 +351,7 @@ impl<K: Kv> ApplyThread<K> {
         });
         started
             .err()
-            .map(|error| crate::Error::Store(format!("cannot start the persist thread: {error}")))
+            .map(|error| crate::Error::thread("persist", error))
     }
 
     /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.

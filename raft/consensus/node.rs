@@ -311,7 +311,7 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
     settings
         .validate()
         .map(Arc::new)
-        .map_err(|error| Error::Store(error.to_string()))
+        .map_err(|error| raft_error(&error))
 }
 
 /// The id of the node that founds the group.
@@ -449,7 +449,7 @@ fn open_failed(error: std::io::Error) -> Error {
 }
 
 fn raft_error(error: &dyn std::fmt::Display) -> Error {
-    Error::Store(format!("Raft error: {error}"))
+    Error::Raft(error.to_string())
 }
 
 /// Founds a group whose only voter is this node.
@@ -740,7 +740,7 @@ impl Node {
             .trigger()
             .snapshot()
             .await
-            .map_err(|error| Error::Store(error.to_string()))
+            .map_err(|error| raft_error(&error))
     }
 
     /// Writes a backup: a point-in-time copy of all metadata rows as one checksummed stream. Returns the index of its last
@@ -765,7 +765,7 @@ impl Node {
     /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
         let stopped = self.0.raft.group.shutdown().await;
-        stopped.map_err(|error| Error::Store(error.to_string()))?;
+        stopped.map_err(|error| raft_error(&error))?;
         let closed = self.0.wal.clone().close().await;
         closed.map_err(|error| Error::Store(error.to_string()))
     }

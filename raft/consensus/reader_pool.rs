@@ -152,11 +152,7 @@ impl Pool {
                     job(Box::new(kv.snapshot()));
                 }
             });
-            started.map_err(|error| {
-                Error::Store(format!(
-                    "cannot start reader thread {name}-{number}: {error}"
-                ))
-            })?;
+            started.map_err(|error| Error::thread(format!("{name}-{number}"), error))?;
         }
         Ok(Pool(jobs))
     }
