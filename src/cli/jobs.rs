@@ -115,13 +115,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     )?;
     let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
     let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
-    remote.conclude(
-        out,
-        &report,
-        &report.progress,
-        "the scrub",
-        &lines.join("\n"),
-    )?;
+    remote.conclude(out, &report, &report, "the scrub", &lines.join("\n"))?;
     let problems = scrub_problems(&report.nodes);
     if !problems.is_empty() {
         return Err(Error::failed(format!(

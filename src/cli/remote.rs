@@ -12,14 +12,14 @@ use serde::Serialize;
 
 use super::environment::environment;
 use super::{Out, print_line};
-use crate::admin::api::{Operation, Progress, ProgressState};
+use crate::admin::api::{Operation, Progress, ProgressState, ScrubReport};
 use crate::admin::client::{self, HttpClient};
 use crate::config;
 use crate::config::credentials::{self, Credentials};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
 use crate::net::http::{self, Endpoint, Signer};
-use crate::text::{bytes, duration};
+use crate::text::{bytes, counted, duration};
 
 /// The interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -142,7 +142,7 @@ impl Remote {
 
     /// Polls an operation and shows its progress, until it no longer runs or is stuck. Returns the
     /// last response.
-    pub fn watch<R: AsRef<Progress>>(
+    pub fn watch<R: ProgressReport>(
         &self,
         out: Out<'_>,
         poll: impl Fn() -> Result<R>,
@@ -166,7 +166,7 @@ impl Remote {
                     }
                     let is_line_due = shown_at.is_none_or(|time| now() - time >= LINE_INTERVAL);
                     if progress.left.blobs > 0 && is_line_due {
-                        self.say(out, &progress_line(progress))?;
+                        self.say(out, &progress_line(&response))?;
                         shown_at = Some(now());
                     }
                 }
@@ -189,15 +189,16 @@ impl Remote {
         &self,
         out: Out<'_>,
         value: &impl Serialize,
-        progress: &Progress,
+        report: &impl ProgressReport,
         operation: &str,
         success_text: &str,
     ) -> Result<()> {
+        let progress = report.as_ref();
         if self.json || progress.state() == ProgressState::Done {
             self.print(out, value, success_text)?;
         }
         let remaining_work = if progress.left.blobs > 0 {
-            format!(" with {} left", progress.left)
+            format!(" with {} left", report.remaining_work())
         } else {
             String::new()
         };
@@ -247,9 +248,33 @@ fn ask(question: &str) -> Result<()> {
     }
 }
 
-fn progress_line(progress: &Progress) -> String {
+/// A response that contains the progress of an operation.
+pub trait ProgressReport: AsRef<Progress> {
+    /// Describes the work that is left, such as "3 blobs (6.0 MiB)".
+    fn remaining_work(&self) -> String;
+}
+
+impl ProgressReport for Progress {
+    fn remaining_work(&self) -> String {
+        self.left.to_string()
+    }
+}
+
+impl ProgressReport for ScrubReport {
+    fn remaining_work(&self) -> String {
+        let left = self.progress.left;
+        format!(
+            "about {} ({})",
+            counted(left.blobs, "shard"),
+            bytes(left.bytes)
+        )
+    }
+}
+
+fn progress_line(report: &impl ProgressReport) -> String {
+    let progress = report.as_ref();
     let rate = bytes(progress.bytes_per_second as u64);
-    let mut line = format!("{} left, {rate}/s", progress.left);
+    let mut line = format!("{} left, {rate}/s", report.remaining_work());
     if let Some(eta) = progress.eta_seconds {
         line.push_str(&format!(", about {}", duration(Duration::from_secs(eta))));
     }
