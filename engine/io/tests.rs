@@ -197,6 +197,43 @@ fn a_stream_waits_for_readiness_without_a_buffer() {
     });
 }
 
+/// Regression: each wait for room completed at once, so that one client kept a core busy.
+#[test]
+fn a_half_closed_peer_does_not_spin_the_writer_and_gets_all_bytes() {
+    use futures_lite::future::{poll_fn, zip};
+
+    const LENGTH: usize = 16 << 20;
+    run(async {
+        let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
+        let address = listener.local_addr().expect("address");
+        let mut client = Stream::connect(address).await.expect("connect");
+        let mut server = listener.accept().await.expect("accept");
+        client.close().await.expect("shutdown");
+
+        let bytes = vec![0; LENGTH];
+        let mut write = std::pin::pin!(server.write_all(&bytes));
+        let mut polls = 0;
+        let counted_write = poll_fn(|cx| {
+            polls += 1;
+            write.as_mut().poll(cx)
+        });
+        let stalled = timeout(Duration::from_millis(500), counted_write).await;
+        assert!(stalled.is_err(), "the kernel took all bytes");
+        assert!(polls < 100, "the stalled writer was polled {polls} times");
+
+        let read = async {
+            let mut buffer = vec![0; 1 << 20];
+            let mut received = 0;
+            while received < LENGTH {
+                received += client.read(&mut buffer).await.expect("read");
+            }
+        };
+        let transfer = timeout(Duration::from_secs(60), zip(write, read)).await;
+        let (written, ()) = transfer.expect("the write continues");
+        written.expect("write");
+    });
+}
+
 #[test]
 fn bytes_put_back_are_read_again_first() {
     run(async {

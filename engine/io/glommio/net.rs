@@ -7,14 +7,18 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures_lite::{AsyncRead, AsyncWrite};
 use glommio::io::{PollState, PollableFd};
 use glommio::net::{AcceptedTcpStream, TcpListener, TcpStream};
 use rustix::event::PollFlags;
+use rustix::io::Errno;
+use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 
 use super::executor;
+use crate::io::host::write_backoff::WriteBackoff;
 use crate::io::host::{stream, tcp};
 
 /// A listening socket. Several cores may listen on one address; the kernel distributes the connections among them.
@@ -74,41 +78,103 @@ impl Drop for Accepted {
     }
 }
 
+/// Holds the waker of a task for as long as glommio's poll is in flight.
+#[derive(Default)]
+struct WakerSlot(Mutex<Option<Waker>>);
+
+impl WakerSlot {
+    fn replace(&self, waker: Option<Waker>) -> Option<Waker> {
+        let mut slot = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut slot, waker)
+    }
+}
+
+impl Wake for WakerSlot {
+    fn wake(self: Arc<Self>) {
+        if let Some(waker) = self.replace(None) {
+            waker.wake();
+        }
+    }
+}
+
+/// A wait for one direction of a socket. glommio keeps every waker that it is given, so it gets only
+/// one per wait.
+#[derive(Default)]
+struct Wait {
+    registration: RefCell<PollState>,
+    task: Arc<WakerSlot>,
+}
+
+impl Wait {
+    /// Registers the task to be woken by `event`, which is `IN` or `OUT`.
+    fn watch(&self, fd: BorrowedFd<'_>, event: PollFlags, cx: &Context<'_>) {
+        let is_in_flight = self.task.replace(Some(cx.waker().clone())).is_some();
+        if is_in_flight {
+            return;
+        }
+        let waker = Waker::from(self.task.clone());
+        let mut cx = Context::from_waker(&waker);
+        let mut registration = self.registration.borrow_mut();
+        *registration = PollState::new();
+        let polled = match PollableFd::new(fd) {
+            Ok(fd) if event == PollFlags::IN => fd.poll_readable(&mut cx, &mut registration),
+            Ok(fd) => fd.poll_writable(&mut cx, &mut registration),
+            Err(error) => Poll::Ready(Err(error)),
+        };
+        // A new wait ends at once only if the executor has stopped.
+        if polled.is_ready() {
+            waker.wake();
+        }
+    }
+}
+
 /// A connected socket, which can also wait for readiness without a buffer.
 pub struct Socket {
     // The waits are declared first, so that they are cancelled before the descriptor is closed.
-    read_wait: RefCell<PollState>,
-    write_wait: RefCell<PollState>,
+    read_wait: Wait,
+    write_wait: Wait,
+    backoff: WriteBackoff,
     stream: TcpStream,
 }
 
 impl Socket {
     fn new(stream: TcpStream) -> Socket {
         Socket {
-            read_wait: RefCell::default(),
-            write_wait: RefCell::default(),
+            read_wait: Wait::default(),
+            write_wait: Wait::default(),
+            backoff: WriteBackoff::default(),
             stream,
         }
     }
 
-    /// Waits for `event`, which is `IN` or `OUT`. A wait that fails counts as ready, because the
-    /// read or write that follows reports the error.
-    fn poll_event(&self, cx: &Context<'_>, event: PollFlags, wait: &mut PollState) -> Poll<()> {
+    fn fd(&self) -> BorrowedFd<'_> {
         // SAFETY: the stream keeps its descriptor open while it is borrowed.
-        let fd = unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) };
-        if tcp::is_ready(fd, event) {
-            *wait = PollState::new();
-            return Poll::Ready(());
-        }
-        let Ok(pollable) = PollableFd::new(fd) else {
-            return Poll::Ready(());
-        };
-        let mut cx = Context::from_waker(cx.waker());
-        if event == PollFlags::IN {
-            pollable.poll_readable(&mut cx, wait).map(drop)
+        unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) }
+    }
+
+    fn watch_writes(&self, cx: &Context<'_>) {
+        if tcp::is_ready(self.fd(), PollFlags::RDHUP) {
+            self.backoff.schedule_retry(cx);
         } else {
-            pollable.poll_writable(&mut cx, wait).map(drop)
+            self.write_wait.watch(self.fd(), PollFlags::OUT, cx);
         }
+    }
+
+    /// Runs `attempt` to send something. glommio's own writes are not used, because they spin on a
+    /// half-closed connection (see [`WriteBackoff`]).
+    fn poll_send(
+        &self,
+        cx: &Context<'_>,
+        attempt: impl Fn(SendFlags) -> rustix::io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        let result = rustix::io::retry_on_intr(|| attempt(flags));
+        if result == Err(Errno::AGAIN) {
+            self.watch_writes(cx);
+            return Poll::Pending;
+        }
+        self.backoff.reset();
+        Poll::Ready(result.map_err(io::Error::from))
     }
 }
 
@@ -128,11 +194,19 @@ impl stream::Socket for Socket {
     }
 
     fn poll_readable(&self, cx: &Context<'_>) -> Poll<()> {
-        self.poll_event(cx, PollFlags::IN, &mut self.read_wait.borrow_mut())
+        if tcp::is_ready(self.fd(), PollFlags::IN) {
+            return Poll::Ready(());
+        }
+        self.read_wait.watch(self.fd(), PollFlags::IN, cx);
+        Poll::Pending
     }
 
     fn poll_writable(&self, cx: &Context<'_>) -> Poll<()> {
-        self.poll_event(cx, PollFlags::OUT, &mut self.write_wait.borrow_mut())
+        if tcp::is_ready(self.fd(), PollFlags::OUT) {
+            return Poll::Ready(());
+        }
+        self.watch_writes(cx);
+        Poll::Pending
     }
 }
 
@@ -148,19 +222,26 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        self.poll_send(cx, |flags| send(self.fd(), bytes, flags))
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, pieces)
+        self.poll_send(cx, |flags| {
+            sendmsg(
+                self.fd(),
+                pieces,
+                &mut SendAncillaryBuffer::default(),
+                flags,
+            )
+        })
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -24,6 +24,7 @@ pub mod tcp;
 pub mod thread_pool;
 mod tls;
 pub mod watchdog;
+pub mod write_backoff;
 
 pub use cores::Executors;
 pub use directory::{

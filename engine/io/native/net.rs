@@ -26,6 +26,7 @@ use super::readiness::Readiness;
 use crate::io::host::os::limit_unsent;
 use crate::io::host::stream;
 use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
+use crate::io::host::write_backoff::WriteBackoff;
 
 /// Replaces [`UNSENT_BYTES`] for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
 /// The core is woken less often, which saves a tenth of the CPU.
@@ -62,6 +63,7 @@ pub struct Socket {
     /// Bytes sent since the last receive.
     sent: Cell<u64>,
     bulk: Cell<Option<BulkPermit>>,
+    backoff: WriteBackoff,
 }
 
 impl Socket {
@@ -71,6 +73,7 @@ impl Socket {
             readiness: Rc::default(),
             sent: Cell::new(0),
             bulk: Cell::new(None),
+            backoff: WriteBackoff::default(),
         }
     }
 
@@ -129,6 +132,10 @@ impl Socket {
     }
 
     fn watch_writes(&self, cx: &Context<'_>) {
+        if self.readiness.hung_up.get() {
+            self.backoff.schedule_retry(cx);
+            return;
+        }
         executor::with(|core| {
             core.driver
                 .borrow_mut()
@@ -150,6 +157,7 @@ impl Socket {
                     return Poll::Pending;
                 }
                 result => {
+                    self.backoff.reset();
                     self.count_sent(*result.as_ref().unwrap_or(&0) as u64);
                     return Poll::Ready(result.map_err(io::Error::from));
                 }

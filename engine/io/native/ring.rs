@@ -335,6 +335,9 @@ fn complete(
             }
         }
         InFlight::Writes(readiness) => {
+            if result > 0 && result.cast_unsigned() & HUNG_UP != 0 {
+                readiness.hung_up.set(true);
+            }
             readiness.take_writer(wakers);
             readiness.writes.set(None);
             entries.remove(key);

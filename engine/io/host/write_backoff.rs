@@ -1,0 +1,50 @@
+//! Waits for room in a socket whose peer has shut down its sending direction.
+//!
+//! io_uring reports `POLLRDHUP` to every poll, whichever events were asked for. A poll for `POLLOUT`
+//! on such a socket completes at once, so a client that also stops reading would spin the core. Its
+//! writes are retried on a timer instead.
+
+use std::cell::RefCell;
+use std::pin::Pin;
+use std::task::Context;
+use std::time::Duration;
+
+use crate::io::{Sleep, sleep};
+
+const DELAY_MIN: Duration = Duration::from_millis(1);
+const DELAY_MAX: Duration = Duration::from_millis(500);
+
+/// An exponential backoff between the attempts to write to one socket.
+#[derive(Default)]
+pub struct WriteBackoff(RefCell<Option<Box<Delay>>>);
+
+struct Delay {
+    length: Duration,
+    timer: Sleep,
+}
+
+impl Delay {
+    fn new(length: Duration) -> Delay {
+        Delay {
+            length,
+            timer: sleep(length),
+        }
+    }
+}
+
+impl WriteBackoff {
+    /// Registers the task to be woken when the next attempt is due.
+    pub fn schedule_retry(&self, cx: &Context<'_>) {
+        let mut cx = Context::from_waker(cx.waker());
+        let mut current = self.0.borrow_mut();
+        let delay = current.get_or_insert_with(|| Box::new(Delay::new(DELAY_MIN)));
+        while Pin::new(&mut delay.timer).poll(&mut cx).is_ready() {
+            **delay = Delay::new(DELAY_MAX.min(2 * delay.length));
+        }
+    }
+
+    /// Returns to the shortest delay. Call it when a write did not block.
+    pub fn reset(&self) {
+        self.0.take();
+    }
+}
