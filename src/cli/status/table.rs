@@ -397,7 +397,9 @@ fn job_row(status: &Status, job: &Job) -> [String; 7] {
         (Some((_, remaining_work)), _) if remaining_work.blobs > 0 => {
             format!("{} ({})", remaining_work.blobs, bytes(remaining_work.bytes))
         }
-        (_, Some(fraction)) if job.running => format!("{:.0} %", 100.0 * (1.0 - fraction)),
+        (_, Some(fraction)) if job.running || fraction > 0.0 => {
+            format!("{:.0} %", 100.0 * (1.0 - fraction))
+        }
         _ => "-".to_owned(),
     };
     [
