@@ -656,7 +656,7 @@ impl Node {
             .wal
             .flush()
             .await
-            .map_err(|error| raft_error(&error))?;
+            .map_err(|error| Error::Store(error.to_string()))?;
         fence.confirm(nonce, latest.incarnation).await
     }
 

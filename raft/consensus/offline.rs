@@ -159,7 +159,7 @@ pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Re
         },
     )]);
     let membership = Membership::new(vec![BTreeSet::from([id])], nodes)
-        .map_err(|error| Error::Store(error.to_string()))?;
+        .map_err(|error| Error::Raft(error.to_string()))?;
     let applied = AppliedState {
         last: Some(last),
         membership: StoredMembership::new(Some(last), membership),

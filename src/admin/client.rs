@@ -129,7 +129,12 @@ impl HttpClient {
             .with_config()
             .limit(REPLY_BYTES_MAX as u64)
             .read_to_vec()
-            .map_err(unreachable)?;
+            .map_err(|error| {
+                Error::refused(format!(
+                    "incomplete response from {endpoint} ({error}): {}",
+                    effect.advice()
+                ))
+            })?;
         let status = response.status().as_u16();
         let content_type = response.headers().get("content-type");
         if status == 200 && content_type.is_some_and(|content_type| content_type == PROTOBUF) {

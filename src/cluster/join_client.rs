@@ -190,8 +190,8 @@ fn request(applicant: &Applicant<'_>, token: &str) -> Result<Join> {
     })
 }
 
-/// Sends a join request. The outer error is a failure to connect; the inner error is a failed or
-/// refused call.
+/// Sends a join request. The outer error is a failure to connect or a lost response; the inner error
+/// is the cluster's refusal.
 fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Joined>> {
     let mut connection = connect(token, record)?;
     let request = encode(
@@ -203,7 +203,7 @@ fn send(token: &Token, call: &Join, record: &NodeRecord) -> Result<io::Result<Jo
     );
     match connection.call(&request, RpcKind::Joined as u16) {
         Err(error) if RpcError::from_io(&error).is_none() => {
-            let advice = "The cluster may have admitted this node, so repeat the command";
+            let advice = "The cluster may have admitted this node; another attempt is safe";
             Err(refused(token, &format_args!("{error}. {advice}")))
         }
         response => Ok(response),
