@@ -18,7 +18,7 @@ use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
 
 use super::executor;
-use crate::io::host::write_backoff::WriteBackoff;
+use crate::io::host::backoff::Backoff;
 use crate::io::host::{stream, tcp};
 
 /// A listening socket. Several cores may listen on one address; the kernel distributes the connections among them.
@@ -133,7 +133,7 @@ pub struct Socket {
     // The waits are declared first, so that they are cancelled before the descriptor is closed.
     read_wait: Wait,
     write_wait: Wait,
-    backoff: WriteBackoff,
+    backoff: Backoff,
     stream: TcpStream,
 }
 
@@ -142,7 +142,7 @@ impl Socket {
         Socket {
             read_wait: Wait::default(),
             write_wait: Wait::default(),
-            backoff: WriteBackoff::default(),
+            backoff: Backoff::default(),
             stream,
         }
     }
@@ -161,7 +161,7 @@ impl Socket {
     }
 
     /// Runs `attempt` to send something. glommio's own writes are not used, because they spin on a
-    /// half-closed connection (see [`WriteBackoff`]).
+    /// half-closed connection (see [`Backoff`]).
     fn poll_send(
         &self,
         cx: &Context<'_>,

@@ -10,6 +10,7 @@
 
 #![allow(clippy::disallowed_methods)]
 
+pub mod backoff;
 pub mod cores;
 pub mod descriptor;
 pub mod direct_file;
@@ -24,7 +25,6 @@ pub mod tcp;
 pub mod thread_pool;
 mod tls;
 pub mod watchdog;
-pub mod write_backoff;
 
 pub use cores::Executors;
 pub use directory::{

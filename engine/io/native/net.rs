@@ -23,10 +23,10 @@ use rustix::net::{
 
 use super::executor;
 use super::readiness::Readiness;
+use crate::io::host::backoff::Backoff;
 use crate::io::host::os::limit_unsent;
 use crate::io::host::stream;
 use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
-use crate::io::host::write_backoff::WriteBackoff;
 
 /// Replaces [`UNSENT_BYTES`] for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
 /// The core is woken less often, which saves a tenth of the CPU.
@@ -63,7 +63,7 @@ pub struct Socket {
     /// Bytes sent since the last receive.
     sent: Cell<u64>,
     bulk: Cell<Option<BulkPermit>>,
-    backoff: WriteBackoff,
+    backoff: Backoff,
 }
 
 impl Socket {
@@ -73,7 +73,7 @@ impl Socket {
             readiness: Rc::default(),
             sent: Cell::new(0),
             bulk: Cell::new(None),
-            backoff: WriteBackoff::default(),
+            backoff: Backoff::default(),
         }
     }
 

@@ -16,7 +16,7 @@ const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// An exponential backoff between the attempts to write to one socket.
 #[derive(Default)]
-pub struct WriteBackoff(RefCell<Option<Box<Delay>>>);
+pub struct Backoff(RefCell<Option<Box<Delay>>>);
 
 struct Delay {
     length: Duration,
@@ -32,7 +32,7 @@ impl Delay {
     }
 }
 
-impl WriteBackoff {
+impl Backoff {
     /// Registers the task to be woken when the next attempt is due.
     pub fn schedule_retry(&self, cx: &Context<'_>) {
         let mut cx = Context::from_waker(cx.waker());
