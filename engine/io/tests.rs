@@ -235,6 +235,34 @@ fn a_half_closed_peer_does_not_spin_the_writer_and_gets_all_bytes() {
 }
 
 #[test]
+fn urgent_data_does_not_spin_the_reader() {
+    use futures_lite::future::poll_fn;
+    use rustix::net::{SendFlags, connect, send};
+
+    run(async {
+        let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");
+        let address = listener.local_addr().expect("address");
+        let client = host::tcp::open(address).expect("socket");
+        assert_eq!(
+            connect(&client, &address),
+            Err(rustix::io::Errno::INPROGRESS)
+        );
+        let mut server = listener.accept().await.expect("accept");
+        send(&client, b"x", SendFlags::OOB).expect("send");
+
+        let mut polls = 0;
+        let counted_read = poll_fn(|cx| {
+            polls += 1;
+            std::task::ready!(server.poll_readable(cx));
+            server.poll_read(cx, &mut [0; 8])
+        });
+        let stalled = timeout(Duration::from_millis(500), counted_read).await;
+        assert!(stalled.is_err(), "the urgent byte was read");
+        assert!(polls < 100, "the idle reader was polled {polls} times");
+    });
+}
+
+#[test]
 fn bytes_put_back_are_read_again_first() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");

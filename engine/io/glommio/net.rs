@@ -15,7 +15,7 @@ use glommio::io::{PollState, PollableFd};
 use glommio::net::{AcceptedTcpStream, TcpListener, TcpStream};
 use rustix::event::PollFlags;
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendFlags, send, sendmsg};
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, send, sendmsg};
 
 use super::executor;
 use crate::io::host::backoff::Backoff;
@@ -103,11 +103,38 @@ impl Wake for WakerSlot {
 struct Wait {
     registration: RefCell<PollState>,
     task: Arc<WakerSlot>,
+    backoff: Backoff,
 }
 
 impl Wait {
+    /// Runs `attempt`, and waits for `event` if it would block.
+    fn poll_io(
+        &self,
+        fd: BorrowedFd<'_>,
+        event: PollFlags,
+        cx: &Context<'_>,
+        attempt: impl FnMut() -> rustix::io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
+        let result = rustix::io::retry_on_intr(attempt);
+        if result == Err(Errno::AGAIN) {
+            self.watch(fd, event, cx);
+            return Poll::Pending;
+        }
+        self.backoff.reset();
+        Poll::Ready(result.map_err(io::Error::from))
+    }
+
     /// Registers the task to be woken by `event`, which is `IN` or `OUT`.
     fn watch(&self, fd: BorrowedFd<'_>, event: PollFlags, cx: &Context<'_>) {
+        let unwanted_event = if event == PollFlags::IN {
+            PollFlags::PRI
+        } else {
+            PollFlags::RDHUP
+        };
+        if tcp::is_ready(fd, unwanted_event) {
+            self.backoff.schedule_retry(cx);
+            return;
+        }
         let is_in_flight = self.task.replace(Some(cx.waker().clone())).is_some();
         if is_in_flight {
             return;
@@ -128,12 +155,12 @@ impl Wait {
     }
 }
 
-/// A connected socket, which can also wait for readiness without a buffer.
+/// A connected socket. glommio's own reads and writes are not used, because they cannot wait without
+/// a buffer, and a peer can make them spin (see [`Backoff`]).
 pub struct Socket {
     // The waits are declared first, so that they are cancelled before the descriptor is closed.
     read_wait: Wait,
     write_wait: Wait,
-    backoff: Backoff,
     stream: TcpStream,
 }
 
@@ -142,7 +169,6 @@ impl Socket {
         Socket {
             read_wait: Wait::default(),
             write_wait: Wait::default(),
-            backoff: Backoff::default(),
             stream,
         }
     }
@@ -152,29 +178,14 @@ impl Socket {
         unsafe { BorrowedFd::borrow_raw(self.stream.as_raw_fd()) }
     }
 
-    fn watch_writes(&self, cx: &Context<'_>) {
-        if tcp::is_ready(self.fd(), PollFlags::RDHUP) {
-            self.backoff.schedule_retry(cx);
-        } else {
-            self.write_wait.watch(self.fd(), PollFlags::OUT, cx);
-        }
-    }
-
-    /// Runs `attempt` to send something. glommio's own writes are not used, because they spin on a
-    /// half-closed connection (see [`Backoff`]).
     fn poll_send(
         &self,
         cx: &Context<'_>,
         attempt: impl Fn(SendFlags) -> rustix::io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        let result = rustix::io::retry_on_intr(|| attempt(flags));
-        if result == Err(Errno::AGAIN) {
-            self.watch_writes(cx);
-            return Poll::Pending;
-        }
-        self.backoff.reset();
-        Poll::Ready(result.map_err(io::Error::from))
+        self.write_wait
+            .poll_io(self.fd(), PollFlags::OUT, cx, || attempt(flags))
     }
 }
 
@@ -205,18 +216,20 @@ impl stream::Socket for Socket {
         if tcp::is_ready(self.fd(), PollFlags::OUT) {
             return Poll::Ready(());
         }
-        self.watch_writes(cx);
+        self.write_wait.watch(self.fd(), PollFlags::OUT, cx);
         Poll::Pending
     }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        self.read_wait.poll_io(self.fd(), PollFlags::IN, cx, || {
+            recv(self.fd(), &mut *buf, RecvFlags::DONTWAIT).map(|(count, _)| count)
+        })
     }
 }
 

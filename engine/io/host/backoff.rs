@@ -1,8 +1,8 @@
-//! Waits for room in a socket whose peer has shut down its sending direction.
+//! Waits on a timer for a socket whose polls complete at once although it is not ready.
 //!
 //! io_uring reports `POLLRDHUP` to every poll, whichever events were asked for. A poll for `POLLOUT`
-//! on such a socket completes at once, so a client that also stops reading would spin the core. Its
-//! writes are retried on a timer instead.
+//! therefore completes at once if the peer has shut down its sending direction. glommio's poll for
+//! input does the same while there is urgent data. Polling again would let one client spin the core.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -14,7 +14,7 @@ use crate::io::{Sleep, sleep};
 const DELAY_MIN: Duration = Duration::from_millis(1);
 const DELAY_MAX: Duration = Duration::from_millis(500);
 
-/// An exponential backoff between the attempts to write to one socket.
+/// An exponential backoff between the attempts to use one direction of a socket.
 #[derive(Default)]
 pub struct Backoff(RefCell<Option<Box<Delay>>>);
 
@@ -43,7 +43,7 @@ impl Backoff {
         }
     }
 
-    /// Returns to the shortest delay. Call it when a write did not block.
+    /// Returns to the shortest delay. Call it when an attempt did not block.
     pub fn reset(&self) {
         self.0.take();
     }
