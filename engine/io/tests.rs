@@ -263,6 +263,26 @@ fn urgent_data_does_not_spin_the_reader() {
 }
 
 #[test]
+fn a_dropped_sleep_leaves_no_timer_behind() {
+    use futures_lite::future::{poll_fn, poll_once};
+
+    run(async {
+        for millis in (500..700).step_by(10) {
+            let mut abandoned = sleep(Duration::from_millis(millis));
+            poll_once(&mut abandoned).await;
+            poll_once(&mut abandoned).await;
+        }
+        let mut polls = 0;
+        let never = poll_fn(|_| {
+            polls += 1;
+            Poll::<()>::Pending
+        });
+        assert!(timeout(Duration::from_millis(800), never).await.is_err());
+        assert!(polls < 10, "the task was woken {polls} times");
+    });
+}
+
+#[test]
 fn bytes_put_back_are_read_again_first() {
     run(async {
         let listener = Listener::bind("127.0.0.1:0".parse().expect("address")).expect("bind");

@@ -9,8 +9,9 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use slab::Slab;
 
@@ -138,18 +139,27 @@ pub fn with_file_operations<R>(body: impl FnOnce(&FileOperations) -> R) -> R {
 }
 
 /// A future that completes at its deadline.
-pub struct Sleep(glommio::timer::Timer);
+pub struct Sleep {
+    deadline: Instant,
+    timer: Timer,
+}
 
 impl Future for Sleep {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        Pin::new(&mut self.0).poll(cx).map(drop)
+        // glommio registers a timer again at each poll. The reset removes the previous registration.
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        self.timer.reset(left);
+        Pin::new(&mut self.timer).poll(cx).map(drop)
     }
 }
 
 /// Waits for `duration`.
 pub fn sleep(duration: Duration) -> Sleep {
-    Sleep(glommio::timer::Timer::new(duration))
+    Sleep {
+        deadline: Instant::now() + duration,
+        timer: Timer::new(duration),
+    }
 }
 
 /// Lets other tasks run if this one has used up its time slice. Call it in every loop over ready data.

@@ -1,10 +1,11 @@
 //! The I/O backend on glommio, which runs the tasks, timers and sockets. Files use the threads of
 //! their drives ([`mod@file`]).
 //!
-//! The [`executor`] module works around two bugs of glommio:
+//! The [`executor`] module works around three bugs of glommio:
 //! - A core can park while it has runnable work. The preempt timer is therefore slow, and the
 //!   watchdog wakes each core every few milliseconds.
 //! - A stopping executor drops its tasks in the wrong order, so they are cancelled first.
+//! - A timer leaks one registration at each poll, so it is reset first.
 //!
 //! Limitations: tasks have no priorities, and a busy core does not batch I/O events.
 
