@@ -207,21 +207,30 @@ pub(crate) trait CommandSpec {
     fn is_s3_write(&self) -> bool;
 
     /// Returns false if an enumeration in the command has a value from a later release.
-    fn is_known(&self) -> bool {
-        true
-    }
+    fn is_known(&self) -> bool;
 
     /// Returns the blob that was written for the command. Once the command is executed, the blob is
     /// referenced or released, unless the outcome is [`Outcome::Stale`].
-    fn new_blob(&self) -> Option<&BlobRecord> {
-        None
-    }
+    fn new_blob(&self) -> Option<&BlobRecord>;
 
     /// Returns the new blob, if the command may be built before the blob's drives are known.
-    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
-        None
-    }
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord>;
 }
+
+/// Implements [`CommandSpec`]'s two blob methods for a command that carries no new blob. They have no
+/// defaults, so that the compiler asks about each new command.
+macro_rules! without_new_blob {
+    () => {
+        fn new_blob(&self) -> Option<&$crate::state::record::BlobRecord> {
+            None
+        }
+
+        fn new_blob_mut(&mut self) -> Option<&mut $crate::state::record::BlobRecord> {
+            None
+        }
+    };
+}
+pub(crate) use without_new_blob;
 
 /// What a command changes. It decides which core proposes the command, and which cores must have
 /// seen the change before the caller is answered.

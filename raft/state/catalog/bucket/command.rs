@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope};
+use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{
@@ -61,6 +61,12 @@ impl CommandSpec for CreateBucket {
     fn is_s3_write(&self) -> bool {
         true
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Deletes a bucket.
@@ -102,6 +108,12 @@ impl CommandSpec for DeleteBucket {
     fn is_s3_write(&self) -> bool {
         true
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Changes one setting of a bucket.
@@ -152,6 +164,8 @@ impl CommandSpec for ChangeBucket {
         }
         self.setting.is_some()
     }
+
+    without_new_blob!();
 }
 
 /// A setting of a bucket.

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::TENANCY_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, ClockRecord, LifecycleProgress, Tags};
@@ -65,6 +65,12 @@ impl CommandSpec for Expire {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Saves the given state of the lifecycle job.
@@ -105,4 +111,10 @@ impl CommandSpec for SaveLifecycle {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

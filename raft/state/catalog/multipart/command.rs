@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Precondition, Scope};
+use crate::state::command::{CommandSpec, Outcome, Precondition, Scope, without_new_blob};
 use crate::state::generation::{
     FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
 };
@@ -51,6 +51,12 @@ impl CommandSpec for CreateUpload {
     fn is_s3_write(&self) -> bool {
         true
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Adds or replaces a part.
@@ -105,6 +111,10 @@ impl CommandSpec for PutPart {
     fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         Some(&mut self.part.blob)
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
 }
 
 /// Ends an upload without an object.
@@ -148,6 +158,12 @@ impl CommandSpec for AbortUpload {
     fn is_s3_write(&self) -> bool {
         true
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// A part as the client lists it in a CompleteMultipartUpload request.
@@ -227,4 +243,10 @@ impl CommandSpec for CompleteUpload {
     fn is_s3_write(&self) -> bool {
         true
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

@@ -3,7 +3,7 @@
 use super::import::Import;
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, IMPORT_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, Retention, Tags, VersionRecord};
@@ -105,6 +105,10 @@ impl CommandSpec for PutVersion {
     fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         self.version.blobs.first_mut()
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
 }
 
 /// Selects a version of a key.
@@ -181,6 +185,8 @@ impl CommandSpec for DeleteVersion {
     fn is_known(&self) -> bool {
         self.selector.is_some()
     }
+
+    without_new_blob!();
 }
 
 /// Changes a version in place.
@@ -249,6 +255,8 @@ impl CommandSpec for ChangeVersion {
     fn is_known(&self) -> bool {
         self.selector.is_some() && self.change.is_some()
     }
+
+    without_new_blob!();
 }
 
 /// A change of a version.

@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::TENANCY_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::Usage;
@@ -53,4 +53,10 @@ impl CommandSpec for ChangeUsage {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

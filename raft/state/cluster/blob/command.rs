@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::FIRST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, WrappedKey};
@@ -59,6 +59,14 @@ impl CommandSpec for ChangeBlob {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+        None
+    }
 }
 
 /// Replaces the data key in one row if it is wrapped by the retiring master key.
@@ -108,6 +116,12 @@ impl CommandSpec for RewrapKeys {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// A blob's data key, wrapped by the new master key.

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::FIRST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::CaPhase;
@@ -52,6 +52,8 @@ impl CommandSpec for ChangeCa {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    without_new_blob!();
 }
 
 /// A step of a rotation.

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::FIRST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::MemberRecord;
@@ -52,6 +52,12 @@ impl CommandSpec for StartIncarnation {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// A command without effect.
@@ -82,4 +88,10 @@ impl CommandSpec for Noop {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, MemberRecord, MemberState};
@@ -61,6 +61,12 @@ impl CommandSpec for Join {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Changes a member's state if it still has the expected state.
@@ -101,6 +107,12 @@ impl CommandSpec for ChangeMember {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Records the drives that a running node has, as its start does. Since generation 8.
@@ -138,4 +150,10 @@ impl CommandSpec for ReportDrives {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

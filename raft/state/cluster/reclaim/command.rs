@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::FIRST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::Bytes16;
@@ -45,4 +45,10 @@ impl CommandSpec for Reclaimed {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

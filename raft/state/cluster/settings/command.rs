@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{ProfileRecord, ScrubRecord};
@@ -98,6 +98,12 @@ impl CommandSpec for ChangeSettings {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 /// Saves the progress of a node's scrub.
@@ -139,4 +145,10 @@ impl CommandSpec for SaveScrub {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }

@@ -4,7 +4,7 @@ use engine::placement::layout::Layout;
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Scope};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::ProfileRecord;
@@ -106,6 +106,8 @@ impl CommandSpec for ChangeTopology {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    without_new_blob!();
 }
 
 /// The protection that a layout gives to new blobs.
@@ -179,6 +181,12 @@ impl CommandSpec for ChangeLabels {
     fn is_s3_write(&self) -> bool {
         false
     }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
 }
 
 impl ChangeTopology {
