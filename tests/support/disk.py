@@ -1,6 +1,5 @@
 """Small loop-mounted file systems that tests can fill or freeze, and damage to stored shards."""
 
-import atexit
 import contextlib
 import fcntl
 import os
@@ -8,6 +7,7 @@ import struct
 import subprocess
 import threading
 
+from .cleanup import at_exit
 from .server import temp_dir
 from .skips import skip
 
@@ -38,7 +38,7 @@ def mounted(test, mib, on=None):
             skip(test, f"{command[0]} is not installed")
         if done.returncode != 0:
             skip(test, f"{command[0]} is not possible here: {done.stderr.strip()}")
-    atexit.register(quiet, "umount", "-l", str(point))
+    at_exit(quiet, "umount", "-l", str(point))
     return point
 
 

@@ -1,11 +1,11 @@
 """Runs the load generator and the relay of perf/load."""
 
-import atexit
 import json
 import os
 import pathlib
 import subprocess
 
+from .cleanup import at_exit
 from .server import free_port, target_dir
 
 
@@ -27,6 +27,6 @@ def relay(host, port, round_trip_ms):
     own = free_port()
     command = [program(), "relay", f"{host}:{own}", f"{host}:{port}", f"--delay-us={round(round_trip_ms * 500)}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
-    atexit.register(process.kill)
+    at_exit(process.kill)
     assert process.stdout.readline(), "the relay has not started"
     return own

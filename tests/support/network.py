@@ -2,7 +2,6 @@
 
 The namespaces belong to the test's processes, so they disappear when the test ends. Needs root, ip, tc and nft."""
 
-import atexit
 import contextlib
 import ctypes
 import os
@@ -11,6 +10,7 @@ import subprocess
 import sys
 import time
 
+from .cleanup import at_exit
 from .lab import Lab, Member
 
 CLONE_NEWNET = 0x40000000
@@ -54,7 +54,7 @@ class NetworkMember(Member):
     def __init__(self, number, first=None, **settings):
         quiet = dict(stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"], **quiet)
-        atexit.register(self.holder.kill)
+        at_exit(self.holder.kill)
         self.inside = ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net"]
         super().__init__(host=f"10.77.0.{number}", name=f"node{number}", first=first, **settings)
         self.take_cpus(number)

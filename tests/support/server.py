@@ -1,6 +1,5 @@
 """Starts, monitors and stops one `hamster serve` process. Processes are killed only by pid, never by name."""
 
-import atexit
 import fcntl
 import functools
 import http.client
@@ -14,6 +13,8 @@ import socket
 import subprocess
 import tempfile
 import time
+
+from .cleanup import at_exit
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 ACCESS_KEY = "TESTKEYAAAAAAAAAAAAA"
@@ -48,7 +49,7 @@ def data_root():
 def temp_dir(name):
     """Creates a directory that is removed when this process exits (kept with HAMSTER_TEST_KEEP=1)."""
     path = pathlib.Path(tempfile.mkdtemp(prefix=name + "-", dir=data_root()))
-    atexit.register(_remove, path)
+    at_exit(_remove, path)
     return path
 
 
@@ -118,7 +119,7 @@ class Server:
         self.process = None
         self.founded = False
         self.slowest_start = 0.0
-        atexit.register(self.kill)
+        at_exit(self.kill)
 
     @property
     def endpoint(self):
