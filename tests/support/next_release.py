@@ -21,6 +21,8 @@ impl CommandSpec for Next {
     fn generation(&self) -> u32 { crate::limits::GENERATION }
     fn scope(&self) -> Scope<'_> { Scope::Cluster }
     fn is_s3_write(&self) -> bool { false }
+    fn is_known(&self) -> bool { true }
+    without_new_blob!();
     fn describe(&self) -> Option<String> { None }
     fn apply<R: Reader>(self, _: &mut Session<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
 }
