@@ -141,6 +141,17 @@ fn has_ambiguous_value(head: &RequestHead) -> bool {
         })
 }
 
+/// Whether the value of a signed parameter has a percent sign that begins no escape.
+fn has_malformed_value(head: &RequestHead) -> bool {
+    let mut values = SIGNED.iter().filter_map(|name| head.query().get_raw(name));
+    values.any(|value| percent_decode(value, true).is_none())
+}
+
+/// Whether the query must be refused, whatever its signature.
+fn is_unsignable(head: &RequestHead) -> bool {
+    has_unsigned_selector(head) || has_ambiguous_value(head) || has_malformed_value(head)
+}
+
 /// Whether the signature is correct, unexpired, and covers the parameters that select the operation.
 fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
     let get = |name: &str| parameter(head, name);
@@ -154,8 +165,7 @@ fn is_valid(head: &RequestHead, host_bucket: Option<&str>) -> bool {
             key == ACCESS_KEY.as_bytes()
                 && until >= NOW_S
                 && given == right
-                && !has_unsigned_selector(head)
-                && !has_ambiguous_value(head),
+                && !is_unsignable(head),
         )
     };
     check().unwrap_or(false)
@@ -249,8 +259,7 @@ fuzz_target!(|data: &[u8]| {
     let Some(right) = validate(&head, host_bucket) else {
         return;
     };
-    let astray =
-        parse(&head).is_none_or(|head| has_unsigned_selector(&head) || has_ambiguous_value(&head));
+    let astray = parse(&head).is_none_or(|head| is_unsignable(&head));
     assert_eq!(
         right,
         !astray,

@@ -9,8 +9,10 @@ use std::sync::{Arc, Mutex};
 use hamster_fuzz::{Source, bounded, crc32c};
 use libfuzzer_sys::fuzz_target;
 use raft::fuzz::{AppliedState, export, install};
-use raft::state::key::APPLIED;
+use raft::state::generation::GENERATION;
+use raft::state::key::{APPLIED, SETTINGS};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
+use raft::state::record::{Record, SettingsRecord};
 
 /// The memory allowed for one row's key and value, including I/O buffers.
 const MEMORY: usize = (2 * 8 << 20) + (1 << 20);
@@ -94,6 +96,16 @@ fn written(rows: &Rows) -> Vec<u8> {
     out
 }
 
+/// Whether a snapshot may contain this row. Installing decodes only the applied state and the settings.
+fn is_acceptable(key: &[u8], value: &[u8]) -> bool {
+    match key {
+        APPLIED => AppliedState::from_row(value).is_ok(),
+        SETTINGS => SettingsRecord::from_row(value)
+            .is_ok_and(|settings| settings.generation() <= GENERATION),
+        _ => true,
+    }
+}
+
 fn made(plan: &mut Source<'_>) {
     let at = usize::from(plan.u16());
     let bit = plan.byte() % 8;
@@ -108,7 +120,7 @@ fn made(plan: &mut Source<'_>) {
         planned.sort();
         planned.dedup_by(|a, b| a.0 == b.0);
         planned.retain(|(key, _)| key.first().is_some_and(|tag| (1..0xff).contains(tag)));
-        planned.retain(|(key, value)| key != APPLIED || AppliedState::from_row(value).is_ok());
+        planned.retain(|(key, value)| is_acceptable(key, value));
     }
     let mut stream = written(&planned);
     let found = installed(&stream);
