@@ -97,7 +97,8 @@ class Console:
                 control.fill(value)
         self.button(action, self.dialog).click()
         if closes:
-            expect(self.page.get_by_role("dialog", name=title, exact=True)).to_have_count(0)
+            # A closed dialog is hidden at once. Only when it is removed has the dialog that follows it opened.
+            expect(self.page.get_by_role("dialog", name=title, exact=True, include_hidden=True)).to_have_count(0)
 
     def close_dialog(self):
         self.page.keyboard.press("Escape")
