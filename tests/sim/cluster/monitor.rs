@@ -391,7 +391,9 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
         let is_in = state == Some(MemberState::Active)
             || (node.may_drain.get() && state == Some(MemberState::Draining));
         // A node whose clock is far off serves, but asks load balancers to avoid it.
-        let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
+        let has_wrong_clock = now() < cluster.availability.wrong_clock_until.get();
+        let may_be_behind = now() < cluster.availability.no_successor_until.get();
+        let has_excuse = node.is_ready() && (has_wrong_clock || may_be_behind);
         if !(is_ready(node) || has_excuse) || !is_in {
             let waits_for = node.needs();
             return Err(format!(
