@@ -101,7 +101,6 @@ impl Availability {
         if !self.is_steady_since(invoked)
             || !self.servers.borrow().contains(&server)
             || lacks_shards
-            || invoked < self.no_successor_until.get()
         {
             return Ok(());
         }

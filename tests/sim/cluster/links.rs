@@ -40,7 +40,7 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
     }
 }
 
-/// This defect fails every probe, so it must do no more harm than a node that is down.
+/// This defect fails every probe, so it must do no more harm than a node that is down, once the leader has a successor.
 pub async fn lose_large_packets(cluster: &Cluster, node: Rc<Node>, duration: Duration) {
     control::damage_links(node.id, LinkDefect::LosesLargePackets, duration);
     // Right after another fault, the links among the other voters may be on probation. A leader that can still commit hands
