@@ -5,6 +5,7 @@
 //! | hung | an operation has stalled for [`HUNG_TICKS`] | when it completes |
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
 //! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
+//! | failing | a write of a segment fails, and so does the trial that follows it | likewise |
 //! | unstable | the disk has hung or failed repeatedly | after a probation; see [`CircuitBreaker`] |
 //! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or after a while without writes |
 
@@ -74,6 +75,8 @@ pub(super) struct Detector {
     ticks_since_write: u32,
     errors: CircuitBreaker,
     hangs: CircuitBreaker,
+    /// Whether the trial under way is to confirm an error, rather than to end a fault.
+    is_confirming: bool,
 }
 
 impl Detector {
@@ -93,9 +96,7 @@ impl Detector {
             self.hangs.record_success();
         }
         if let Some(has_passed) = trial {
-            self.errors.end_probe(has_passed, self.now);
-            self.errors.record_success();
-            self.sources[IoSource::Segments as usize].failed_ticks = 0;
+            self.end_trial(has_passed);
         }
 
         let has_proven_fault =
@@ -111,12 +112,36 @@ impl Detector {
         } else {
             None
         };
+        let writes = &samples[IoSource::Segments as usize];
         Verdict {
             fault,
             is_unstable: self.errors.keeps_failing(self.now) || self.hangs.keeps_failing(self.now),
-            has_slow_writes: self.has_slow_writes(&samples[IoSource::Segments as usize]),
-            begins_trial: !is_hung && !has_proven_fault && self.errors.begin_probe(self.now),
+            has_slow_writes: self.has_slow_writes(writes),
+            begins_trial: !is_hung && !has_proven_fault && self.begin_trial(writes),
         }
+    }
+
+    /// Returns whether a trial is due. One follows each error, because the errors of a drive that is rarely written to would
+    /// never add up to a fault.
+    fn begin_trial(&mut self, writes: &Sample) -> bool {
+        if self.is_confirming {
+            return false;
+        }
+        self.is_confirming = writes.failed > 0 && self.errors.state() == BreakerState::Closed;
+        self.is_confirming || self.errors.begin_probe(self.now)
+    }
+
+    fn end_trial(&mut self, has_passed: bool) {
+        if self.is_confirming {
+            self.is_confirming = false;
+            if !has_passed {
+                self.errors.record_failure(self.now);
+            }
+            return;
+        }
+        self.errors.end_probe(has_passed, self.now);
+        self.errors.record_success();
+        self.sources[IoSource::Segments as usize].failed_ticks = 0;
     }
 
     /// Returns the ticks for which the source that has stalled longest has made no progress.
@@ -275,9 +300,17 @@ mod tests {
         let failed_once = format!("mmm{}", ".".repeat(297));
         assert_eq!(
             run(&[&failed_once, "o", ".o"], 300, false),
-            format!("..{}", "f".repeat(298))
+            format!(".{}", "f".repeat(299))
         );
         assert_eq!(run(&[&failed_once, "o", ".o"], 8, true), "..ff....");
+    }
+
+    /// Regression: a drive that got a write every 20 s failed each of them, and still counted as healthy.
+    #[test]
+    fn a_single_error_is_a_fault_if_a_trial_confirms_it() {
+        let sources = [".e......", "o", ".o"];
+        assert_eq!(run(&sources, 8, false), "..ffffff");
+        assert_eq!(run(&sources, 8, true), "........");
     }
 
     #[test]
