@@ -70,13 +70,15 @@ pub(super) struct Logs {
     /// The segments that may be compacted, emptiest first.
     ranked: BTreeSet<(u64, u32)>,
     dead: BTreeSet<u32>,
+    damaged: usize,
     used: u64,
     needed: u64,
 }
 
 /// The totals over a store's log segments.
 pub(super) struct LogTotals {
-    pub(super) segments: usize,
+    pub(super) intact_segments: usize,
+    pub(super) damaged_segments: usize,
     /// Bytes of batches.
     pub(super) used_bytes: u64,
     /// Bytes that compaction would have to copy.
@@ -114,7 +116,8 @@ impl Logs {
     /// Returns the totals over all log segments.
     pub(super) fn totals(&self) -> LogTotals {
         LogTotals {
-            segments: self.segments.len(),
+            intact_segments: self.segments.len() - self.damaged,
+            damaged_segments: self.damaged,
             used_bytes: self.used,
             needed_bytes: self.needed,
         }
@@ -128,7 +131,9 @@ impl Logs {
         let old_used = segment.used;
         let old_needed = segment.needed();
         let rank = segment.rank();
+        self.damaged -= usize::from(segment.stage == Stage::Damaged);
         change(segment);
+        self.damaged += usize::from(segment.stage == Stage::Damaged);
         self.used = self.used - old_used + segment.used;
         self.needed = self.needed - old_needed + segment.needed();
         let new_rank = segment.rank();
@@ -349,6 +354,7 @@ mod tests {
             logs.add_live(id, live);
         }
         logs.set_stage(4, Stage::Damaged);
+        assert_eq!(logs.totals().damaged_segments, 1);
         assert_eq!(logs.victim(50), Some(3));
         logs.remove(3);
         assert_eq!(logs.victim(50), Some(2));

@@ -22,8 +22,10 @@ pub struct Stats {
     pub extent_syncs: u64,
     /// Duration of the write and data sync of each group commit, microseconds.
     pub commit_us: Option<Histogram<u64>>,
-    /// Log segments in use.
+    /// Intact log segments in use.
     pub log_segments: usize,
+    /// Log segments with damage, whose space is not reused.
+    pub damaged_log_segments: usize,
     /// Log segments ready for reuse.
     pub free_log_segments: usize,
     /// Bytes of batches in log segments.
@@ -60,6 +62,7 @@ impl Stats {
             failed_batches: self.failed_batches + other.failed_batches,
             extent_syncs: self.extent_syncs + other.extent_syncs,
             log_segments: self.log_segments + other.log_segments,
+            damaged_log_segments: self.damaged_log_segments + other.damaged_log_segments,
             free_log_segments: self.free_log_segments + other.free_log_segments,
             log_used_bytes: self.log_used_bytes + other.log_used_bytes,
             log_live_bytes: self.log_live_bytes + other.log_live_bytes,

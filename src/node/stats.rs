@@ -78,6 +78,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         failed_commits: store.failed_batches,
         segments: vec![
             ("log", store.log_segments as u64),
+            ("damaged", store.damaged_log_segments as u64),
             ("free", store.free_log_segments as u64),
             ("extent", store.extent_segments as u64),
         ],

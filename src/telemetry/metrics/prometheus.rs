@@ -182,7 +182,7 @@ fn commits(out: &mut Families, cores: &Cores) {
 }
 
 fn storage(out: &mut Families, cores: &Cores) {
-    let help = "Segments by class: log, extent, and free log segments kept for reuse";
+    let help = "Segments by class: log, extent, free (kept for reuse) and damaged (not reused)";
     let family = out.gauge("hamster_segments", help, &["core", "class"]);
     sample_cores_by_name(family, cores, |stats| &stats.segments);
     let family = out.gauge(

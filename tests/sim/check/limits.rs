@@ -12,7 +12,7 @@ use super::placement;
 use crate::machine::Machine;
 use crate::scenario::had_disk_fault;
 
-/// Maximum number of log segments of one core. With more, reclaim is not working: runs write far less.
+/// Maximum number of intact log segments of one core. With more, reclaim is not working: runs write far less.
 const LOG_SEGMENTS_MAX: u64 = 40;
 /// The time within which each core reports its counters again.
 pub const NEXT_REPORT: Duration = Duration::from_secs(11);
