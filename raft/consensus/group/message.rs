@@ -510,6 +510,9 @@ pub struct PeerState {
     /// The peers to which the member's links keep failing.
     #[prost(uint64, repeated, tag = "11")]
     pub faulty_links: Vec<u64>,
+    /// The peers among those to which the links work again, but are still on probation.
+    #[prost(uint64, repeated, tag = "12")]
+    pub links_on_probation: Vec<u64>,
 }
 
 /// The sender's last known state of the receiver, exchanged in the handshake. The receiver's data directory is stale if

@@ -279,6 +279,7 @@ impl Monitor {
             confirmed: self.raft.shared.fence.is_confirmed(),
             can_lead,
             faulty_links: self.raft.shared.peers.faulty_links(),
+            links_on_probation: self.raft.shared.peers.links_on_probation(),
             is_catching_up: self.raft.shared.fence.is_catching_up(),
             acknowledged: acknowledged.collect(),
             ..brief

@@ -87,6 +87,11 @@ pub trait Peers {
     fn faulty_links(&self) -> Vec<u64> {
         Vec::new()
     }
+
+    /// Returns the members among those to which the links work again, but are still on probation.
+    fn links_on_probation(&self) -> Vec<u64> {
+        Vec::new()
+    }
 }
 
 /// The state that this member's senders and handlers share.

@@ -13,23 +13,48 @@ pub fn has_sound_quorum(
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> bool {
-    let unreachable_voters = voters.iter().filter(|voter| {
-        reports_faulty_link(states, member, **voter) || reports_faulty_link(states, **voter, member)
-    });
-    voters.len() - unreachable_voters.count() > voters.len() / 2
+    health_of_quorum(member, voters, states) == LinkHealth::Sound
 }
 
-fn reports_faulty_link(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> bool {
-    states
-        .get(&reporter)
-        .is_some_and(|state| state.faulty_links.contains(&other))
+/// The health of a link, worst first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum LinkHealth {
+    Broken,
+    OnProbation,
+    Sound,
 }
 
-/// Returns the healthy voter, other than `leader`, that has working links to a quorum and the
-/// longest log.
+/// Returns the health of the worst link that a member needs to reach a quorum.
+fn health_of_quorum(
+    member: u64,
+    voters: &BTreeSet<u64>,
+    states: &BTreeMap<u64, PeerState>,
+) -> LinkHealth {
+    let mut links: Vec<LinkHealth> = voters
+        .iter()
+        .map(|voter| {
+            reported_health(states, member, *voter).min(reported_health(states, *voter, member))
+        })
+        .collect();
+    links.sort_unstable();
+    links
+        .into_iter()
+        .nth_back(voters.len() / 2)
+        .unwrap_or(LinkHealth::Broken)
+}
+
+fn reported_health(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64) -> LinkHealth {
+    match states.get(&reporter) {
+        Some(state) if state.links_on_probation.contains(&other) => LinkHealth::OnProbation,
+        Some(state) if state.faulty_links.contains(&other) => LinkHealth::Broken,
+        _ => LinkHealth::Sound,
+    }
+}
+
+/// Returns the healthy voter, other than `leader`, that has the best links to a quorum and then the longest log.
 ///
-/// If there is none and the leader `is_stalled`, the links are ignored: a link counts as faulty for
-/// a while after it has recovered, and no voter can be worse than a stalled leader.
+/// Its links must be sound, or at least better than the leader's. That is waived if the leader `is_stalled`, because no voter
+/// can be worse.
 pub fn successor(
     leader: u64,
     is_stalled: bool,
@@ -42,13 +67,15 @@ pub fn successor(
     let healthy_voters = other_voters.filter(|(_, state)| state.can_lead && state.confirmed);
     let ranked = healthy_voters.map(|(member, state)| {
         (
-            has_sound_quorum(*member, voters, states),
+            health_of_quorum(*member, voters, states),
             state.last.map(LogId::from),
             *member,
         )
     });
-    let (reaches_quorum, _, member) = ranked.max()?;
-    (reaches_quorum || is_stalled).then_some(member)
+    let (health, _, member) = ranked.max()?;
+    let is_better =
+        health == LinkHealth::Sound || health > health_of_quorum(leader, voters, states);
+    (is_better || is_stalled).then_some(member)
 }
 
 #[cfg(test)]
@@ -105,6 +132,21 @@ mod tests {
             successor(1, true, &voters, &states(&[&[3], &[], &[1, 2]])),
             Some(2),
             "sound links come first"
+        );
+    }
+
+    /// Regression: a leader that could still commit left a follower behind for up to a minute.
+    #[test]
+    fn links_on_probation_are_better_than_broken_ones() {
+        let voters = BTreeSet::from([1, 2, 3]);
+        let mut states = states(&[&[2, 3], &[3], &[]]);
+        states.get_mut(&2).unwrap().links_on_probation = vec![3];
+        assert_eq!(successor(1, false, &voters, &states), Some(3));
+        states.get_mut(&1).unwrap().links_on_probation = vec![2];
+        assert_eq!(
+            successor(1, false, &voters, &states),
+            None,
+            "equal links do not depose a leader"
         );
     }
 

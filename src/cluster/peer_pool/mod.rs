@@ -375,4 +375,12 @@ impl Peers for RaftLinks {
             .map(u64::from)
             .collect()
     }
+
+    fn links_on_probation(&self) -> Vec<u64> {
+        let nodes = self.links.peers().into_iter().map(|peer| peer.node);
+        nodes
+            .filter(|node| self.links.fault(*node).is_some() && !self.links.is_skipped(*node))
+            .map(u64::from)
+            .collect()
+    }
 }

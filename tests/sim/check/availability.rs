@@ -41,8 +41,6 @@ pub struct Availability {
     pub was_alone_at: Cell<Instant>,
     /// Until this time, a clock is off by more than ordinary skew, or other nodes may still believe it is.
     pub wrong_clock_until: Cell<Instant>,
-    /// Until this time, a leader with a bad link may have no successor, and so may leave a follower behind.
-    pub no_successor_until: Cell<Instant>,
     /// Set while concurrent writers are numerous enough that a command may exceed a simulated node's 1 s timeout.
     pub is_flooded: Cell<bool>,
     required: Cell<Required>,

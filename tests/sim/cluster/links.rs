@@ -6,15 +6,12 @@ use std::time::Duration;
 use engine::io::sim::control::{self, LinkDefect};
 use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep};
-use engine::limits::BREAKER_BACKOFF;
 
 use super::faults::up_to;
 use super::{Cluster, Node};
 
 /// The time that a cluster gets to notice a bad link, which takes several failures, or to use it again after the back-off.
 const LINK_RECOVERY: Duration = Duration::from_secs(14);
-/// The time in which a leader learns that a probation has ended, and its successor takes over.
-const HANDOVER: Duration = Duration::from_secs(3);
 
 /// Gives the links of a node a defect, and returns when it has ended.
 pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
@@ -40,22 +37,9 @@ pub async fn inject(cluster: &Cluster, node: Rc<Node>, random: &mut Random) {
     }
 }
 
-/// This defect fails every probe, so it must do no more harm than a node that is down, once the leader has a successor.
+/// This defect fails every probe, so it must do no more harm than a node that is down.
 pub async fn lose_large_packets(cluster: &Cluster, node: Rc<Node>, duration: Duration) {
     control::damage_links(node.id, LinkDefect::LosesLargePackets, duration);
-    // Right after another fault, the links among the other voters may be on probation. A leader that can still commit hands
-    // over only when that has ended.
-    let is_leader = cluster
-        .leader_node()
-        .is_some_and(|leader| leader.id == node.id);
-    if is_leader && !cluster.availability.is_steady_since(now()) {
-        let (_, longest_backoff) = BREAKER_BACKOFF;
-        let probation_end = now() + 2 * longest_backoff;
-        cluster
-            .availability
-            .no_successor_until
-            .set(probation_end + HANDOVER);
-    }
     impair(cluster, &[node], duration).await;
 }
 

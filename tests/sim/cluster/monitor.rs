@@ -391,12 +391,7 @@ fn update_availability(cluster: &Cluster, view: &View) -> Result<(), String> {
         let is_in = state == Some(MemberState::Active)
             || (node.may_drain.get() && state == Some(MemberState::Draining));
         // A node whose clock is far off serves, but asks load balancers to avoid it.
-        let has_wrong_clock = now() < cluster.availability.wrong_clock_until.get();
-        // If another node is ready, the leader still commits. One that cannot must hand over sooner.
-        let is_left_behind = now() < cluster.availability.no_successor_until.get()
-            && node.needs() == Some(vec![Need::Raft(raft::Unavailable::Behind)])
-            && healthy.iter().any(|other| is_ready(other));
-        let has_excuse = node.is_ready() && (has_wrong_clock || is_left_behind);
+        let has_excuse = node.is_ready() && now() < cluster.availability.wrong_clock_until.get();
         if !(is_ready(node) || has_excuse) || !is_in {
             let waits_for = node.needs();
             return Err(format!(
