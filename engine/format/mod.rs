@@ -33,6 +33,15 @@ pub const PAGE_BYTES: usize = 4096;
 /// Unit of offsets inside a segment, bytes.
 pub const UNIT_BYTES: u64 = 8;
 
+/// The type of a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Class {
+    /// Records of small blobs, deletes and publishes.
+    Log,
+    /// Extents of large blobs.
+    Extent,
+}
+
 /// Length of a record on disk: header and body, padded to whole units.
 pub const fn record_bytes(body_bytes: usize) -> usize {
     (HEADER_BYTES + body_bytes).next_multiple_of(UNIT_BYTES as usize)

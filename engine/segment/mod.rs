@@ -46,16 +46,8 @@ pub use stats::Stats;
 pub use store::{PublishItem, Store};
 
 use crate::drives::DiskSpace;
+pub use crate::format::Class;
 use crate::limits;
-
-/// The type of a segment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
-    /// Records of small blobs, deletes and publishes.
-    Log,
-    /// Extents of large blobs.
-    Extent,
-}
 
 /// The location of one extent of a shard (a small blob has one extent). Any core of the node may read it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
