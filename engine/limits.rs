@@ -186,15 +186,16 @@ pub const REPAIR_HEADROOM_MAX_BYTES: u64 = 8 << 30;
 pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
 /// The part of [`METADATA_RESERVE_BYTES`] that the Raft log leaves for the metadata store, bytes.
 pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
-/// The number of segment files per drive that a core may keep open, however many drives share [`MAX_OPEN_FILES`].
-pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 16 };
+/// The number of segment files that a drive may keep open, however many drives share the node's limit.
+pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 8 };
 /// How many times a running node can open a drive, new or remounted, before it needs a restart.
 pub const DRIVE_SLOTS: usize = if cfg!(sim) { 16 } else { 512 };
-/// Maximum number of segment files that a core keeps open for reading.
-pub const MAX_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
-/// A segment file that has not been read for this long, or up to twice as long, is closed, milliseconds: the file may
-/// have been removed, and an open handle keeps its space allocated.
-pub const CLOSE_IDLE_FILES_MS: u64 = 10_000;
+/// The number of segment files that a node keeps open, unless it derives one from its limit of descriptors.
+pub const DEFAULT_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
+/// How often a drive checks that some of its open files still exist.
+pub const OPEN_FILES_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The number of files that one such check covers. A drive with 15,000 segments is covered in ten minutes.
+pub const OPEN_FILES_PER_CHECK: usize = 256;
 /// Maximum number of damaged locations that a report lists; all of them are counted.
 pub const MAX_REPORTED_DAMAGE: usize = 1000;
 

@@ -11,6 +11,7 @@
 //! reopened drive.
 
 mod health;
+mod open_files;
 mod pending;
 mod recent_errors;
 mod space;
@@ -22,6 +23,8 @@ use std::sync::{Arc, OnceLock};
 pub use health::{
     Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
 };
+pub use open_files::OpenFiles;
+pub(crate) use open_files::SegmentKey;
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use recent_errors::RecentErrors;
 pub use space::{Claim, DiskSpace, StoreUsage};
@@ -29,7 +32,8 @@ pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
 use crate::limits::{
-    DRIVE_SLOTS, LEAST_ROOM_BYTES, REPAIR_HEADROOM_DIVISOR, REPAIR_HEADROOM_MAX_BYTES,
+    DEFAULT_OPEN_FILES, DRIVE_SLOTS, LEAST_ROOM_BYTES, MIN_OPEN_FILES, REPAIR_HEADROOM_DIVISOR,
+    REPAIR_HEADROOM_MAX_BYTES,
 };
 use crate::placement::{DriveId, Partition};
 
@@ -62,6 +66,8 @@ pub struct NodeDrive {
     pub disk: Arc<DiskSpace>,
     /// The number of stores on the drive.
     pub stores: usize,
+    /// The drive's open segment files.
+    pub open_files: Arc<OpenFiles>,
     /// The total number of stores of the drives in earlier slots.
     first_store: usize,
     is_verified: AtomicBool,
@@ -119,6 +125,8 @@ pub struct NodeDrives {
     initial: usize,
     cores: usize,
     keeps_headroom: AtomicBool,
+    /// The number of segment files that all drives together keep open.
+    open_files_limit: AtomicUsize,
 }
 
 impl NodeDrives {
@@ -142,6 +150,7 @@ impl NodeDrives {
             initial: drives.len(),
             cores,
             keeps_headroom: AtomicBool::new(false),
+            open_files_limit: AtomicUsize::new(DEFAULT_OPEN_FILES),
         };
         for config in drives {
             if let Some(slot) = node_drives.fill_slot(config) {
@@ -160,6 +169,7 @@ impl NodeDrives {
             id: DriveId::new(self.node, config.number),
             disk: config.disk,
             stores: usize::from(config.stores.max(1)),
+            open_files: Arc::default(),
             first_store,
             is_verified: AtomicBool::new(false),
             is_current: AtomicBool::new(false),
@@ -187,6 +197,21 @@ impl NodeDrives {
         self.in_slot(slot).is_current.store(true, Ordering::Release);
         if let Some(earlier) = earlier {
             self.forget(earlier);
+        }
+        self.divide_open_files();
+    }
+
+    /// Sets the number of segment files that all drives together keep open.
+    pub fn set_open_files_limit(&self, limit: usize) {
+        self.open_files_limit.store(limit, Ordering::Relaxed);
+        self.divide_open_files();
+    }
+
+    /// Gives each drive an equal share of the open files.
+    fn divide_open_files(&self) {
+        let share = self.open_files_limit.load(Ordering::Relaxed) / self.all().count().max(1);
+        for drive in self.all() {
+            drive.open_files.set_limit(share.max(MIN_OPEN_FILES));
         }
     }
 

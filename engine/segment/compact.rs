@@ -85,9 +85,10 @@ impl SharedStore {
                 .get(id)
                 .map(|segment| segment.length);
             let Some(length) = length else { continue };
-            self.files.forget(self.config.core, Class::Log, id);
             crate::reach!("dead-log-retired");
-            match self.retire(id, length).await {
+            let retired = self.retire(id, length).await;
+            self.files.forget(self.config.core, Class::Log, id);
+            match retired {
                 Ok(()) => {
                     self.state.borrow_mut().logs.remove(id);
                 }

@@ -1,47 +1,42 @@
-//! A bounded per-core cache of open segment files, including those of other cores.
+//! One core's access to the segment files of a drive, including those of other cores.
 //!
-//! A handle on another core's segment may outlive the segment, because the owner does not announce when it reuses or
-//! removes the file. So idle handles are closed periodically.
+//! Files stay open in the drive's [`OpenFiles`]. An open file would outlive its name, which keeps its space allocated and
+//! hides its loss from the scrub. So the owner of a segment forgets its file when it retires the segment, and a periodic check
+//! finds the files that disappeared in any other way.
 
-use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::path::PathBuf;
-use std::rc::{Rc, Weak};
-use std::time::Duration;
+use std::rc::Weak;
+use std::sync::Arc;
 
 use super::{Class, Location, segment_path};
 use crate::buf::Buf;
+use crate::drives::{OpenFiles, SegmentKey};
 use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::io::{self, File};
-use crate::limits::{CLOSE_IDLE_FILES_MS, MAX_OPEN_FILES};
+use crate::limits::{OPEN_FILES_CHECK_INTERVAL, OPEN_FILES_PER_CHECK};
 
-type FileKey = (usize, Class, u32);
-
-/// Open segment files of one core. Ids are never reused, so a handle never shows another segment's bytes to a reader
+/// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a reader
 /// that holds a pin.
 pub struct Files {
     data_dir: PathBuf,
-    /// The files, each with the value of `checks` at its last use.
-    open: RefCell<BTreeMap<FileKey, (Rc<File>, u64)>>,
-    /// Number of idle checks so far.
-    checks: Cell<u64>,
-    limit: usize,
+    open: Arc<OpenFiles>,
+    last_checked: Cell<Option<SegmentKey>>,
     is_closed: Cell<bool>,
 }
 
 impl Files {
-    /// Creates an empty cache for a drive's directory.
+    /// Gives access to a drive's directory, with a table of open files that is not shared.
     pub fn new(data_dir: impl Into<PathBuf>) -> Files {
-        Files::with_limit(data_dir, MAX_OPEN_FILES)
+        Files::sharing(data_dir, Arc::default())
     }
 
-    /// Creates an empty cache that keeps at most `limit` files open.
-    pub fn with_limit(data_dir: impl Into<PathBuf>, limit: usize) -> Files {
+    /// Gives access to a drive's directory, whose files are kept in `open`.
+    pub fn sharing(data_dir: impl Into<PathBuf>, open: Arc<OpenFiles>) -> Files {
         Files {
             data_dir: data_dir.into(),
-            open: RefCell::default(),
-            checks: Cell::new(0),
-            limit,
+            open,
+            last_checked: Cell::new(None),
             is_closed: Cell::new(false),
         }
     }
@@ -50,69 +45,64 @@ impl Files {
     ///
     /// # Errors
     /// [`Error::Io`]; [`Error::Busy`] after [`Files::close`].
-    pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Rc<File>> {
-        let key = (core, class, segment);
-        if let Some((file, last_used)) = self.open.borrow_mut().get_mut(&key) {
-            *last_used = self.checks.get();
-            return Ok(file.clone());
-        }
+    pub async fn get(&self, core: usize, class: Class, segment: u32) -> Result<Arc<File>> {
         if self.is_closed.get() {
             return Err(Error::Busy("a drive is closed"));
+        }
+        let key = (core, class, segment);
+        if let Some(file) = self.open.get(key) {
+            return Ok(file);
         }
         let path = segment_path(&self.data_dir, core, class, segment);
         let file = File::open(&path)
             .await
             .map_err(|error| Error::io_during(IoOperation::OpenSegment, &error))?;
-        let file = Rc::new(file);
+        let file = Arc::new(file);
         self.insert(key, file.clone());
         Ok(file)
     }
 
-    pub(super) fn insert(&self, key: FileKey, file: Rc<File>) {
-        if self.is_closed.get() {
-            return;
+    pub(super) fn insert(&self, key: SegmentKey, file: Arc<File>) {
+        if !self.is_closed.get() {
+            self.open.insert(key, file);
         }
-        let mut open = self.open.borrow_mut();
-        if open.len() >= self.limit
-            && let Some(oldest) = open
-                .iter()
-                .min_by_key(|(_, (_, last_used))| *last_used)
-                .map(|(key, _)| *key)
-        {
-            open.remove(&oldest);
-        }
-        open.insert(key, (file, self.checks.get()));
     }
 
-    /// Drops all handles, and opens no more.
+    /// Opens no more files, and drops all handles of the drive. None is left once all users of the drive have called this.
     pub fn close(&self) {
         self.is_closed.set(true);
-        self.open.take();
+        self.open.clear();
     }
 
-    /// Closes the files that were not used since the last call.
-    fn close_idle(&self) {
-        let mut open = self.open.borrow_mut();
-        let checks = self.checks.replace(self.checks.get() + 1);
-        crate::reach!(
-            "idle-file-closed",
-            open.values().any(|(_, last_used)| *last_used < checks)
-        );
-        open.retain(|_, (_, last_used)| *last_used >= checks);
+    /// Checks the next few open files, and forgets those that are no longer at their paths.
+    async fn forget_vanished(&self) {
+        for _ in 0..self.open.count().min(OPEN_FILES_PER_CHECK) {
+            let Some((key, file)) = self.open.after(self.last_checked.get()) else {
+                return;
+            };
+            self.last_checked.set(Some(key));
+            let (core, class, segment) = key;
+            let path = segment_path(&self.data_dir, core, class, segment);
+            // After an error, the next read opens the file again and reports what is wrong.
+            let is_in_place = file.is_at(&path).await.unwrap_or(false);
+            if !is_in_place {
+                self.open.remove(key);
+            }
+        }
     }
 
-    /// Closes idle files periodically, for as long as `files` lives.
-    pub async fn keep_closing_idle(files: Weak<Files>) {
+    /// Looks for vanished files periodically, for as long as `files` lives. One core per drive runs this.
+    pub async fn keep_checking(files: Weak<Files>) {
         loop {
-            io::sleep(Duration::from_millis(CLOSE_IDLE_FILES_MS)).await;
+            io::sleep(OPEN_FILES_CHECK_INTERVAL).await;
             let Some(files) = files.upgrade() else { return };
-            files.close_idle();
+            files.forget_vanished().await;
         }
     }
 
     /// Drops a handle. The file closes when its last user drops it.
     pub fn forget(&self, core: usize, class: Class, segment: u32) {
-        self.open.borrow_mut().remove(&(core, class, segment));
+        self.open.remove((core, class, segment));
     }
 
     /// Reads the framed bytes of a whole location. To read part of one, use [`Files::get`].
@@ -159,34 +149,54 @@ mod tests {
     use super::*;
     use crate::segment::core_dir;
 
-    /// Regression: up to 256 handles stayed open on files that another core had reused or removed, so the space of
-    /// removed files was not freed.
+    /// Runs a test in a directory that has the log segments 0 to 9 of core 1.
+    fn with_segments(test: impl AsyncFnOnce(&std::path::Path)) {
+        let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let data = directory.path();
+        io::create_dir_all(&core_dir(data, 1)).unwrap();
+        for segment in 0..10 {
+            std::fs::write(segment_path(data, 1, Class::Log, segment), b"").unwrap();
+        }
+        io::block_on(test(data)).unwrap();
+    }
+
+    /// Regression: handles stayed open on files that were removed, so their space was not freed.
     #[test]
-    fn a_file_that_was_not_used_for_a_while_is_closed() {
-        let directory =
-            tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
-        io::block_on(async {
-            let data = directory.path();
-            io::create_dir_all(&core_dir(data, 1)).expect("directory");
-            File::create(&segment_path(data, 1, Class::Log, 7))
-                .await
-                .expect("creates");
-            let files = Rc::new(Files::new(data));
-            files.get(1, Class::Log, 7).await.expect("opens");
-            io::remove_file(&segment_path(data, 1, Class::Log, 7))
-                .await
-                .expect("removes");
-            files.close_idle();
-            files.get(1, Class::Log, 7).await.expect("is still open");
-            files.close_idle();
-            files
-                .get(1, Class::Log, 7)
-                .await
-                .expect("it was used since the last check");
-            files.close_idle();
-            files.close_idle();
-            assert!(files.get(1, Class::Log, 7).await.is_err(), "closed");
-        })
-        .expect("executor");
+    fn only_files_that_were_removed_or_replaced_are_closed() {
+        with_segments(async |data| {
+            let path = |segment| segment_path(data, 1, Class::Log, segment);
+            let files = Files::new(data);
+            for segment in 0..3 {
+                files.get(1, Class::Log, segment).await.unwrap();
+            }
+            io::remove_file(&path(0)).await.unwrap();
+            io::rename(&path(9), &path(2)).await.unwrap();
+            files.forget_vanished().await;
+            assert_eq!(files.open.count(), 1);
+            assert!(files.open.get((1, Class::Log, 1)).is_some());
+        });
+    }
+
+    #[test]
+    fn the_users_of_a_drive_share_a_limited_number_of_files() {
+        with_segments(async |data| {
+            let first = Files::new(data);
+            let second = Files::sharing(data, first.open.clone());
+            let opened = first.get(1, Class::Log, 0).await.unwrap();
+            let shared = second.get(1, Class::Log, 0).await.unwrap();
+            assert!(Arc::ptr_eq(&opened, &shared));
+
+            first.open.set_limit(4);
+            for segment in 0..10 {
+                second.get(1, Class::Log, segment).await.unwrap();
+            }
+            assert_eq!(first.open.count(), 4);
+
+            first.close();
+            second.get(1, Class::Log, 0).await.unwrap();
+            assert!(first.get(1, Class::Log, 0).await.is_err());
+            second.close();
+            assert_eq!(first.open.count(), 0);
+        });
     }
 }

@@ -8,6 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::batch::{Batch, BatchLocation, NewRecord, Outcome, Queue, Ticket};
 use super::file_cache::Files;
@@ -88,7 +89,7 @@ pub(super) struct ActiveSegment {
     pub(super) id: u32,
     pub(super) generation: u32,
     pub(super) length: u64,
-    pub(super) file: Rc<File>,
+    pub(super) file: Arc<File>,
     /// Offset of the next batch.
     pub(super) tail: u64,
     /// Number of the last batch.
@@ -151,7 +152,7 @@ impl SharedStore {
         let max_batch = (config.sizes.log_segment_bytes / 4) as usize;
         let writers = io::Writers::default();
         SharedStore {
-            files: Files::new(config.data_dir.clone()),
+            files: Files::sharing(config.data_dir.clone(), config.open_files.clone()),
             dir,
             state: RefCell::new(state),
             queue: Queue::new(max_batch),
@@ -205,7 +206,7 @@ impl SharedStore {
         &self,
         class: Class,
         id: u32,
-    ) -> impl Future<Output = Result<Rc<File>>> {
+    ) -> impl Future<Output = Result<Arc<File>>> {
         self.files.get(self.config.core, class, id)
     }
 

@@ -45,7 +45,7 @@ pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
 
-use crate::drives::DiskSpace;
+use crate::drives::{DiskSpace, OpenFiles};
 pub use crate::format::Class;
 use crate::limits;
 
@@ -92,6 +92,8 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// Free-space accounting for the directory's file system, shared by all cores.
     pub disk: Arc<DiskSpace>,
+    /// The drive's open segment files, shared by all cores.
+    pub open_files: Arc<OpenFiles>,
     /// The store's number on its drive, which names its directory `core-NN`. Any core may own the store.
     pub core: usize,
     /// The sizes of the segment files.
@@ -112,6 +114,7 @@ impl Config {
         Config {
             data_dir: disk.path().to_owned(),
             disk: disk.clone(),
+            open_files: Arc::default(),
             core,
             sizes: Sizes::default(),
             extent_growth_bytes: limits::EXTENT_GROWTH_BYTES,

@@ -37,6 +37,7 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::extent::Extents;
 use super::log::{ActiveSegment, SharedStore};
@@ -121,7 +122,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         ignore_read_only_error(io::remove_file(&dir.join(file_name(Role::New, id))).await)?;
     }
     let mut state = StoreState::default();
-    load_extents(&dir, &take_ids(Role::Extent), &mut state.extents).await?;
+    load_extents(&config, &dir, &take_ids(Role::Extent), &mut state.extents).await?;
     let report = Report::default();
     let mut replay = Replay {
         config: &config,
@@ -164,7 +165,12 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     Ok((shared, active))
 }
 
-async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<()> {
+async fn load_extents(
+    config: &Config,
+    dir: &Path,
+    ids: &[u32],
+    extents: &mut Extents,
+) -> Result<()> {
     for &id in ids {
         let file = File::open(&dir.join(file_name(Role::Extent, id)))
             .await
@@ -172,6 +178,8 @@ async fn load_extents(dir: &Path, ids: &[u32], extents: &mut Extents) -> Result<
         let length = file.len().await.map_err(|error| open_error(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
         extents.add_segment(id, io::align_down(length));
+        let key = (config.core, Class::Extent, id);
+        config.open_files.insert(key, Arc::new(file));
     }
     Ok(())
 }
@@ -212,7 +220,7 @@ struct Replay<'a> {
 impl Replay<'_> {
     async fn replay_log(&mut self, id: u32) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
-        let file = Rc::new(
+        let file = Arc::new(
             File::open(&path)
                 .await
                 .map_err(|error| open_error(&error))?,
@@ -264,6 +272,10 @@ impl Replay<'_> {
         }
         for entry in &loaded.entries {
             self.state.replay(entry, id);
+        }
+        if !loaded.entries.is_empty() {
+            let key = (self.config.core, Class::Log, id);
+            self.config.open_files.insert(key, file.clone());
         }
         if stage == Stage::Unsealed {
             let segment = ActiveSegment {

@@ -6,7 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use super::log::SharedStore;
 use super::names::{Role, file_name};
@@ -21,7 +21,7 @@ pub(super) struct PreparedSegment {
     pub(super) id: u32,
     pub(super) generation: u32,
     pub(super) length: u64,
-    pub(super) file: Rc<File>,
+    pub(super) file: Arc<File>,
 }
 
 /// Files ready to become log segments.
@@ -220,7 +220,7 @@ impl SharedStore {
             id,
             generation,
             length,
-            file: Rc::new(file),
+            file: Arc::new(file),
         })
     }
 

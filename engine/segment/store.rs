@@ -220,7 +220,7 @@ impl Store {
     }
 
     /// Creates and registers an empty extent segment.
-    async fn create_extent_segment(&self, id: u32) -> Result<Rc<File>> {
+    async fn create_extent_segment(&self, id: u32) -> Result<Arc<File>> {
         let shared = &self.shared;
         let path = shared.dir.join(file_name(Role::Extent, id));
         let file = shared
@@ -231,7 +231,7 @@ impl Store {
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;
         shared.state.borrow_mut().extents.add_segment(id, 0);
-        let file = Rc::new(file);
+        let file = Arc::new(file);
         shared
             .files
             .insert((shared.config.core, Class::Extent, id), file.clone());

@@ -1,6 +1,6 @@
 //! Reads one shard of a blob from a drive of this node.
 //!
-//! The home core (the owner of the partition) locates the shard; the reading core then uses its own file handles.
+//! The home core (the owner of the partition) locates the shard; the reading core then reads the file itself.
 //!
 //! Guarantees: extents are pinned while they are read. A small blob's record may move during a read, so a caller that
 //! gets a corrupt block checks [`LocalReader::should_retry`]. The caller verifies the blocks.

@@ -13,7 +13,7 @@ use super::{ByteStore, Home, Lane, LocalDrive, MeshRequest, MeshResponse, deadli
 use crate::drives::{DiskFault, DriveConfig, NO_FREE_SLOT, NodeDrives};
 use crate::error::{Error, Result};
 use crate::io::{JoinHandle, Semaphore, spawn};
-use crate::limits::{MAX_OPEN_FILES, MIN_OPEN_FILES, WRITES_PER_DRIVE};
+use crate::limits::WRITES_PER_DRIVE;
 use crate::segment::{Config, Files, Sizes};
 use crate::transport::mesh::Replier;
 
@@ -98,7 +98,10 @@ impl Slots {
         let mut opening = Opening::new();
         for store in 0..drive.stores {
             if self.drives.core_of(drive, store) == self.core && !drive.is_gone() {
-                let config = configure(Config::new(&drive.disk, store));
+                let config = configure(Config {
+                    open_files: drive.open_files.clone(),
+                    ..Config::new(&drive.disk, store)
+                });
                 opening.push(Some(spawn(Home::open(config))));
             } else {
                 opening.push(None);
@@ -108,7 +111,8 @@ impl Slots {
     }
 
     async fn finish_opening(&self, slot: usize, opening: Opening) -> Result<()> {
-        let disk = &self.drives.in_slot(slot).disk;
+        let drive = self.drives.in_slot(slot);
+        let disk = &drive.disk;
         let is_system = Arc::ptr_eq(disk, &self.drives.system);
         let mut homes = Vec::new();
         let mut abandoned = Vec::new();
@@ -131,9 +135,10 @@ impl Slots {
                 }
             }
         }
-        let limit = (MAX_OPEN_FILES / self.drives.all().count().max(1)).max(MIN_OPEN_FILES);
-        let files = Rc::new(Files::with_limit(disk.path(), limit));
-        spawn(Files::keep_closing_idle(Rc::downgrade(&files)));
+        let files = Rc::new(Files::sharing(disk.path(), drive.open_files.clone()));
+        if self.drives.core_of(drive, 0) == self.core {
+            spawn(Files::keep_checking(Rc::downgrade(&files)));
+        }
         let write_slots = Semaphore::new(WRITES_PER_DRIVE);
         let state = DriveResources {
             homes,
@@ -191,6 +196,8 @@ impl Slots {
                 home.release().await;
             }
         }
+        // A store that was still opening, and then failed, has left its files in the table.
+        state.files.close();
         state.stage.set(Stage::Closed);
     }
 }

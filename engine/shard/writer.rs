@@ -11,6 +11,7 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::{LocalDrive, ReservedSpace, WrittenExtent, deadline};
@@ -59,7 +60,7 @@ struct Extent {
     space: BudgetPermit,
     /// Shared with the writes in flight: the space is released when the last of them has ended.
     lease: Rc<ReservedSpace>,
-    file: Rc<File>,
+    file: Arc<File>,
     framed: u64,
 }
 

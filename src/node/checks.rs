@@ -20,6 +20,8 @@ use crate::error::{Error, Result};
 
 /// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
 const FILES_MIN: u64 = 256;
+/// The most segment files that stay open. Each takes about 1.5 KiB of the kernel's memory.
+const OPEN_SEGMENTS_MAX: usize = 1 << 20;
 /// The lowest limit of S3 connections per core, however low the open-file limit is.
 const CONNECTIONS_MIN: usize = 16;
 /// The number of attempts to bind a port that is in use, and the pause between them.
@@ -142,6 +144,13 @@ pub fn connections_per_core(open_files: u64, cores: u16) -> usize {
     usize::try_from(share)
         .unwrap_or(usize::MAX)
         .clamp(CONNECTIONS_MIN, s3::limits::CONNECTIONS_PER_CORE)
+}
+
+/// Returns the number of segment files that the drives keep open: a quarter of the open-file limit. Another quarter is left
+/// for the metadata and the links between nodes.
+pub fn open_segments(open_files: u64) -> usize {
+    usize::try_from(open_files / 4)
+        .map_or(OPEN_SEGMENTS_MAX, |quarter| quarter.min(OPEN_SEGMENTS_MAX))
 }
 
 /// Checks that an address can be listened on, and picks a port if its port is 0.

@@ -70,6 +70,8 @@ pub struct Plan {
 pub struct Sizing {
     /// Maximum number of S3 connections per core.
     pub connections_per_core: usize,
+    /// The number of segment files that all drives together keep open.
+    pub open_segments: usize,
     /// The sizes of the segment files, which hold the object data.
     pub segments: Sizes,
     /// The sizes of each core's buffers and caches.
@@ -207,6 +209,7 @@ impl NodeContext {
     ) -> Result<Arc<NodeContext>> {
         let cores = group.cores;
         let drives = group.drives.clone();
+        drives.set_open_files_limit(plan.sizing.open_segments);
         let (raft_init, metadata) =
             raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
         let (opener, group_started) = latch::latch();

@@ -117,6 +117,7 @@ pub fn prepare(
         keys,
         sizing: Sizing {
             connections_per_core: checks::connections_per_core(open_files, cores),
+            open_segments: checks::open_segments(open_files),
             segments: Sizes::default(),
             core_memory: memory.core,
         },

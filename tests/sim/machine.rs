@@ -514,6 +514,7 @@ impl Machine {
             keys,
             sizing: node::Sizing {
                 connections_per_core: 1000,
+                open_segments: engine::limits::DEFAULT_OPEN_FILES,
                 segments: self.setup.sizes,
                 core_memory: Default::default(),
             },

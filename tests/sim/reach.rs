@@ -63,7 +63,7 @@ pub const REACHED: &[&str] = &[
     "extent-sync-refused-after-one-that-failed",
     "abandoned-extent-written",
     "sealed-extents-refused",
-    "idle-file-closed",
+    "open-file-evicted",
     "block-restored",
     "reservation-returned",
     "read-buffer-released",

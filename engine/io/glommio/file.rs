@@ -12,7 +12,7 @@ use crate::io::Permit;
 use crate::io::host::descriptor::Descriptor;
 use crate::io::host::direct_file::{self, Backend, FileOperations, read_on_thread};
 
-/// A file open for direct I/O on this core.
+/// A file open for direct I/O. All cores may share it.
 pub type File = direct_file::File<Glommio>;
 
 /// Connects files to glommio's executor.

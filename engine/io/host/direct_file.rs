@@ -36,11 +36,9 @@ pub trait Backend: 'static {
     ) -> impl Future<Output = io::Result<(usize, Buf)>>;
 }
 
-/// A file open for direct I/O on this core. Any core may open the same path.
+/// A file open for direct I/O. All cores may share it.
 pub struct File<B> {
     descriptor: Arc<Descriptor>,
-    /// Bounds this core's reads of the file's drive. A read keeps its slot until the kernel has finished it.
-    read_slots: Semaphore,
     backend: PhantomData<B>,
 }
 
@@ -63,15 +61,16 @@ pub struct FileOperations {
 }
 
 impl FileOperations {
+    /// Returns the bound on this core's reads of a drive. A read keeps its slot until the kernel has finished it.
     fn read_slots_of(&self, workers: &Arc<Workers>) -> Semaphore {
         let mut all = self.read_slots.borrow_mut();
-        all.retain(|(workers, _)| workers.strong_count() > 0);
         if let Some((_, slots)) = all
             .iter()
             .find(|(known, _)| known.as_ptr() == Arc::as_ptr(workers))
         {
             return slots.clone();
         }
+        all.retain(|(workers, _)| workers.strong_count() > 0);
         let slots = Semaphore::new(READS_PER_DRIVE);
         all.push((Arc::downgrade(workers), slots.clone()));
         slots
@@ -144,7 +143,6 @@ impl<B: Backend> File<B> {
         let workers = workers_of(path);
         let path = path.to_owned();
         let creates = flags.contains(OFlags::CREATE);
-        let read_slots = B::with_operations(|operations| operations.read_slots_of(&workers));
         let owner = workers.clone();
         let call = move || match open(&path, flags | OFlags::RDWR) {
             Err(Errno::ROFS | Errno::PERM) if !creates => {
@@ -159,7 +157,6 @@ impl<B: Backend> File<B> {
         };
         Ok(File {
             descriptor: Arc::new(pool.run(call).await?),
-            read_slots,
             backend: PhantomData,
         })
     }
@@ -196,7 +193,9 @@ impl<B: Backend> File<B> {
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         length_of(len)?;
-        let slot = self.read_slots.acquire(1).await;
+        let workers = &self.descriptor.workers;
+        let slots = B::with_operations(|operations| operations.read_slots_of(workers));
+        let slot = slots.acquire(1).await;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
         let (count, mut buf) = B::read(&self.descriptor, pos, buf, slot).await?;
@@ -305,6 +304,20 @@ impl<B: Backend> File<B> {
             .call(&self.workers().reads, |file| rustix::fs::fstat(file.get()))
             .await?;
         u64::try_from(stat.st_size).map_err(io::Error::other)
+    }
+
+    /// Whether `path` leads to this file. It does not once the file was removed, renamed or replaced.
+    pub async fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let path = path.to_owned();
+        let compare = move |file: &Descriptor| {
+            let named = match rustix::fs::stat(&path) {
+                Err(Errno::NOENT) => return Ok(false),
+                named => named?,
+            };
+            let open = rustix::fs::fstat(file.get())?;
+            Ok(named.st_dev == open.st_dev && named.st_ino == open.st_ino)
+        };
+        self.call(&self.workers().reads, compare).await
     }
 
     /// Closes the file in the background, as dropping it does. This never fails.

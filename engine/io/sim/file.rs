@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::disk::{Completion, Disk, FileId, OpenMode};
@@ -23,12 +24,12 @@ const BAD_PAGE_ONE_IN: u64 = 4;
 const EIO: i32 = 5;
 const EROFS: i32 = 30;
 
-/// A file open for direct I/O. Any core may open the same path.
+/// A file open for direct I/O. All cores may share it.
 pub struct File {
     node: NodeId,
     process: ProcessId,
     file: FileId,
-    path: Rc<Path>,
+    path: Arc<Path>,
 }
 
 /// Returns the id of the disk that holds `path` for the current process.
@@ -100,7 +101,7 @@ async fn operate_for<T: 'static>(
 impl File {
     async fn open_with(path: &Path, mode: OpenMode) -> io::Result<File> {
         let create = mode == OpenMode::Create;
-        let path: Rc<Path> = path.into();
+        let path: Arc<Path> = path.into();
         let process = current_process();
         let opened = path.clone();
         let (node, file) = operate(disk_of(&path)?, 0, move |world, node| {
@@ -279,6 +280,13 @@ impl File {
     pub async fn len(&self) -> io::Result<u64> {
         self.disk()
             .map(|node| with(|world| world.nodes[node].disk.length(self.file)))
+    }
+
+    /// Whether `path` leads to this file. It does not once the file was removed, renamed or replaced.
+    pub async fn is_at(&self, path: &Path) -> io::Result<bool> {
+        let is_same_disk = disk_of(path)? == self.node;
+        let named = with(|world| world.nodes[self.node].disk.find(path));
+        Ok(is_same_disk && named == Some(self.file))
     }
 
     /// Closes the file. Dropping it closes it too, but reports no errors.
