@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// Maximum number of batches queued for the apply thread; openraft hands over one at a time.
 pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
+/// Maximum number of applied batches that wait to be written to the store. A read may search each of them.
+pub const STAGED_BATCHES: usize = if cfg!(sim) { 3 } else { 32 };
+/// Apply waits for the store while those batches are larger than this, bytes.
+pub const STAGED_BYTES: usize = 4 << 20;
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
 /// The default time in which the continuous scrub reads every shard once.

@@ -1,9 +1,10 @@
 //! The apply thread: owns the metadata store and executes committed commands on it.
 //!
-//! Commands are executed in log order. Each batch is stored in one write, together with the [`AppliedState`]. Only then
-//! are the changes sent to the cores' change feeds, in log order, and only after that is the batch reported as applied.
-//! Only this thread writes the store. Any failure is fatal: a store that is ahead of or behind the change feeds could
-//! not be trusted.
+//! Commands are executed in log order. Each batch is staged as one write, together with the [`AppliedState`], which makes it
+//! visible to readers. Only then are the changes sent to the cores' change feeds, in log order, and only after that is the
+//! batch reported as applied. A second thread writes the staged batches to the store ([`WriteBehind`]).
+//!
+//! Any failure is fatal: a store that is ahead of or behind the change feeds could not be trusted.
 
 use std::io;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::state::cluster::census::Census;
 use crate::state::command::Stamp;
 use crate::state::command::{CommandKind, Outcome};
 use crate::state::key::{APPLIED, DIGEST};
-use crate::state::kv::{Batch, Kv, Reader};
+use crate::state::kv::{Batch, Kv, Reader, WriteBehind};
 use crate::state::record::BlobRecord;
 use crate::state::record::{BackupRecord, Record, SettingsRecord};
 use crate::state::{generation, read};
@@ -148,13 +149,13 @@ impl AppliedState {
 /// Counters of the apply thread since it started.
 #[derive(Debug, Default)]
 pub struct ApplierStats {
-    /// Batches written to the store.
+    /// Batches applied.
     pub batches: AtomicU64,
     /// Entries in those batches.
     pub entries: AtomicU64,
     /// Entries of the largest batch.
     pub largest_batch: AtomicU64,
-    /// Time spent on executing and writing, microseconds.
+    /// Time spent on applying them, microseconds.
     pub busy_us: AtomicU64,
     /// Writes to the store that took more than 10 ms.
     pub stalls: AtomicU64,
@@ -170,6 +171,7 @@ enum ApplyJob {
     Export(snapshot::Target, Option<BackupRecord>, Reply<AppliedState>),
     Install(snapshot::Source, AppliedState, Reply<AppliedState>),
     Clear(Reply<()>),
+    Flush(Reply<()>),
 }
 
 /// The Raft core's handle to the apply thread.
@@ -190,7 +192,7 @@ impl ApplierHandle {
         result.map_err(io::Error::other)
     }
 
-    /// Applies entries; returns once they are in the store and in the cores' change feeds.
+    /// Applies entries; returns once they are visible to readers and in the cores' change feeds.
     pub async fn apply(&self, entries: Vec<Entry>) -> io::Result<()> {
         self.call(|reply| ApplyJob::Apply(entries, reply)).await
     }
@@ -225,6 +227,11 @@ impl ApplierHandle {
         self.call(ApplyJob::Clear).await
     }
 
+    /// Waits until all applied entries are written to the store, though not synced.
+    pub async fn flush(&self) -> io::Result<()> {
+        self.call(ApplyJob::Flush).await
+    }
+
     /// Returns the thread's counters.
     pub fn stats(&self) -> &ApplierStats {
         &self.stats
@@ -238,7 +245,7 @@ impl ApplierHandle {
 /// The thread can't be started, or the store can't be read.
 pub fn start<K: Kv>(
     drives: Arc<NodeDrives>,
-    kv: Arc<K>,
+    kv: Arc<WriteBehind<K>>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
     generation: GenerationGuard,
@@ -247,7 +254,17 @@ pub fn start<K: Kv>(
     let contents = StoreContents::of(&kv.snapshot())?;
     let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
+    let (wake_writer, wakeups) = flume::bounded(1);
+    let writer = StoreWriter {
+        kv: kv.clone(),
+        drives: drives.clone(),
+        stats: stats.clone(),
+        on_fatal: on_fatal.clone(),
+    };
+    spawn_worker("store-write", move || writer.run(wakeups))
+        .map_err(|error| crate::Error::thread("store-write", error))?;
     let thread = ApplyThread {
+        wake_writer,
         drives,
         kv,
         feeds,
@@ -262,8 +279,38 @@ pub fn start<K: Kv>(
     Ok((ApplierHandle { jobs, stats }, contents))
 }
 
+/// The thread that writes staged batches to the store.
+struct StoreWriter<K> {
+    kv: Arc<WriteBehind<K>>,
+    drives: Arc<NodeDrives>,
+    stats: Arc<ApplierStats>,
+    on_fatal: OnFatal,
+}
+
+impl<K: Kv> StoreWriter<K> {
+    /// Runs until the apply thread has ended, and all its batches are written.
+    async fn run(self, wakeups: flume::Receiver<()>) {
+        while wakeups.recv_async().await.is_ok() {
+            let _disk_watch = self.drives.system.watch(IoSource::Metadata);
+            preemption_point().await;
+            let started = now();
+            if let Err(error) = self.kv.write_staged() {
+                return (self.on_fatal)(&error.to_string());
+            }
+            let write_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+            self.stats
+                .longest_write_us
+                .fetch_max(write_us, Ordering::Relaxed);
+            if write_us > STALL_US {
+                self.stats.stalls.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
 struct ApplyThread<K> {
-    kv: Arc<K>,
+    wake_writer: flume::Sender<()>,
+    kv: Arc<WriteBehind<K>>,
     feeds: Vec<Sender<Feed>>,
     progress: Arc<Progress>,
     applied: AppliedState,
@@ -275,6 +322,24 @@ struct ApplyThread<K> {
 }
 
 impl<K: Kv> ApplyThread<K> {
+    /// Creates the state for applying entries outside a running node. The caller writes the staged batches, and updates for
+    /// the cores are discarded.
+    fn offline(store: Arc<K>, applied: AppliedState) -> ApplyThread<K> {
+        let (feed, _) = mailbox(1);
+        let (wake_writer, _) = flume::bounded(1);
+        ApplyThread {
+            wake_writer,
+            drives: NodeDrives::single(0, 1, engine::drives::DiskSpace::new("")),
+            kv: Arc::new(WriteBehind::new(store)),
+            feeds: vec![feed],
+            progress: Arc::new(Progress::new(1)),
+            applied,
+            applier: apply::Applier::new(),
+            stats: Arc::default(),
+            generation: GenerationGuard::default(),
+        }
+    }
+
     async fn run(mut self, mut queue: Receiver<ApplyJob>, on_fatal: OnFatal) {
         self.progress.set_applied(self.applied.last_index());
         if let Err(error) = self
@@ -295,7 +360,8 @@ impl<K: Kv> ApplyThread<K> {
                 ApplyJob::Install(source, state, reply) => {
                     respond(self.install(source, &state).await, reply)
                 }
-                ApplyJob::Clear(reply) => respond(self.clear(), reply),
+                ApplyJob::Clear(reply) => respond(self.clear().await, reply),
+                ApplyJob::Flush(reply) => respond(self.kv.flush().await, reply),
             };
             if let Some(error) = fatal_error {
                 on_fatal(&error.to_string());
@@ -342,7 +408,7 @@ impl<K: Kv> ApplyThread<K> {
         let on_fatal = on_fatal.clone();
         let started = spawn_worker("persist", async move || {
             preemption_point().await;
-            let persisted = kv.persist();
+            let persisted = kv.persist().await;
             preemption_point().await;
             let state = persisted.map(|()| state);
             if let Some(error) = respond(state, reply) {
@@ -379,6 +445,7 @@ impl<K: Kv> ApplyThread<K> {
         let Some(last) = entries.last() else {
             return Ok(());
         };
+        self.kv.wait_for_room().await?;
         let started = now();
         let disk = self.drives.system.clone();
         let disk_watch = disk.watch(IoSource::Metadata);
@@ -392,19 +459,16 @@ impl<K: Kv> ApplyThread<K> {
         }
         self.progress.announce_batch(&updates, last.log_id.index);
         preemption_point().await;
-        let write_started = now();
-        self.kv.write(batch)?;
+        self.kv.stage(batch);
+        // If this fails, a wake-up is pending already, or the writer has reported a fatal error.
+        let _ = self.wake_writer.try_send(());
         drop(disk_watch);
         if let Some((totals, changed)) = self.applier.census_changes() {
             self.progress.census.update(totals, changed);
         }
         self.progress.census.count_moves(self.applier.take_moves());
         preemption_point().await;
-        self.record_stats(
-            entries.len(),
-            write_started.elapsed().as_micros(),
-            started.elapsed().as_micros(),
-        );
+        self.record_stats(entries.len(), started.elapsed().as_micros());
         // Send to core 0 last: it also waits for the reply to this batch, so one wake-up serves
         // both.
         for (mut update, feed) in updates.into_iter().zip(&self.feeds).rev() {
@@ -497,9 +561,8 @@ impl<K: Kv> ApplyThread<K> {
         Ok(session.finish())
     }
 
-    fn record_stats(&self, entries: usize, write_us: u128, total_us: u128) {
+    fn record_stats(&self, entries: usize, total_us: u128) {
         let entries = entries as u64;
-        let write_us = u64::try_from(write_us).unwrap_or(u64::MAX);
         let stats = &self.stats;
         stats.batches.fetch_add(1, Ordering::Relaxed);
         stats.entries.fetch_add(entries, Ordering::Relaxed);
@@ -508,16 +571,12 @@ impl<K: Kv> ApplyThread<K> {
             u64::try_from(total_us).unwrap_or(u64::MAX),
             Ordering::Relaxed,
         );
-        stats
-            .longest_write_us
-            .fetch_max(write_us, Ordering::Relaxed);
-        if write_us > STALL_US {
-            stats.stalls.fetch_add(1, Ordering::Relaxed);
-        }
     }
 
-    fn clear(&mut self) -> crate::Result<()> {
-        self.kv.replace(&mut std::iter::empty())?;
+    async fn clear(&mut self) -> crate::Result<()> {
+        self.kv
+            .replace_with(|store| store.replace(&mut std::iter::empty()))
+            .await?;
         self.applier.reset();
         self.applied = AppliedState::default();
         self.progress.census.replace(Census::default());
@@ -529,7 +588,7 @@ impl<K: Kv> ApplyThread<K> {
         source: snapshot::Source,
         expected: &AppliedState,
     ) -> crate::Result<AppliedState> {
-        self.applied = snapshot::install(&*self.kv, source, |snapshot_state| {
+        let check_and_announce = |snapshot_state: &AppliedState| {
             if snapshot_state != expected {
                 // The log would resume at a different entry from the last one applied to the rows.
                 return Err(crate::Error::Corrupt {
@@ -541,7 +600,9 @@ impl<K: Kv> ApplyThread<K> {
                 self.progress.announce(core, snapshot_state.last_index());
             }
             Ok(())
-        })?;
+        };
+        let install = |store: &K| snapshot::install(store, source, check_and_announce);
+        self.applied = self.kv.replace_with(install).await?;
         self.applier.reset();
         // A read barrier ends when the cores have seen `Installed`, so revocations must reach them first.
         self.publish_keys().await?;
@@ -561,25 +622,11 @@ impl<K: Kv> ApplyThread<K> {
 /// The store can't be read.
 pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
     let applied = AppliedState::read(&kv.snapshot())?;
-    // The receiver is dropped, so updates are discarded.
-    let (feed, _) = mailbox(1);
-    let feeds = vec![feed];
-    let progress = Arc::new(Progress::new(1));
-    let applier = apply::Applier::new();
-    let stats = Arc::default();
-    progress.digests.load(&kv.snapshot())?;
-    let mut thread = ApplyThread {
-        drives: NodeDrives::single(0, 1, engine::drives::DiskSpace::new("")),
-        kv,
-        feeds,
-        progress,
-        applied,
-        applier,
-        stats,
-        generation: GenerationGuard::default(),
-    };
+    let mut thread = ApplyThread::offline(kv, applied);
+    thread.progress.digests.load(&thread.kv.snapshot())?;
     for entry in entries {
         thread.apply(std::slice::from_ref(entry)).await?;
+        thread.kv.write_staged()?;
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ use crate::consensus::reader_pool::{self, Readers};
 use crate::consensus::snapshot::Target;
 use crate::limits::FEED_MAILBOX;
 use crate::state::command::{Command, CommandKind, StartIncarnation};
-use crate::state::kv::Kv;
+use crate::state::kv::{Kv, WriteBehind};
 use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
 use crate::state::{key, read};
 use crate::{Error, Result};
@@ -161,6 +161,7 @@ pub(crate) fn start_threads<K: Kv>(
 ) -> Result<(NodeInit, Vec<CoreInit>)> {
     // The previous process may have left unsynced writes in the store, and the log may be purged up to them.
     kv.persist()?;
+    let kv = Arc::new(WriteBehind::new(kv));
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
     let (submit, submissions) = mailbox(SUBMIT_MAILBOX);
@@ -767,6 +768,9 @@ impl Node {
         let stopped = self.0.raft.group.shutdown().await;
         stopped.map_err(|error| raft_error(&error))?;
         let closed = self.0.wal.clone().close().await;
-        closed.map_err(|error| Error::Store(error.to_string()))
+        let flushed = self.0.applier.flush().await;
+        closed
+            .and(flushed)
+            .map_err(|error| Error::Store(error.to_string()))
     }
 }

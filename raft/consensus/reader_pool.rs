@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::consensus::applier::AppliedState;
 use crate::limits::READ_QUEUE;
-use crate::state::kv::{Kv, Reader, Slice, Visit};
+use crate::state::kv::{Kv, Reader, Slice, Visit, WriteBehind};
 use crate::{Error, Result};
 
 /// A consistent view of a store of any kind.
@@ -47,7 +47,7 @@ pub struct Readers {
 ///
 /// # Errors
 /// No thread can be started.
-pub fn start<K: Kv>(kv: Arc<K>, cores: usize) -> Result<Readers> {
+pub fn start<K: Kv>(kv: Arc<WriteBehind<K>>, cores: usize) -> Result<Readers> {
     Ok(Readers {
         point: Pool::start(&kv, "read", cores.clamp(2, 64))?,
         scans: Pool::start(&kv, "scan", (cores / 2).clamp(2, 16))?,
@@ -141,7 +141,7 @@ impl Readers {
 struct Pool(flume::Sender<ReadJob>);
 
 impl Pool {
-    fn start<K: Kv>(kv: &Arc<K>, name: &str, threads: usize) -> Result<Pool> {
+    fn start<K: Kv>(kv: &Arc<WriteBehind<K>>, name: &str, threads: usize) -> Result<Pool> {
         let (jobs, queue) = flume::bounded::<ReadJob>(READ_QUEUE);
         for number in 0..threads {
             let kv = kv.clone();
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
-        let kv = Arc::new(MemoryKv::new());
+        let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
         let readers = start(kv.clone(), 1).unwrap();
         let test = async {
             let (began, running) = flume::unbounded();
@@ -216,7 +216,7 @@ mod tests {
             }
             let mut batch = Batch::default();
             batch.put(*b"k", *b"1");
-            kv.write(batch).unwrap();
+            kv.stage(batch);
             assert!(
                 readers
                     .read(|view| view.get(b"k"))

@@ -149,6 +149,8 @@ const OF_ANY_SEED: &[&str] = &[
     "unknown-outcome-taken-for-none",
     "deferred-error-without-end",
     "news-announced-late",
+    "scan-skips-staged-rows",
+    "staged-delete-not-seen",
     "executed-commands-forgotten",
     "parity-of-another-row",
     "failed-shard-acknowledged",

@@ -12,6 +12,8 @@ pub const SEEDS_MIN: u64 = 2000;
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
+    "apply-waits-for-the-store",
+    "scan-includes-staged-rows",
     "removed-drive-closed",
     "repair-group-interrupted",
     "quota-exceeded",

@@ -3,8 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
-use engine::drives::DiskSpace;
-
 use super::*;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::types::{Membership, log_id};
@@ -13,27 +11,12 @@ use crate::state::kv::MemoryKv;
 
 /// Creates the apply thread's state for a node with one core.
 fn thread<K: Kv>(kv: K, applied: AppliedState) -> ApplyThread<K> {
-    let applier = apply::Applier::new();
-    let stats = Arc::default();
-    let feeds = vec![mailbox(1).0];
-    let progress = Arc::new(Progress::new(1));
-    let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
-    ApplyThread {
-        drives,
-        kv: Arc::new(kv),
-        feeds,
-        progress,
-        applied,
-        applier,
-        stats,
-        generation: GenerationGuard::default(),
-    }
+    ApplyThread::offline(Arc::new(kv), applied)
 }
 
-/// A store that asserts that each write was announced to the cores, and simulates a write by apply during a sync.
+/// A store that simulates a write by apply during a sync.
 struct Observed {
     kv: MemoryKv,
-    progress: Arc<Progress>,
     written_meanwhile: Option<AppliedState>,
 }
 
@@ -45,7 +28,6 @@ impl Kv for Observed {
     }
 
     fn write(&self, batch: Batch) -> crate::Result<()> {
-        assert_eq!(self.progress.announced()[..], [7]);
         self.kv.write(batch)
     }
 
@@ -74,12 +56,10 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
         last: Some(log_id(1, 1, index)),
         ..AppliedState::default()
     };
-    let progress = Arc::new(Progress::new(1));
     let written_meanwhile = Some(applied_at(9));
     let thread = thread(
         Observed {
             kv: MemoryKv::new(),
-            progress,
             written_meanwhile,
         },
         applied_at(7),
@@ -95,31 +75,13 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
     );
 }
 
-/// Otherwise a listing could show a change that a later read of the same key does not.
 #[test]
-fn changes_are_announced_before_the_store_shows_them() {
-    let progress = Arc::new(Progress::new(1));
-    let kv = MemoryKv::new();
-    let shared = progress.clone();
-    let kv = Arc::new(Observed {
-        kv,
-        progress: shared,
-        written_meanwhile: None,
-    });
+fn a_batch_is_visible_and_answered_before_the_store_has_it() {
+    let store = Arc::new(MemoryKv::new());
     let (feed, mut updates) = mailbox(1);
-    let applier = apply::Applier::new();
-    let applied = AppliedState::default();
-    let stats = Arc::default();
-    let drives = NodeDrives::single(1, 1, DiskSpace::new(""));
     let mut thread = ApplyThread {
-        drives,
-        kv: kv.clone(),
         feeds: vec![feed],
-        progress,
-        applied,
-        applier,
-        stats,
-        generation: GenerationGuard::default(),
+        ..ApplyThread::offline(store.clone(), AppliedState::default())
     };
     let create = CreateBucket {
         name: "bucket".to_owned(),
@@ -132,15 +94,15 @@ fn changes_are_announced_before_the_store_shows_them() {
         log_id: log_id(1, 1, 7),
         payload,
     }];
-    let applied = std::pin::pin!(thread.apply(&entries));
-    let applied = applied.poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(applied, Poll::Ready(Ok(()))) && updates.try_recv().is_some());
-    assert!(
-        AppliedState::read(&kv.snapshot())
-            .expect("reads")
-            .last
-            .is_some()
-    );
+    futures_lite::future::block_on(thread.apply(&entries)).expect("applies");
+    assert!(updates.try_recv().is_some());
+    assert_eq!(thread.progress.announced()[..], [7]);
+
+    let last_index = |rows: &dyn Reader| AppliedState::read(rows).expect("reads").last_index();
+    assert_eq!(last_index(&thread.kv.snapshot()), 7);
+    assert_eq!(last_index(&store.snapshot()), 0);
+    thread.kv.write_staged().expect("writes");
+    assert_eq!(last_index(&store.snapshot()), 7);
 }
 
 /// openraft takes the applied state from the snapshot's metadata, the store takes it from the rows. If the two

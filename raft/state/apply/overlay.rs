@@ -1,10 +1,10 @@
 //! A write buffer over the store, so that the commands of a batch can read each other's unwritten changes.
 
 use std::collections::BTreeMap;
-use std::ops::{Bound, ControlFlow};
+use std::ops::Bound;
 
 use crate::Result;
-use crate::state::kv::{Batch, Reader, Slice, Visit};
+use crate::state::kv::{Batch, Reader, Slice, Visit, scan_with_changes};
 
 /// The rows of `base` with buffered changes on top.
 pub struct Overlay<'a, R> {
@@ -51,41 +51,13 @@ impl<R: Reader> Reader for Overlay<'_, R> {
         if start >= end {
             return Ok(());
         }
-        let mut changes = self
-            .changes
-            .range::<[u8], _>((Bound::Included(start), Bound::Excluded(end)))
-            .peekable();
-        let mut has_stopped = false;
-        self.base
-            .scan_with_tombstones(start, end, &mut |key, value| {
-                let mut is_hidden = false;
-                while let Some((changed_key, change)) =
-                    changes.next_if(|(changed_key, _)| changed_key.as_ref() <= key)
-                {
-                    is_hidden = changed_key.as_ref() == key;
-                    if let Some(value) = change
-                        && visit(changed_key, value)?.is_break()
-                    {
-                        has_stopped = true;
-                        return Ok(ControlFlow::Break(()));
-                    }
-                }
-                if !is_hidden && visit(key, value)?.is_break() {
-                    has_stopped = true;
-                    return Ok(ControlFlow::Break(()));
-                }
-                Ok(ControlFlow::Continue(()))
-            })?;
-        if has_stopped {
-            return Ok(());
-        }
-        for (changed_key, change) in changes {
-            if let Some(value) = change
-                && visit(changed_key, value)?.is_break()
-            {
-                break;
-            }
-        }
-        Ok(())
+        let range = (Bound::Included(start), Bound::Excluded(end));
+        scan_with_changes(
+            self.base,
+            self.changes.range::<[u8], _>(range),
+            start,
+            end,
+            visit,
+        )
     }
 }

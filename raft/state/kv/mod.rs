@@ -11,6 +11,7 @@
 
 mod fjall;
 mod memory;
+mod write_behind;
 
 #[cfg(test)]
 mod tests;
@@ -22,6 +23,7 @@ pub use ::fjall::Slice;
 
 pub use self::fjall::{FjallKv, StoreMemory};
 pub use self::memory::MemoryKv;
+pub use self::write_behind::{LayeredSnapshot, WriteBehind};
 use crate::Result;
 
 /// A scan's callback, which receives each row's key and value. `Break` ends the scan.
@@ -46,6 +48,39 @@ pub trait Reader {
     /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Replicas differ in their tombstones, so
     /// apply must not use this.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+}
+
+/// Scans `base` as if `changes` had been written to it. They must be sorted by key, and lie between `start` and `end`.
+pub(crate) fn scan_with_changes<'a>(
+    base: &impl Reader,
+    changes: impl Iterator<Item = (&'a Slice, &'a Option<Slice>)>,
+    start: &[u8],
+    end: &[u8],
+    visit: &mut Visit<'_>,
+) -> Result<()> {
+    let mut changes = changes
+        .map(|(key, value)| (&key[..], value.as_deref().unwrap_or_default()))
+        .peekable();
+    let mut flow = ControlFlow::Continue(());
+    base.scan_with_tombstones(start, end, &mut |key, value| {
+        while let Some((changed_key, new_value)) =
+            changes.next_if(|(changed_key, _)| *changed_key <= key)
+        {
+            flow = visit(changed_key, new_value)?;
+            let replaces_row = changed_key == key;
+            if flow.is_break() || replaces_row {
+                return Ok(flow);
+            }
+        }
+        flow = visit(key, value)?;
+        Ok(flow)
+    })?;
+    while flow.is_continue()
+        && let Some((key, value)) = changes.next()
+    {
+        flow = visit(key, value)?;
+    }
+    Ok(())
 }
 
 /// Limits one chunk of a long scan. When the budget is used up, the scan yields its thread to other reads.

@@ -1,0 +1,368 @@
+//! A store with the latest batches in memory on top of it, so that apply need not wait for the store's writes.
+//!
+//! A batch is visible to all readers once it is [staged](WriteBehind::stage). Another thread writes the staged batches to the
+//! store in order, several as one. A crash loses them as it loses any unsynced write, and the Raft log restores them.
+//!
+//! Invariant: the store holds a prefix of the batches, and the staged ones include all the others.
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+use smallvec::SmallVec;
+use tokio::sync::Notify;
+
+use super::{Batch, Kv, Reader, Slice, Visit, scan_with_changes};
+use crate::limits::{STAGED_BATCHES, STAGED_BYTES};
+use crate::{Error, Result};
+
+type RowChange = (Slice, Option<Slice>);
+
+/// A staged batch.
+struct Layer {
+    /// Sorted by key, with one change per row.
+    changes: Vec<RowChange>,
+    bytes: usize,
+}
+
+impl Layer {
+    fn of(batch: Batch) -> Layer {
+        let mut changes = batch.changes;
+        sort_keeping_latest(&mut changes);
+        let sizes = changes
+            .iter()
+            .map(|(key, value)| key.len() + value.as_deref().map_or(0, <[u8]>::len));
+        Layer {
+            bytes: sizes.sum(),
+            changes,
+        }
+    }
+
+    /// Returns the position of the first change whose key is not less than `key`.
+    fn position(&self, key: &[u8]) -> usize {
+        self.changes
+            .partition_point(|(changed_key, _)| changed_key[..] < *key)
+    }
+}
+
+/// Sorts changes by key, and keeps only the last change of each row.
+fn sort_keeping_latest(changes: &mut Vec<RowChange>) {
+    changes.sort_by(|(a, _), (b, _)| a.cmp(b));
+    changes.dedup_by(|(later_key, later_value), (key, value)| {
+        let is_same_row = later_key == key;
+        if is_same_row {
+            *value = later_value.take();
+        }
+        is_same_row
+    });
+}
+
+#[derive(Default)]
+struct Staged {
+    /// Oldest first. Snapshots share the list.
+    layers: Arc<VecDeque<Arc<Layer>>>,
+    /// The sequence number of the last change of the rows.
+    sequence: u64,
+    /// The error after which nothing more is written.
+    failure: Option<Error>,
+}
+
+/// A store and the batches that are still to be written to it. One thread stages batches, and one writes them.
+pub struct WriteBehind<K> {
+    store: Arc<K>,
+    staged: RwLock<Staged>,
+    written: Notify,
+}
+
+impl<K: Kv> WriteBehind<K> {
+    /// Wraps a store, which must not be changed in any other way from now on.
+    pub fn new(store: Arc<K>) -> WriteBehind<K> {
+        WriteBehind {
+            store,
+            staged: RwLock::default(),
+            written: Notify::new(),
+        }
+    }
+
+    /// Returns a view of the rows that includes all staged batches.
+    pub fn snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
+        // The lock keeps the store from getting a batch that is newer than these layers.
+        let staged = self.read();
+        LayeredSnapshot {
+            base: self.store.snapshot(),
+            layers: staged.layers.clone(),
+            sequence: staged.sequence,
+        }
+    }
+
+    /// Returns a number that grows by one with each staged batch, and with each replacement of the rows.
+    pub fn sequence(&self) -> u64 {
+        self.read().sequence
+    }
+
+    /// Waits until another batch may be staged.
+    ///
+    /// # Errors
+    /// A write to the store has failed.
+    pub async fn wait_for_room(&self) -> Result<()> {
+        self.wait_until(|staged| {
+            let bytes: usize = staged.layers.iter().map(|layer| layer.bytes).sum();
+            let has_room = staged.layers.len() < STAGED_BATCHES && bytes < STAGED_BYTES;
+            engine::reach!("apply-waits-for-the-store", !has_room);
+            has_room
+        })
+        .await
+    }
+
+    /// Makes a batch visible to all later snapshots.
+    pub fn stage(&self, batch: Batch) {
+        let layer = Arc::new(Layer::of(batch));
+        let mut staged = self.write();
+        Arc::make_mut(&mut staged.layers).push_back(layer);
+        staged.sequence += 1;
+    }
+
+    /// Writes all staged batches to the store as one. Blocks.
+    ///
+    /// # Errors
+    /// The store fails. The batches stay visible, and all waits fail from then on.
+    pub fn write_staged(&self) -> Result<()> {
+        let layers = self.read().layers.clone();
+        if layers.is_empty() {
+            return Ok(());
+        }
+        let mut changes = Vec::new();
+        for layer in layers.iter() {
+            changes.extend_from_slice(&layer.changes);
+        }
+        sort_keeping_latest(&mut changes);
+        let result = self.store.write(Batch { changes });
+        let mut staged = self.write();
+        match &result {
+            Ok(()) => drop(Arc::make_mut(&mut staged.layers).drain(..layers.len())),
+            Err(error) => staged.failure = Some(error.clone()),
+        }
+        drop(staged);
+        self.written.notify_waiters();
+        result
+    }
+
+    /// Waits until the batches that are staged now are in the store.
+    ///
+    /// # Errors
+    /// A write to the store has failed.
+    pub async fn flush(&self) -> Result<()> {
+        let sequence = self.sequence();
+        self.wait_until(|staged| staged.sequence - staged.layers.len() as u64 >= sequence)
+            .await
+    }
+
+    /// Makes the batches that are staged now survive a crash of the machine. Blocks.
+    ///
+    /// # Errors
+    /// The store fails.
+    pub async fn persist(&self) -> Result<()> {
+        self.flush().await?;
+        self.store.persist()
+    }
+
+    /// Lets `replace` change the store directly, once it has all batches. Only the thread that stages may call this.
+    ///
+    /// # Errors
+    /// The store or `replace` fails.
+    pub async fn replace_with<T>(&self, replace: impl FnOnce(&K) -> Result<T>) -> Result<T> {
+        self.flush().await?;
+        let result = replace(&self.store);
+        self.write().sequence += 1;
+        result
+    }
+
+    /// Waits for the writing thread. If that hangs, the disk's monitor reports it, and requests end at their own deadlines.
+    async fn wait_until(&self, is_reached: impl Fn(&Staged) -> bool) -> Result<()> {
+        loop {
+            let written = self.written.notified();
+            if let Some(error) = &self.read().failure {
+                return Err(error.clone());
+            }
+            if is_reached(&self.read()) {
+                return Ok(());
+            }
+            written.await;
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Staged> {
+        self.staged.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Staged> {
+        self.staged.write().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The rows of a [`WriteBehind`] at one point in time.
+pub struct LayeredSnapshot<S> {
+    base: S,
+    layers: Arc<VecDeque<Arc<Layer>>>,
+    sequence: u64,
+}
+
+impl<S> LayeredSnapshot<S> {
+    /// The view includes all changes up to this [sequence number](WriteBehind::sequence).
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+}
+
+impl<S: Reader> Reader for LayeredSnapshot<S> {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
+        for layer in self.layers.iter().rev() {
+            if let Some((changed_key, value)) = layer.changes.get(layer.position(key))
+                && changed_key[..] == *key
+            {
+                return Ok(value.clone());
+            }
+        }
+        self.base.get(key)
+    }
+
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        let mut merged = MergedChanges::default();
+        for layer in self.layers.iter() {
+            let range = layer.position(start)..layer.position(end);
+            if !range.is_empty() {
+                merged.runs.push(&layer.changes[range]);
+            }
+        }
+        if merged.runs.is_empty() {
+            return self.base.scan_with_tombstones(start, end, visit);
+        }
+        engine::reach!("scan-includes-staged-rows");
+        scan_with_changes(&self.base, merged, start, end, visit)
+    }
+}
+
+/// Yields the latest change of each row, in the order of the keys.
+#[derive(Default)]
+struct MergedChanges<'a> {
+    /// The remaining changes of each layer, oldest layer first.
+    runs: SmallVec<[&'a [RowChange]; 4]>,
+}
+
+impl<'a> Iterator for MergedChanges<'a> {
+    type Item = (&'a Slice, &'a Option<Slice>);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let heads = self
+            .runs
+            .iter()
+            .copied()
+            .filter_map(<[RowChange]>::first)
+            .enumerate();
+        let (_, (key, value)) = heads.min_by_key(|(layer, (key, _))| (key, Reverse(*layer)))?;
+        for run in &mut self.runs {
+            if let Some(((first_key, _), rest)) = run.split_first()
+                && first_key == key
+            {
+                *run = rest;
+            }
+        }
+        Some((key, value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::ControlFlow;
+    use std::pin::pin;
+
+    use futures_lite::future::{block_on, poll_once};
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::state::kv::MemoryKv;
+
+    fn batch_of(changes: &[(u8, Option<u8>)]) -> Batch {
+        let mut batch = Batch::default();
+        for (key, value) in changes {
+            match value {
+                Some(value) => batch.put([*key], [*value]),
+                None => batch.delete([*key]),
+            }
+        }
+        batch
+    }
+
+    /// Returns the first `limit` rows from `start` to `end`.
+    fn scan(reader: &impl Reader, start: u8, end: u8, limit: usize) -> Vec<(u8, u8)> {
+        let mut rows = Vec::new();
+        let mut visit = |key: &[u8], value: &[u8]| {
+            rows.push((key[0], value[0]));
+            if rows.len() == limit {
+                Ok(ControlFlow::Break(()))
+            } else {
+                Ok(ControlFlow::Continue(()))
+            }
+        };
+        reader.scan(&[start], &[end], &mut visit).unwrap();
+        rows
+    }
+
+    proptest! {
+        #[test]
+        fn every_snapshot_equals_that_of_a_store_which_is_written_at_once(
+            steps in prop::collection::vec(
+                (prop::collection::vec((0..12_u8, any::<Option<u8>>()), 0..8), prop::bool::weighted(0.25)),
+                1..12,
+            ),
+            start in 0..6_u8,
+            end in 3..13_u8,
+            limit in 1..12_usize,
+        ) {
+            let model = MemoryKv::new();
+            let rows = WriteBehind::new(Arc::new(MemoryKv::new()));
+            let mut snapshots = Vec::new();
+            for (changes, is_written) in steps {
+                model.write(batch_of(&changes)).unwrap();
+                rows.stage(batch_of(&changes));
+                if is_written {
+                    rows.write_staged().unwrap();
+                }
+                snapshots.push((rows.snapshot(), model.snapshot()));
+            }
+            for (found, expected) in snapshots {
+                prop_assert_eq!(scan(&found, start, end, limit), scan(&expected, start, end, limit));
+                for key in 0..12 {
+                    prop_assert_eq!(found.get(&[key]), expected.get(&[key]));
+                }
+            }
+        }
+    }
+
+    /// The log is purged up to the state that was persisted.
+    #[test]
+    fn persisting_waits_for_the_staged_batches() {
+        let store = Arc::new(MemoryKv::new());
+        let rows = WriteBehind::new(store.clone());
+        rows.stage(batch_of(&[(1, Some(1))]));
+        let mut persisted = pin!(rows.persist());
+        assert_eq!(block_on(poll_once(&mut persisted)), None);
+        rows.write_staged().unwrap();
+        rows.stage(batch_of(&[(2, Some(2))]));
+        assert_eq!(block_on(poll_once(&mut persisted)), Some(Ok(())));
+        assert_eq!(scan(&store.crash(0).snapshot(), 0, 9, 9), [(1, 1)]);
+    }
+
+    #[test]
+    fn a_store_that_falls_behind_holds_up_staging() {
+        let rows = WriteBehind::new(Arc::new(MemoryKv::new()));
+        for _ in 0..STAGED_BATCHES {
+            assert_eq!(block_on(poll_once(rows.wait_for_room())), Some(Ok(())));
+            rows.stage(batch_of(&[(1, Some(1))]));
+        }
+        let mut room = pin!(rows.wait_for_room());
+        assert_eq!(block_on(poll_once(&mut room)), None);
+        rows.write_staged().unwrap();
+        assert_eq!(block_on(poll_once(&mut room)), Some(Ok(())));
+    }
+}
