@@ -8,6 +8,10 @@ pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
 pub const STAGED_BATCHES: usize = if cfg!(sim) { 3 } else { 32 };
 /// Apply waits for the store while those batches are larger than this, bytes.
 pub const STAGED_BYTES: usize = 4 << 20;
+/// Maximum number of entries whose rows are read ahead of apply.
+pub const PREFETCH_ENTRIES: usize = if cfg!(sim) { 6 } else { 256 };
+/// The number of rows that one thread prefetches at a time. A larger entry is shared among the threads.
+pub const PREFETCH_CHUNK_ROWS: usize = if cfg!(sim) { 2 } else { 64 };
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
 /// The default time in which the continuous scrub reads every shard once.

@@ -17,6 +17,7 @@ use engine::placement::home_core;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
+use super::prefetch::{PrefetchedRows, Prefetcher, RecentWrites};
 use super::proposal::Commands;
 use super::reconcile::StoreContents;
 use super::snapshot;
@@ -178,6 +179,7 @@ enum ApplyJob {
 #[derive(Clone)]
 pub struct ApplierHandle {
     jobs: Sender<ApplyJob>,
+    prefetcher: Prefetcher,
     stats: Arc<ApplierStats>,
 }
 
@@ -232,6 +234,11 @@ impl ApplierHandle {
         self.call(ApplyJob::Flush).await
     }
 
+    /// Returns the threads that read rows ahead of apply.
+    pub fn prefetcher(&self) -> Prefetcher {
+        self.prefetcher.clone()
+    }
+
     /// Returns the thread's counters.
     pub fn stats(&self) -> &ApplierStats {
         &self.stats
@@ -263,7 +270,10 @@ pub fn start<K: Kv>(
     };
     spawn_worker("store-write", move || writer.run(wakeups))
         .map_err(|error| crate::Error::thread("store-write", error))?;
+    let prefetcher = Prefetcher::start(&kv, feeds.len())?;
     let thread = ApplyThread {
+        prefetcher: Some(prefetcher.clone()),
+        recent_writes: RecentWrites::default(),
         wake_writer,
         drives,
         kv,
@@ -276,7 +286,14 @@ pub fn start<K: Kv>(
     };
     spawn_worker("apply", move || thread.run(queue, on_fatal))
         .map_err(|error| crate::Error::thread("apply", error))?;
-    Ok((ApplierHandle { jobs, stats }, contents))
+    Ok((
+        ApplierHandle {
+            jobs,
+            prefetcher,
+            stats,
+        },
+        contents,
+    ))
 }
 
 /// The thread that writes staged batches to the store.
@@ -309,6 +326,9 @@ impl<K: Kv> StoreWriter<K> {
 }
 
 struct ApplyThread<K> {
+    /// `None` outside a running node.
+    prefetcher: Option<Prefetcher>,
+    recent_writes: RecentWrites,
     wake_writer: flume::Sender<()>,
     kv: Arc<WriteBehind<K>>,
     feeds: Vec<Sender<Feed>>,
@@ -328,6 +348,8 @@ impl<K: Kv> ApplyThread<K> {
         let (feed, _) = mailbox(1);
         let (wake_writer, _) = flume::bounded(1);
         ApplyThread {
+            prefetcher: None,
+            recent_writes: RecentWrites::default(),
             wake_writer,
             drives: NodeDrives::single(0, 1, engine::drives::DiskSpace::new("")),
             kv: Arc::new(WriteBehind::new(store)),
@@ -451,7 +473,11 @@ impl<K: Kv> ApplyThread<K> {
         let disk_watch = disk.watch(IoSource::Metadata);
         let cores = self.feeds.len();
         let mut updates: Vec<Applied> = (0..cores).map(|_| Applied::default()).collect();
-        let mut batch = self.execute(entries, &mut updates)?;
+        let prefetched = match &self.prefetcher {
+            Some(prefetcher) => prefetcher.collect(entries, &self.recent_writes).await,
+            None => PrefetchedRows::default(),
+        };
+        let mut batch = self.execute(entries, prefetched, &mut updates)?;
         self.applied.last = Some(last.log_id);
         batch.put(APPLIED, self.applied.to_row());
         if let Some(digest) = self.progress.digests.latest() {
@@ -459,6 +485,7 @@ impl<K: Kv> ApplyThread<K> {
         }
         self.progress.announce_batch(&updates, last.log_id.index);
         preemption_point().await;
+        self.recent_writes.record(&batch, self.kv.sequence() + 1);
         self.kv.stage(batch);
         // If this fails, a wake-up is pending already, or the writer has reported a fatal error.
         let _ = self.wake_writer.try_send(());
@@ -484,8 +511,13 @@ impl<K: Kv> ApplyThread<K> {
         Ok(())
     }
 
-    fn execute(&mut self, entries: &[Entry], updates: &mut [Applied]) -> crate::Result<Batch> {
-        let snapshot = self.kv.snapshot();
+    fn execute(
+        &mut self,
+        entries: &[Entry],
+        prefetched: PrefetchedRows,
+        updates: &mut [Applied],
+    ) -> crate::Result<Batch> {
+        let snapshot = prefetched.over(self.kv.snapshot());
         let mut session = self.applier.begin(&snapshot);
         let mut changes = Vec::new();
         for entry in entries {
@@ -573,11 +605,17 @@ impl<K: Kv> ApplyThread<K> {
         );
     }
 
+    /// Drops all that is known about the rows, after they were replaced.
+    fn forget_rows(&mut self) {
+        self.applier.reset();
+        self.recent_writes.record_all(self.kv.sequence());
+    }
+
     async fn clear(&mut self) -> crate::Result<()> {
         self.kv
             .replace_with(|store| store.replace(&mut std::iter::empty()))
             .await?;
-        self.applier.reset();
+        self.forget_rows();
         self.applied = AppliedState::default();
         self.progress.census.replace(Census::default());
         self.progress.digests.load(&self.kv.snapshot())
@@ -603,7 +641,7 @@ impl<K: Kv> ApplyThread<K> {
         };
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
         self.applied = self.kv.replace_with(install).await?;
-        self.applier.reset();
+        self.forget_rows();
         // A read barrier ends when the cores have seen `Installed`, so revocations must reach them first.
         self.publish_keys().await?;
         for feed in self.feeds.iter().rev() {

@@ -7,18 +7,22 @@ use std::ops::{Bound, RangeBounds};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 
+use super::prefetch::Prefetcher;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wal::Wal;
 use crate::limits::MAX_READ_ENTRIES;
 
 /// Implements openraft's log storage traits on a [`Wal`].
 #[derive(Clone)]
-pub struct LogStore(Wal);
+pub struct LogStore {
+    wal: Wal,
+    prefetcher: Prefetcher,
+}
 
 impl LogStore {
-    /// Wraps an open log.
-    pub fn new(wal: Wal) -> LogStore {
-        LogStore(wal)
+    /// Wraps an open log. `prefetcher` learns of each entry that is appended.
+    pub fn new(wal: Wal, prefetcher: Prefetcher) -> LogStore {
+        LogStore { wal, prefetcher }
     }
 }
 
@@ -37,15 +41,17 @@ impl RaftLogReader<TypeConfig> for LogStore {
             Bound::Excluded(index) => *index,
             Bound::Unbounded => u64::MAX,
         };
-        self.0.read(from, to).await
+        self.wal.read(from, to).await
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.0.read(start, end.min(start + MAX_READ_ENTRIES)).await
+        self.wal
+            .read(start, end.min(start + MAX_READ_ENTRIES))
+            .await
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(self.0.vote())
+        Ok(self.wal.vote())
     }
 }
 
@@ -54,8 +60,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         Ok(LogState {
-            last_purged_log_id: self.0.purged(),
-            last_log_id: self.0.last(),
+            last_purged_log_id: self.wal.purged(),
+            last_log_id: self.wal.last(),
         })
     }
 
@@ -64,16 +70,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.0.save_vote(*vote).await
+        self.wal.save_vote(*vote).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        self.0.save_committed(committed);
+        self.wal.save_committed(committed);
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        Ok(self.0.committed())
+        Ok(self.wal.committed())
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
@@ -81,14 +87,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.0.append(entries, callback)
+        let entries = entries
+            .into_iter()
+            .inspect(|entry| self.prefetcher.begin(entry));
+        self.wal.append(entries, callback)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
-        self.0.truncate_after(last).await
+        self.wal.truncate_after(last).await
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        self.0.purge(upto).await
+        self.wal.purge(upto).await
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod lifetime;
 pub(crate) mod log;
 pub mod node;
 pub mod offline;
+pub(crate) mod prefetch;
 pub mod proposal;
 pub(crate) mod proposer;
 pub mod reader_pool;

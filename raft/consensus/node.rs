@@ -353,7 +353,7 @@ impl NodeInit {
             id,
             raft_config(&self.config)?,
             network,
-            LogStore::new(wal.clone()),
+            LogStore::new(wal.clone(), self.applier.prefetcher()),
             machine,
         )
         .await

@@ -130,6 +130,17 @@ impl Proposal {
         Ok(())
     }
 
+    /// Calls `inspect` with the commands, and keeps them decoded for apply.
+    ///
+    /// # Errors
+    /// As for [`Proposal::take_commands`].
+    pub(crate) fn with_commands<T>(&self, inspect: impl FnOnce(&[Command]) -> T) -> Result<T> {
+        let entry = self.take_commands()?;
+        let output = inspect(&entry.commands);
+        *self.decoded() = Some(entry);
+        Ok(output)
+    }
+
     fn decoded(&self) -> MutexGuard<'_, Option<Commands>> {
         self.0
             .decoded

@@ -149,6 +149,7 @@ const OF_ANY_SEED: &[&str] = &[
     "unknown-outcome-taken-for-none",
     "deferred-error-without-end",
     "news-announced-late",
+    "outdated-prefetch-applied",
     "scan-skips-staged-rows",
     "staged-delete-not-seen",
     "executed-commands-forgotten",
