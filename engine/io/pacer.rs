@@ -47,7 +47,6 @@ impl Drop for Writer {
 /// Decides when the next batch of one log may start.
 pub struct Pacer {
     writers: Writers,
-    cores: usize,
     last_batch_start: Cell<Option<Instant>>,
     /// The number of records that the pacer waits for; 0 while it is not waiting.
     awaited_records: Cell<usize>,
@@ -55,21 +54,19 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// Creates the pacer of a log whose `writers` are spread over `cores` cores. It waits for one core's share of the
-    /// writers, since the cores do not run in lockstep.
-    pub fn new(writers: Writers, cores: usize) -> Pacer {
+    /// Creates the pacer of a log.
+    pub fn new(writers: Writers) -> Pacer {
         Pacer {
             writers,
-            cores,
             last_batch_start: Cell::default(),
             awaited_records: Cell::default(),
             target_reached: Event::new(),
         }
     }
 
-    /// Returns the target batch size in records: three quarters of the writers per core.
+    /// Returns the target batch size in records: three quarters of the writers.
     pub fn target_records(&self) -> usize {
-        self.writers.count() * 3 / (4 * self.cores)
+        self.writers.count() * 3 / 4
     }
 
     /// Returns how long a batch may still wait for more records: until 6 ms after the previous batch started.
@@ -124,7 +121,7 @@ mod tests {
     fn a_batch_waits_for_other_writers_but_not_for_requests_that_write_nothing() {
         block_on(async {
             let writers = Writers::default();
-            let pacer = Pacer::new(writers.clone(), 1);
+            let pacer = Pacer::new(writers.clone());
             let waits = || {
                 pin!(pacer.wait(1)).poll(&mut Context::from_waker(Waker::noop())) == Poll::Pending
             };

@@ -156,7 +156,7 @@ impl SharedStore {
             dir,
             state: RefCell::new(state),
             queue: Queue::new(max_batch),
-            pacer: io::Pacer::new(writers.clone(), 1),
+            pacer: io::Pacer::new(writers.clone()),
             writers,
             room: Semaphore::new(MAX_QUEUED_BYTES),
             work: Event::new(),

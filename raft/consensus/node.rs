@@ -533,7 +533,7 @@ impl Starting {
         node.commit_incarnation(&init).await?;
         // A core that is still behind would serve a row that a later log entry replaced.
         init.progress.wait().await;
-        let pacer = Pacer::new(init.writers, init.config.cores);
+        let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
         spawn(proposer::run(
             raft.clone(),
