@@ -49,6 +49,8 @@ const _: () = assert!(COMMAND_TIMEOUT.as_millis() < OUTCOME_TIMEOUT.as_millis())
 pub const READ_QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of blobs in one `Reclaimed` command.
 pub const RECLAIM_BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
+/// One in this many cores reclaims the space of released blobs.
+pub const CORES_PER_RECLAIMER: usize = if cfg!(sim) { 2 } else { 8 };
 /// The minimum size of a part that is not the last, bytes.
 pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024 };
 /// Rows that a listing steps over one by one before it seeks: a seek costs as much as reading about twenty rows.

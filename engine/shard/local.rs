@@ -14,7 +14,7 @@ use super::{
 use crate::drives::{DiskSpace, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
-use crate::io::sleep;
+use crate::io::{sleep, spawn};
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 
@@ -195,10 +195,16 @@ impl LocalDrive {
         &self,
         blobs: impl IntoIterator<Item = (Partition, DataId)>,
     ) -> Result<()> {
+        let mut tasks = Vec::new();
         for (store, data_ids) in self.by_store(blobs) {
-            self.delete(store, data_ids).await?;
+            let drive = self.clone();
+            tasks.push(spawn(async move { drive.delete(store, data_ids).await }));
         }
-        Ok(())
+        let mut result = Ok(());
+        for task in tasks {
+            result = result.and(task.await.unwrap_or(Err(Error::Closed)));
+        }
+        result
     }
 
     /// Groups blobs by store. The number of a store is also the lowest of its partitions.

@@ -3,14 +3,16 @@
 //!
 //! Also tracks each core's position in the feed, and maps a command to the partition that determines its home core.
 
+use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use engine::FixedState;
 use engine::io::sleep;
-use engine::placement::{PARTITIONS, Partition, home_core};
 
 use crate::consensus::freshness::digest::Digests;
+use crate::limits::CORES_PER_RECLAIMER;
 use crate::state::apply::Change;
 use crate::state::cluster::census::SharedCensus;
 use crate::state::command::Outcome;
@@ -200,14 +202,23 @@ impl Progress {
     }
 }
 
+/// Returns the core that reclaims the blobs of a row of the reclaim queue.
+///
+/// A row has one such core, because each confirmation makes apply rewrite the row. Only one core in [`CORES_PER_RECLAIMER`]
+/// reclaims, because each batch costs a sync of every store. They are the last cores, since the first one runs Raft.
+pub fn reclaiming_core(row: Bytes16, cores: usize) -> usize {
+    let reclaimers = cores.div_ceil(CORES_PER_RECLAIMER);
+    cores - 1 - FixedState.hash_one(row) as usize % reclaimers
+}
+
 /// The cores that must learn of a change.
 #[derive(Clone, Copy, PartialEq)]
 enum Audience {
     AllCores,
     /// The home core of the command's key.
     Home,
-    /// The home core of this partition.
-    HomeOf(Partition),
+    /// The core that reclaims the blobs of this row of the reclaim queue.
+    ReclaimerOf(Bytes16),
     Nobody,
 }
 
@@ -219,9 +230,7 @@ fn audience(change: &Change) -> Audience {
         | Change::Settings(_)
         | Change::Encryption(_) => Audience::AllCores,
         Change::Key { .. } | Change::Blobs { .. } => Audience::Home,
-        Change::Reclaim(ReclaimEntry { blob, .. }) => {
-            Audience::HomeOf(u16::try_from(blob.partition).unwrap_or(0) % PARTITIONS)
-        }
+        Change::Reclaim(ReclaimEntry { row, .. }) => Audience::ReclaimerOf(*row),
         // Uploads are read from the store; no core caches them.
         Change::Upload { .. } => Audience::Nobody,
     }
@@ -239,9 +248,7 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
                 }
             }
             Audience::Home => updates[home].changes.push(change),
-            Audience::HomeOf(partition) => {
-                updates[home_core(partition, cores)].changes.push(change)
-            }
+            Audience::ReclaimerOf(row) => updates[reclaiming_core(row, cores)].changes.push(change),
             Audience::Nobody => {}
         }
     }

@@ -10,10 +10,10 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use engine::io::{Event, sleep, spawn, timeout};
-use engine::placement::home_core;
 
 use super::Metadata;
 use crate::Result;
+use crate::consensus::feed::reclaiming_core;
 use crate::limits::RECLAIM_BATCH;
 use crate::state::command::{CommandKind, Reclaimed};
 use crate::state::read;
@@ -27,7 +27,7 @@ const MAX_QUEUED: usize = if cfg!(any(sim, test)) { 8 } else { 100_000 };
 /// Pause after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Deletes blobs in this core's partitions, and returns the ids of the blobs that it deleted.
+/// Deletes this node's shards of blobs, and returns the ids of the blobs that it deleted.
 pub type Reclaimer = Box<dyn Fn(Vec<ReleasedBlob>) -> Pin<Box<dyn Future<Output = Vec<Bytes16>>>>>;
 
 /// One core's in-memory reclaim queue.
@@ -130,7 +130,7 @@ impl Metadata {
             let (entries, next) = self.queued_in_store(after).await?;
             let local_entries: Vec<_> = entries
                 .into_iter()
-                .filter(|released| self.may_hold_shards(&released.blob))
+                .filter(|released| self.reclaims(released))
                 .collect();
             if !local_entries.is_empty() {
                 engine::reach!("reclaim-queue-refilled-from-the-store");
@@ -173,11 +173,10 @@ impl Metadata {
         }
     }
 
-    /// Whether this core may hold shards of a released blob.
-    fn may_hold_shards(&self, blob: &ReleasedBlob) -> bool {
-        blob.is_held_by(self.0.incarnation.node)
-            && u16::try_from(blob.partition)
-                .is_ok_and(|partition| home_core(partition, self.0.cores) == self.0.core)
+    /// Whether this core reclaims a released blob.
+    fn reclaims(&self, released: &ReclaimEntry) -> bool {
+        released.blob.is_held_by(self.0.incarnation.node)
+            && reclaiming_core(released.row, self.0.cores) == self.0.core
     }
 
     /// Marks a removed member's shards as reclaimed in the store's queue, because that member will
