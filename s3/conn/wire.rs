@@ -480,13 +480,23 @@ impl Wire {
         self.flush().await
     }
 
-    /// Sends what TLS still buffers.
+    /// Sends what TLS still buffers. The deadline moves whenever the client has taken some of it.
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
-        if self.stream.is_encrypted() {
+        let mut is_flushed = !self.stream.is_encrypted();
+        while !is_flushed {
             self.set_body_deadline(&self.rate_out);
             let began = now();
             let stream = &mut self.stream;
-            self.deadline.guard(|cx| stream.poll_flush(cx)).await?;
+            let sent_before = stream.encrypted_bytes_sent();
+            let progress = self.deadline.guard(|cx| {
+                is_flushed = stream.poll_flush(cx)?.is_ready();
+                if is_flushed || stream.encrypted_bytes_sent() > sent_before {
+                    Poll::Ready(Ok(()))
+                } else {
+                    Poll::Pending
+                }
+            });
+            progress.await?;
             self.rate_out.record(began.elapsed(), 0);
         }
         Ok(())

@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::io::{self, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
@@ -16,9 +16,10 @@ use futures_lite::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use futures_rustls::TlsAcceptor;
 use futures_rustls::server::TlsStream;
 use rustls::pki_types::{CertificateDer, ServerName};
+use smallvec::SmallVec;
 
 use super::tls::{Session, handshake};
-use crate::io::ALIGNMENT;
+use crate::io::{ALIGNMENT, Permit, Semaphore};
 
 /// A connected socket of an executor.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Sized {
@@ -58,7 +59,16 @@ fn first_part(bytes: &[u8]) -> &[u8] {
     }
 }
 
+/// The encrypted bytes that any TLS connection may buffer. Each system call sends at most this much.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+/// The same for a connection with a large send buffer: four blocks and their records' overhead, which fit the L2 cache.
+const LARGE_SEND_BUFFER_BYTES: usize = 260 << 10;
+/// The number of large send buffers per core. A connection keeps one only while its socket is full.
+const LARGE_SEND_BUFFERS: usize = 16;
+
 thread_local! {
+    /// One permit for each large send buffer of this core.
+    static LARGE_BUFFERS: Semaphore = Semaphore::new(LARGE_SEND_BUFFERS);
     /// A spare read-ahead buffer of [`READ_AHEAD_BYTES`], shared by the connections of this core.
     static SPARE: Cell<Box<[u8]>> = Cell::default();
 }
@@ -70,6 +80,10 @@ struct Buffered<S> {
     /// The range of `buffer` that has not been read yet.
     unread: Range<usize>,
     reads_ahead: bool,
+    /// The bytes of vectored writes that the socket has taken. rustls makes no other writes.
+    sent_bytes: u64,
+    /// Held while TLS may buffer more than [`SEND_BUFFER_BYTES`].
+    large_buffer: Option<Permit>,
 }
 
 impl<S: Socket> Buffered<S> {
@@ -133,7 +147,9 @@ impl<S: Socket> AsyncWrite for Buffered<S> {
         cx: &mut Context<'_>,
         pieces: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(cx, pieces)
+        let count = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, pieces))?;
+        self.sent_bytes += count as u64;
+        Poll::Ready(Ok(count))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -187,6 +203,8 @@ impl<S: Socket> Stream<S> {
             buffer: Box::default(),
             unread: 0..0,
             reads_ahead: false,
+            sent_bytes: 0,
+            large_buffer: None,
         };
         Stream::new(Transport::Plain(buffered))
     }
@@ -361,7 +379,7 @@ impl<S: Socket> Stream<S> {
     pub fn poll_write(&mut self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match &mut self.inner {
             Transport::Plain(socket) => Pin::new(socket).poll_write(cx, bytes),
-            Transport::Tls(stream) => Pin::new(stream).poll_write(cx, first_part(bytes)),
+            Transport::Tls(stream) => poll_write_records(stream, cx, &[IoSlice::new(bytes)]),
             Transport::Cluster(socket, session) => session.poll_write(socket, cx, bytes),
         }
     }
@@ -376,6 +394,7 @@ impl<S: Socket> Stream<S> {
             (Transport::Plain(socket), [_, _, ..]) => {
                 Pin::new(socket).poll_write_vectored(cx, slices)
             }
+            (Transport::Tls(stream), _) => poll_write_records(stream, cx, slices),
             _ => self.poll_write(cx, slices.first().map_or(&[], |first| first)),
         }
     }
@@ -384,8 +403,16 @@ impl<S: Socket> Stream<S> {
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut self.inner {
             Transport::Plain(_) => Poll::Ready(Ok(())),
-            Transport::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            Transport::Tls(stream) => poll_flush_records(stream, cx),
             Transport::Cluster(socket, session) => session.poll_flush(socket, cx),
+        }
+    }
+
+    /// Returns the encrypted bytes that a connection of the S3 port has sent, which show the progress of a flush.
+    pub fn encrypted_bytes_sent(&self) -> u64 {
+        match &self.inner {
+            Transport::Tls(stream) => stream.get_ref().0.sent_bytes,
+            Transport::Plain(_) | Transport::Cluster(..) => 0,
         }
     }
 
@@ -410,6 +437,63 @@ impl<S: Socket> Stream<S> {
             }
         }
     }
+}
+
+/// Encrypts as much of `slices` as the send buffer takes, and begins to send it with one system call. Returns the bytes taken.
+fn poll_write_records<S: Socket>(
+    stream: &mut TlsStream<Buffered<S>>,
+    cx: &mut Context<'_>,
+    slices: &[IoSlice<'_>],
+) -> Poll<io::Result<usize>> {
+    let offered_bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+    if offered_bytes == 0 {
+        return Poll::Ready(Ok(0));
+    }
+    loop {
+        let (buffered, session) = stream.get_mut();
+        if offered_bytes > SEND_BUFFER_BYTES && buffered.large_buffer.is_none() {
+            buffered.large_buffer = LARGE_BUFFERS.with(|buffers| buffers.try_acquire(1));
+        }
+        let limit = if buffered.large_buffer.is_some() {
+            LARGE_SEND_BUFFER_BYTES
+        } else {
+            SEND_BUFFER_BYTES
+        };
+        session.set_buffer_limit(Some(limit));
+        let count = encrypt(session, slices)?;
+        let sent_before = buffered.sent_bytes;
+        let flushed = poll_flush_records(stream, cx)?;
+        if count > 0 {
+            return Poll::Ready(Ok(count));
+        }
+        let has_made_room = stream.get_ref().0.sent_bytes > sent_before;
+        if !has_made_room {
+            ready!(flushed);
+            return Poll::Ready(Ok(0));
+        }
+    }
+}
+
+/// Encrypts the start of `slices` into the send buffer. Returns the bytes that fit.
+fn encrypt(session: &mut rustls::ServerConnection, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+    let first = first_part(&slices[0]);
+    if first.len() == slices[0].len() {
+        return session.writer().write_vectored(slices);
+    }
+    let count = session.writer().write(first)?;
+    let mut rest: SmallVec<[IoSlice<'_>; 16]> = slices.into();
+    rest[0].advance(count);
+    Ok(count + session.writer().write_vectored(&rest)?)
+}
+
+/// Sends the buffered records, and then gives up the large send buffer.
+fn poll_flush_records<S: Socket>(
+    stream: &mut TlsStream<Buffered<S>>,
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<()>> {
+    ready!(Pin::new(&mut *stream).poll_flush(cx))?;
+    stream.get_mut().0.large_buffer = None;
+    Poll::Ready(Ok(()))
 }
 
 /// Reads decrypted bytes from at least one TLS record, until `buf` is full or the read-ahead buffer is empty.

@@ -645,6 +645,11 @@ impl Stream {
         false
     }
 
+    /// Returns 0: the simulator encrypts nothing.
+    pub fn encrypted_bytes_sent(&self) -> u64 {
+        0
+    }
+
     /// Returns the peer's address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         with(|world| {
