@@ -25,6 +25,11 @@ use super::{DriveId, DriveIds, Partition, Profile};
 
 /// The number of sets of usable drives whose thresholds are remembered.
 const MAX_CACHED_SETS: usize = 16;
+/// A placement that meets more unwritable drives than this asks about all drives instead.
+const REFUSALS_MAX: usize = 16;
+
+/// The profile and the drives of a new blob; `None` if it cannot be placed.
+pub type Placed = Option<(Profile, DriveIds)>;
 
 /// The committed state of a drive, which includes that of its node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -99,6 +104,7 @@ pub struct Layout {
     required_parity: u8,
     /// The following are computed at their first use.
     rules: RefCell<BTreeMap<Profile, Rule>>,
+    usual_placements: RefCell<BTreeMap<(Partition, Profile), Placed>>,
     tolerances: RefCell<BTreeMap<Profile, Tolerated>>,
     /// The thresholds for sets of drives other than the active ones, newest first.
     other_thresholds: RefCell<VecDeque<(Profile, Usable, Thresholds)>>,
@@ -152,6 +158,7 @@ impl Layout {
             profile: Profile::for_nodes(1),
             required_parity: 0,
             rules: RefCell::default(),
+            usual_placements: RefCell::default(),
             tolerances: RefCell::default(),
             other_thresholds: RefCell::default(),
         };
@@ -435,7 +442,66 @@ impl Layout {
         partition: Partition,
         wanted: Profile,
         writable: impl Fn(DriveId) -> bool,
-    ) -> Option<(Profile, DriveIds)> {
+    ) -> Placed {
+        if let Some(placed) = self.place_nearby(partition, wanted, &writable) {
+            return Some(placed);
+        }
+        self.place_among_all(partition, wanted, writable)
+    }
+
+    /// Like [`Layout::place`], but asks only about the drives that it would choose. It begins with the partition's usual
+    /// drives, and replaces those that are not writable. Returns `None` if that costs fault tolerance, or takes too long.
+    fn place_nearby(
+        &self,
+        partition: Partition,
+        wanted: Profile,
+        writable: impl Fn(DriveId) -> bool,
+    ) -> Placed {
+        let (profile, usual) = self.usual_placement(partition, wanted)?;
+        let mut refused: DriveIds = usual.iter().copied().filter(|id| !writable(*id)).collect();
+        if refused.is_empty() {
+            return Some((profile, usual));
+        }
+        let rule = self.rule(profile);
+        let mut previous = usual.clone();
+        while refused.len() <= REFUSALS_MAX {
+            let is_candidate =
+                |position| self.is_active(position) && !refused.contains(&self.drives[position].id);
+            let chosen = self.choose_by(partition, profile, rule.thresholds, is_candidate);
+            let refusals = refused.len();
+            refused.extend(
+                chosen
+                    .iter()
+                    .copied()
+                    .filter(|id| !previous.contains(id) && !writable(*id)),
+            );
+            if refused.len() == refusals {
+                let is_as_good = chosen.len() == usual.len()
+                    && self.is_as_safe((profile, &chosen), (profile, &usual));
+                return is_as_good.then_some((profile, chosen));
+            }
+            previous = chosen;
+        }
+        None
+    }
+
+    /// Returns the placement of a blob while all active drives are writable.
+    fn usual_placement(&self, partition: Partition, wanted: Profile) -> Placed {
+        let mut cache = self.usual_placements.borrow_mut();
+        let compute = || self.place_among(partition, wanted, |position| self.is_active(position));
+        cache
+            .entry((partition, wanted))
+            .or_insert_with(compute)
+            .clone()
+    }
+
+    /// Like [`Layout::place`], but asks about every drive.
+    fn place_among_all(
+        &self,
+        partition: Partition,
+        wanted: Profile,
+        writable: impl Fn(DriveId) -> bool,
+    ) -> Placed {
         let writable: Usable = self.drives.iter().map(|drive| writable(drive.id)).collect();
         self.place_among(partition, wanted, |position| {
             writable[position] && self.is_active(position)
@@ -449,7 +515,7 @@ impl Layout {
         partition: Partition,
         wanted: Profile,
         usable: impl Fn(usize) -> bool + Copy,
-    ) -> Option<(Profile, DriveIds)> {
+    ) -> Placed {
         // The first case saves the look-up of each position while all drives are usable.
         let profile = if (0..self.drives.len()).all(usable) {
             self.narrow(wanted, |_| true)?
@@ -475,13 +541,25 @@ impl Layout {
         } else {
             self.thresholds_among(profile, &usable)
         };
+        self.choose_by(partition, profile, thresholds, |position| usable[position])
+    }
+
+    /// Like [`Layout::choose`], with given thresholds.
+    fn choose_by(
+        &self,
+        partition: Partition,
+        profile: Profile,
+        thresholds: Thresholds,
+        usable: impl Fn(usize) -> bool,
+    ) -> DriveIds {
+        let rule = self.rule(profile);
         let spread = self.spread(profile, thresholds);
         let candidates = rule
             .orders
             .of(partition)
             .iter()
             .map(|position| usize::from(*position))
-            .filter(|position| usable[*position]);
+            .filter(|position| usable(*position));
         let mut chosen = spread.choose(candidates.clone(), profile.shards());
         if !self.is_nested {
             spread.improve(candidates, &mut chosen);

@@ -20,8 +20,9 @@ use crate::drives::{DiskFault, DriveStatus};
 use crate::error::{Error, Result};
 use crate::frame::framed_len;
 use crate::ids::DataId;
-use crate::limits::SMALL_BLOB_BYTES;
-use crate::placement::layout::{Layout, Role};
+use crate::io::{Instant, now};
+use crate::limits::{LINK_PING_INTERVAL, SMALL_BLOB_BYTES};
+use crate::placement::layout::{Layout, Placed, Role};
 use crate::placement::plan::{Condition, Topology};
 use crate::placement::{DriveId, DriveIds, Partition, Profile};
 use crate::transport::link_pool::{Links, SkippedPeer};
@@ -38,6 +39,8 @@ struct ClusterViewInner {
     local: ByteStore,
     links: Links,
     layout: RefCell<Rc<Layout>>,
+    /// When the limping drives were last counted, and whether they were few.
+    few_limping: Cell<Option<(Instant, bool)>>,
 }
 
 /// The drives of the cluster. Cheap to clone.
@@ -54,6 +57,7 @@ impl ClusterView {
             local,
             links,
             layout: RefCell::default(),
+            few_limping: Cell::new(None),
         }))
     }
 
@@ -324,8 +328,6 @@ struct NewBlob<'a> {
     size: Option<u64>,
 }
 
-type Placed = Option<(Profile, DriveIds)>;
-
 impl NewBlob<'_> {
     /// Places the blob on drives that have no fault, have room for its shards, and are `allowed`.
     fn place(&self, allowed: impl Fn(DriveId, DriveStatus) -> bool) -> Placed {
@@ -400,12 +402,22 @@ impl NewBlob<'_> {
                 .is_as_safe((*profile, drives), (*other_profile, other_drives))
     }
 
+    /// Counts at most once per ping, which is as often as peers report their drives.
     fn are_few_drives_limping(&self) -> bool {
+        let last_count = &self.cluster.0.few_limping;
+        if let Some((counted_at, are_few)) = last_count.get()
+            && counted_at.elapsed() < LINK_PING_INTERVAL
+        {
+            return are_few;
+        }
         let drives = self.layout.drives();
         let statuses = drives
             .iter()
             .filter_map(|drive| self.cluster.drive_status(drive.id));
-        statuses.filter(|status| status.is_limping()).count() * LIMPING_SHARE <= drives.len()
+        let limping = statuses.filter(|status| status.is_limping()).count();
+        let are_few = limping * LIMPING_SHARE <= drives.len();
+        last_count.set(Some((now(), are_few)));
+        are_few
     }
 
     /// Places the blob on skipped nodes, and failing that on corrupting drives too.
@@ -442,7 +454,6 @@ fn readmit_until_placed<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::io::Instant;
 
     /// Returns the nodes that stay avoided if a write can do without `spare` of them. Node n failed at `failed_at_s[n]`.
     fn still_avoided(failed_at_s: &[u64], spare: usize) -> Option<Vec<u16>> {

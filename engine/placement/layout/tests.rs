@@ -485,3 +485,47 @@ fn the_directories_of_a_single_node_on_one_of_its_file_systems_count_as_one_driv
         "4+2 would become 1+2"
     );
 }
+
+#[test]
+fn a_write_examines_about_as_many_of_1200_drives_as_it_has_shards() {
+    let layout = layout(nodes(&[24; 50]));
+    let wanted = profile(8, 4);
+    for (nodes_down, examined_per_write) in [(0, 12), (1, 13), (5, 14)] {
+        let examined = std::cell::Cell::new(0);
+        let is_up = |drive: DriveId| drive.node() > nodes_down;
+        for partition in 0..200 {
+            let placed = layout.place(partition, wanted, |drive| {
+                examined.update(|count| count + 1);
+                is_up(drive)
+            });
+            assert_eq!(placed, layout.place_among_all(partition, wanted, is_up));
+        }
+        assert!(examined.get() <= 200 * examined_per_write, "{examined:?}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn examining_few_drives_gives_as_safe_a_placement_as_examining_all(
+        layout in layouts(),
+        partition in 0..PARTITIONS,
+        is_writable in prop::collection::vec(prop::bool::weighted(0.85), 64),
+    ) {
+        let writable = |id| is_writable[layout.position(id).unwrap() % 64];
+        let wanted = layout.profile();
+        // The two may break ties differently, because only the second adapts its thresholds to the writable drives.
+        match (layout.place(partition, wanted, writable), layout.place_among_all(partition, wanted, writable)) {
+            (Some((profile, drives)), Some((best_profile, best_drives))) => {
+                prop_assert_eq!(profile, best_profile);
+                prop_assert!(drives.iter().copied().all(writable));
+                // Where the spread is not optimal, fewer drives can give a better result than all drives do.
+                let is_optimal = layout.is_nested && profile.m <= 4;
+                let is_as_usual = layout
+                    .usual_placement(partition, wanted)
+                    .is_some_and(|(usual_profile, usual)| layout.is_as_safe((profile, &drives), (usual_profile, &usual)));
+                prop_assert!(layout.is_as_safe((profile, &drives), (profile, &best_drives)) || (!is_optimal && is_as_usual));
+            }
+            (placed, best) => prop_assert_eq!(placed, best),
+        }
+    }
+}
