@@ -169,6 +169,8 @@ pub const EXTENT_SEGMENT_BYTES: u64 = if cfg!(sim) { 8 << 20 } else { 1 << 30 };
 pub const EXTENT_GROWTH_BYTES: u64 = EXTENT_BYTES;
 /// Size of one write when a segment is zero-filled ahead of use, bytes.
 pub const ZERO_FILL_BYTES: usize = 1 << 20;
+/// New log segments are not zero-filled while group commits have at least this average size, bytes.
+pub const LARGE_BATCH_BYTES: u64 = if cfg!(sim) { 16 << 10 } else { 64 << 10 };
 /// Freed log segments kept for reuse; any more are removed.
 pub const FREE_LOG_SEGMENTS: usize = 4;
 /// Freed extent space kept allocated on disk for reuse, bytes; any more is punched out.

@@ -407,6 +407,7 @@ async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) 
 /// Seals the active segment and opens the next.
 async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) -> Result<()> {
     if let Some(full) = active.take() {
+        shared.pool.note_batches(full.batch, full.tail);
         shared
             .state
             .borrow_mut()

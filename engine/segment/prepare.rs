@@ -1,5 +1,5 @@
 //! Preallocates and recycles log segment files. A data sync of never-written blocks costs fifty times as much as one of
-//! overwritten blocks, so each segment is either zero-filled in advance or a reused file.
+//! overwritten blocks, so a segment for small batches is either zero-filled in advance or a reused file.
 //!
 //! The order of the steps makes a crash harmless: a file is named `new-` until it is filled and synced, and `free-`
 //! while it awaits reuse. Its header is written and synced before the rename that makes it a `log-`.
@@ -13,8 +13,8 @@ use super::names::{Role, file_name};
 use crate::buf::Buf;
 use crate::error::{Error, Result};
 use crate::format::{PAGE_BYTES, SegmentHeader};
-use crate::io::{self, File, Semaphore};
-use crate::limits::ZERO_FILL_BYTES;
+use crate::io::{self, Fallback, File, Semaphore};
+use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
 /// An empty log segment with its header.
 pub(super) struct PreparedSegment {
@@ -33,6 +33,8 @@ pub(super) struct Pool {
     busy: Semaphore,
     /// There was no space for the next segment.
     starved: Cell<bool>,
+    /// Whether the last full segment was written in large batches.
+    has_large_batches: Cell<bool>,
 }
 
 impl Default for Pool {
@@ -42,11 +44,18 @@ impl Default for Pool {
             free: RefCell::default(),
             busy: Semaphore::new(1),
             starved: Cell::new(false),
+            has_large_batches: Cell::new(false),
         }
     }
 }
 
 impl Pool {
+    /// Notes how many batches have filled a segment with `bytes`, which decides whether new files are zero-filled.
+    pub(super) fn note_batches(&self, batches: u32, bytes: u64) {
+        self.has_large_batches
+            .set(bytes >= u64::from(batches) * LARGE_BATCH_BYTES);
+    }
+
     pub(super) fn add(&self, id: u32) {
         self.free.borrow_mut().push(id);
     }
@@ -146,7 +155,7 @@ impl SharedStore {
             return Err(Error::Full);
         };
         let file_id = self.take_id();
-        let filled = self.zero_fill(file_id).await;
+        let filled = self.create_file(file_id).await;
         growth.settle().await;
         match filled {
             Ok(file) => self
@@ -167,11 +176,19 @@ impl SharedStore {
         }
     }
 
-    async fn zero_fill(&self, file_id: u32) -> std::io::Result<File> {
+    /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file
+    /// system's journal, but writes every byte twice. That pays only if batches are small.
+    async fn create_file(&self, file_id: u32) -> std::io::Result<File> {
         let file = self
             .track(File::create(&self.dir.join(file_name(Role::New, file_id))))
             .await?;
         let length = self.config.sizes.log_segment_bytes;
+        if self.pool.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
+            crate::reach!("log-segment-only-allocated");
+            self.track(file.allocate(0, length)).await?;
+            file.sync_data().await?;
+            return Ok(file);
+        }
         let mut offset = 0;
         while offset < length {
             let piece = (length - offset).min(ZERO_FILL_BYTES as u64);
