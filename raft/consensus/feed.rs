@@ -6,10 +6,9 @@
 use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::time::Duration;
 
 use engine::FixedState;
-use engine::io::sleep;
+use tokio::sync::Notify;
 
 use crate::consensus::freshness::digest::Digests;
 use crate::limits::CORES_PER_RECLAIMER;
@@ -18,11 +17,6 @@ use crate::state::cluster::census::SharedCensus;
 use crate::state::command::Outcome;
 use crate::state::record::SettingsRecord;
 use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};
-
-/// The initial interval for polling the cores' progress. An update takes about 50 µs.
-const FIRST_POLL_INTERVAL: Duration = Duration::from_micros(50);
-/// The maximum interval. A core that is still opening its segments may take minutes to catch up.
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A message from apply to one core, in log order.
 #[derive(Debug)]
@@ -68,7 +62,7 @@ impl Applied {
 pub struct Progress {
     cores: Vec<CoreProgress>,
     /// The last applied index. Set after the updates were sent to the cores.
-    applied: AtomicU64,
+    applied: Watermark,
     /// The last announced index with a change that every core caches, such as a changed bucket.
     broadcast: AtomicU64,
     /// How often a caller was told that the outcome of its command is unknown.
@@ -86,7 +80,35 @@ struct CoreProgress {
     /// The last index with an update for this core. Set before the update is visible in the store.
     announced: AtomicU64,
     /// The last index whose update the core has processed.
-    seen: AtomicU64,
+    seen: Watermark,
+}
+
+/// A log index that tasks of any core can wait for.
+#[derive(Debug, Default)]
+struct Watermark {
+    index: AtomicU64,
+    changed: Notify,
+}
+
+impl Watermark {
+    fn get(&self) -> u64 {
+        self.index.load(Ordering::Acquire)
+    }
+
+    fn set(&self, index: u64) {
+        self.index.store(index, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+
+    async fn wait_for(&self, index: u64) {
+        loop {
+            let changed = self.changed.notified();
+            if self.get() >= index {
+                return;
+            }
+            changed.await;
+        }
+    }
 }
 
 impl Progress {
@@ -95,7 +117,7 @@ impl Progress {
         let cores = (0..cores).map(|_| CoreProgress::default()).collect();
         Progress {
             cores,
-            applied: AtomicU64::new(0),
+            applied: Watermark::default(),
             broadcast: AtomicU64::new(0),
             unknown_outcomes: AtomicU64::new(0),
             generation: AtomicU32::new(0),
@@ -126,21 +148,17 @@ impl Progress {
 
     /// Records that all entries up to `index` are applied, and that their updates were sent to the cores.
     pub fn set_applied(&self, index: u64) {
-        self.applied.store(index, Ordering::Release);
+        self.applied.set(index);
     }
 
     /// Returns the last applied index.
     pub fn applied(&self) -> u64 {
-        self.applied.load(Ordering::Acquire)
+        self.applied.get()
     }
 
     /// Waits until the store holds all entries up to `index`.
     pub async fn wait_for(&self, index: u64) {
-        let mut interval = FIRST_POLL_INTERVAL;
-        while self.applied() < index {
-            sleep(interval).await;
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
-        }
+        self.applied.wait_for(index).await;
     }
 
     /// Records that a core will get an update up to `index`. Call it before the store is written.
@@ -171,17 +189,14 @@ impl Progress {
 
     /// Records that a core has processed its updates up to `index`.
     pub fn set_seen(&self, core: usize, index: u64) {
-        self.cores[core].seen.store(index, Ordering::Release);
+        self.cores[core].seen.set(index);
     }
 
     /// Waits until every core has processed all updates announced so far. The result of an earlier store read may be
     /// used afterwards.
     pub async fn wait(&self) {
-        let announced = self.announced();
-        let mut interval = FIRST_POLL_INTERVAL;
-        while !self.reached(&announced) {
-            sleep(interval).await;
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        for (core, index) in self.cores.iter().zip(self.announced()) {
+            core.seen.wait_for(index).await;
         }
     }
 
@@ -198,7 +213,7 @@ impl Progress {
         self.cores
             .iter()
             .zip(announced)
-            .all(|(core, index)| core.seen.load(Ordering::Acquire) >= *index)
+            .all(|(core, index)| core.seen.get() >= *index)
     }
 }
 
