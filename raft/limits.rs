@@ -45,6 +45,8 @@ pub const ABANDON_WAIT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from
 /// different rates.
 pub const OUTCOME_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 2500 } else { 30_000 });
 const _: () = assert!(COMMAND_TIMEOUT.as_millis() < OUTCOME_TIMEOUT.as_millis());
+/// Maximum number of unanswered requests for a read index of one core.
+pub const READ_INDEXES_IN_FLIGHT: u32 = if cfg!(sim) { 2 } else { 12 };
 /// Maximum number of reads in each queue of the reader pool; further reads wait for space.
 pub const READ_QUEUE: usize = if cfg!(sim) { 4 } else { 1024 };
 /// Maximum number of blobs in one `Reclaimed` command.

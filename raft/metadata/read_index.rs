@@ -8,20 +8,30 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use engine::io::{OneshotSender, oneshot, sleep, spawn, timeout};
+use engine::io::{Event, OneshotSender, now, oneshot, sleep, spawn, timeout};
 
 use super::{CoreReply, CoreRequest, FEED_TIMEOUT, Metadata};
 use crate::consensus::group::RaftHandle;
 use crate::consensus::node::Node;
-use crate::limits::ABANDON_WAIT;
+use crate::limits::{ABANDON_WAIT, READ_INDEXES_IN_FLIGHT};
 use crate::{Error, Result};
+
+/// A request follows an unanswered one no sooner than this, so that reads on a fast network still share their requests.
+const REQUEST_SPACING_MIN: Duration = Duration::from_micros(500);
 
 /// One core's reads that are waiting for a read index.
 #[derive(Default)]
 pub(super) struct ReadIndexQueue {
     reads: RefCell<Vec<OneshotSender<Result<u64>>>>,
-    in_flight: Cell<bool>,
+    /// Whether a task is sending requests for these reads.
+    is_sending: Cell<bool>,
+    /// The number of unanswered requests.
+    in_flight: Cell<u32>,
+    answered: Event,
+    /// How long the last request took.
+    round_trip: Cell<Duration>,
     /// The number of unknown outcomes that a completed barrier has covered.
     settled: Cell<u64>,
     /// The connection to the leader. Set only on the Raft core, once the group has started.
@@ -84,39 +94,56 @@ impl Metadata {
         self.give_up();
     }
 
-    /// Returns the log index that must be applied before a read that begins now may proceed.
-    pub(super) async fn read_index(&self) -> Result<u64> {
+    /// Asks for the log index that must be applied before a read that begins now may proceed. The request is under way
+    /// before the result is polled.
+    pub(super) fn read_index(&self) -> impl Future<Output = Result<u64>> + use<> {
         let (sender, index) = oneshot();
         self.0.read_index_queue.reads.borrow_mut().push(sender);
-        if !self.0.read_index_queue.in_flight.replace(true) {
-            spawn(self.clone().fetch_read_indexes());
+        if !self.0.read_index_queue.is_sending.replace(true) {
+            spawn(self.clone().send_requests());
         }
-        index
-            .await
-            .unwrap_or(Err(Error::Unavailable(crate::error::STOPPING)))
+        async {
+            index
+                .await
+                .unwrap_or(Err(Error::Unavailable(crate::error::STOPPING)))
+        }
     }
 
-    /// Requests read indexes until no reads are waiting. Reads that arrive while a request is in flight must wait for
-    /// the next request.
-    async fn fetch_read_indexes(self) {
+    /// Requests read indexes until no reads are waiting. A read cannot use a request that was sent before it began. So the
+    /// next request follows when the previous one is answered, or after a fraction of a round trip.
+    async fn send_requests(self) {
         let queue = &self.0.read_index_queue;
-        loop {
-            let reads = queue.reads.take();
-            if reads.is_empty() {
-                queue.in_flight.set(false);
-                return;
+        while !queue.reads.borrow().is_empty() {
+            while queue.in_flight.get() == READ_INDEXES_IN_FLIGHT {
+                queue.answered.wait().await;
             }
-            let index = match queue.raft.get() {
-                Some(raft) => raft.read_index().await,
-                None => match self.call(0, CoreRequest::ReadIndex).await {
-                    Ok(Some(CoreReply::Index(index))) => index,
-                    Err(error) => Err(error),
-                    Ok(_) => Err(Error::Unavailable(crate::error::STOPPING)),
-                },
-            };
-            for read in reads {
-                read.send(index.clone());
-            }
+            engine::reach!("read-index-requests-overlap", queue.in_flight.get() > 0);
+            queue.in_flight.update(|count| count + 1);
+            let request = spawn(self.clone().answer_reads(queue.reads.take()));
+            let spacing = queue.round_trip.get() / READ_INDEXES_IN_FLIGHT;
+            // After a timeout the request goes on by itself.
+            let _ = timeout(spacing.max(REQUEST_SPACING_MIN), request).await;
+        }
+        queue.is_sending.set(false);
+    }
+
+    /// Makes one request for a read index, and gives the result to all `reads`.
+    async fn answer_reads(self, reads: Vec<OneshotSender<Result<u64>>>) {
+        let queue = &self.0.read_index_queue;
+        let began = now();
+        let index = match queue.raft.get() {
+            Some(raft) => raft.read_index().await,
+            None => match self.call(0, CoreRequest::ReadIndex).await {
+                Ok(Some(CoreReply::Index(index))) => index,
+                Err(error) => Err(error),
+                Ok(_) => Err(Error::Unavailable(crate::error::STOPPING)),
+            },
+        };
+        queue.round_trip.set(began.elapsed());
+        queue.in_flight.update(|count| count - 1);
+        queue.answered.notify();
+        for read in reads {
+            read.send(index.clone());
         }
     }
 }
