@@ -46,15 +46,18 @@ impl Metadata {
         debug_assert!(was_unset, "the read index source is already set");
     }
 
+    /// Whether no other node can commit, so that the read barrier needs no message.
+    pub fn is_alone(&self) -> bool {
+        self.0.alone.load(Ordering::Acquire)
+    }
+
     /// Waits until this node has applied every write that any node acknowledged before this call.
     ///
     /// # Errors
     /// [`Error::Unavailable`] if no leader responds in time, or this node is far behind.
     pub async fn read_barrier(&self) -> Result<()> {
         let unknown_outcomes = self.0.progress.unknown_outcomes();
-        if self.0.alone.load(Ordering::Acquire)
-            && unknown_outcomes == self.0.read_index_queue.settled.get()
-        {
+        if self.is_alone() && unknown_outcomes == self.0.read_index_queue.settled.get() {
             // Another core may already have answered from a changed bucket that this core has yet to learn of.
             if self.0.seen_index.get() < self.0.progress.broadcast() {
                 engine::reach!("read-waits-for-a-changed-bucket");

@@ -22,6 +22,7 @@ use crate::iam::policy::{Holder, Policy, key_of_arn};
 use crate::iam::principal::key_arn;
 use crate::pipeline::{Exchange, xml_body};
 use crate::request::checksum::DeclaredDigests;
+use crate::service::access::Barrier;
 use crate::xml::write::Xml;
 
 /// The maximum size of a request's body, in bytes.
@@ -114,7 +115,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let verified = ex
         .service
-        .authenticate(ex.access.client, |verifier| {
+        .authenticate(ex.access.client, Barrier::First, |verifier| {
             verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000)
         })
         .await?;

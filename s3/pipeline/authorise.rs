@@ -13,6 +13,7 @@ use raft::state::command::Selector;
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
 
+use super::confirm::KnownVersions;
 use super::context::{Details, RequestContext};
 use super::copy_source::AuthorisedSource;
 use super::lookup::version_selector;
@@ -40,6 +41,8 @@ pub(crate) struct Access {
     pub(crate) bucket: Option<LoadedBucket>,
     /// The request has passed a read barrier, which its first read need not repeat.
     pub(crate) is_fresh: Cell<bool>,
+    /// Set while the caller is [unconfirmed](super::confirm).
+    pub(crate) unconfirmed: Option<KnownVersions>,
     /// The permission for the operation depends on the object's tags or ACL.
     pub(crate) depends_on_object: bool,
     /// The object that a copy reads.
@@ -71,6 +74,7 @@ impl Access {
             client,
             bucket: None,
             is_fresh: Cell::new(false),
+            unconfirmed: None,
             depends_on_object: false,
             source: None,
             upload: None,
@@ -90,6 +94,15 @@ impl Access {
         self.signature = verified.signature;
         // Authentication passes a read barrier for every caller except the root credential.
         self.is_fresh.set(!self.principal.is_root());
+    }
+
+    /// Like [`Access::adopt`], if the read barrier was deferred.
+    pub(crate) fn adopt_unconfirmed(&mut self, verified: &Verified, known: KnownVersions) {
+        self.principal = verified.principal.clone();
+        self.signature = verified.signature;
+        if !self.principal.is_root() {
+            self.unconfirmed = Some(known);
+        }
     }
 }
 
@@ -275,9 +288,9 @@ impl Exchange<'_, '_> {
         then(check.for_action(action))
     }
 
-    /// Authorises the request's operation. The root credential skips the read barrier, so its
-    /// request may see a stale policy. Before denying such a request, this passes the barrier and
-    /// decides again.
+    /// Authorises the request's operation. The root credential and an unconfirmed caller have
+    /// skipped the read barrier, so they may see a stale policy. Before denying such a request,
+    /// this passes the barrier and decides again.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
         self.access.is_checked_in_apply =
@@ -296,6 +309,7 @@ impl Exchange<'_, '_> {
             }
             self.service.metadata.read_barrier().await?;
             self.access.is_fresh.set(true);
+            self.confirm_identity()?;
         }
     }
 

@@ -56,6 +56,8 @@ impl Exchange<'_, '_> {
                 self.access.audit.get_mut().version = audit::id_of(version);
             }
             let Outcome::Stale(returned) = outcome else {
+                // Apply has found the records that allowed the write unchanged.
+                self.access.unconfirmed = None;
                 return outcome::to_result(outcome);
             };
             // Apply has handed the command back. Keep the blob for the next attempt.
@@ -164,7 +166,7 @@ impl Exchange<'_, '_> {
 
     /// Authorises the request's operation again, against this node's current state.
     pub(crate) async fn renew_authorisation(&mut self) -> S3Result<()> {
-        let needs_barrier = self.needs_barrier();
+        let needs_barrier = self.needs_barrier() || self.is_unconfirmed();
         if needs_barrier {
             self.service.metadata.read_barrier().await?;
         }
@@ -193,6 +195,9 @@ impl Exchange<'_, '_> {
     async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
         let now_ms = io::unix_ms();
         self.access.is_fresh.set(is_fresh);
+        if is_fresh {
+            self.confirm_identity()?;
+        }
         self.access.reauthorised_ms = Some(now_ms);
         if let Some(old_identity) = self.access.principal.identity() {
             let token = old_identity

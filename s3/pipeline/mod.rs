@@ -4,6 +4,7 @@
 
 pub(crate) mod authorise;
 pub(crate) mod commit;
+pub(crate) mod confirm;
 pub(crate) mod context;
 pub(crate) mod copy_source;
 mod exchange;

@@ -26,7 +26,9 @@ use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
 use crate::name::{BucketName, ObjectKey};
 use crate::operation::{Class, Operation};
+use crate::pipeline::confirm::{KnownVersions, barrier_for};
 use crate::pipeline::{self, Access, Exchange, HeadValues};
+use crate::service::access::Barrier;
 use crate::service::admission::account;
 use crate::service::deadline::Deadline;
 use crate::service::scheduler::Turns;
@@ -362,10 +364,9 @@ async fn handle(
         .is_none_or(|operation| operation.row().action.is_some());
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
-        None if is_checked_here => service
-            .verify(head, record.peer, now_ms / 1000)
-            .await
-            .inspect(|verified| access.adopt(verified)),
+        None if is_checked_here => {
+            authenticate(service, head, record.operation, access, now_ms).await
+        }
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
     };
     access.stopwatch.lap(Stage::Auth);
@@ -415,6 +416,9 @@ async fn handle(
         turns,
     };
     let mut result = run_handler(&mut exchange).await;
+    if exchange.must_confirm_before(&result) {
+        result = Box::pin(exchange.confirm()).await.and(result);
+    }
     record.bucket = exchange.route.bucket.map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
     if result.is_ok()
@@ -428,10 +432,33 @@ async fn handle(
     result
 }
 
+/// Verifies a request's signature, and records its caller in `access`.
+async fn authenticate(
+    service: &Service,
+    head: &RequestHead,
+    operation: Option<Operation>,
+    access: &mut Access,
+    now_ms: u64,
+) -> S3Result<Verified> {
+    let barrier = barrier_for(service, operation, head);
+    let verified = service
+        .verify(head, access.client, now_ms / 1000, barrier)
+        .await?;
+    match barrier {
+        Barrier::First => access.adopt(&verified),
+        Barrier::Deferred => access.adopt_unconfirmed(&verified, KnownVersions::of(service)),
+    }
+    Ok(verified)
+}
+
 /// Authorises a request, waits until it is admitted, and runs its handler.
 async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
-    let checked = pipeline::check_head(ex, operation).await;
+    let mut checked = pipeline::check_head(ex, operation).await;
+    if checked.is_err() && ex.must_confirm_before(&checked) {
+        Box::pin(ex.confirm()).await?;
+        checked = Box::pin(pipeline::check_head(ex, operation)).await;
+    }
     ex.access.stopwatch.lap(Stage::Auth);
     checked?;
     // Such a handler admits the request itself, once it knows the caller.

@@ -41,10 +41,28 @@ pub async fn authenticate(
     verifier: &RefCell<Verifier>,
     verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
 ) -> S3Result<Verified> {
+    authenticate_with(metadata, verifier, Barrier::First, verify).await
+}
+
+/// When a request with a valid signature passes the read barrier.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Barrier {
+    /// During its authentication.
+    First,
+    /// Before its reply, unless apply checks its rights; see [`crate::pipeline::confirm`].
+    Deferred,
+}
+
+async fn authenticate_with(
+    metadata: &Metadata,
+    verifier: &RefCell<Verifier>,
+    barrier: Barrier,
+    verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
+) -> S3Result<Verified> {
     let version = metadata.keys().version();
     let verified = verify(&mut verifier.borrow_mut());
     let depends_on_keys = match &verified {
-        Ok(verified) => !verified.principal.is_root(),
+        Ok(verified) => barrier == Barrier::First && !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
     };
     if depends_on_keys {
@@ -64,11 +82,12 @@ impl Service {
     pub(crate) async fn authenticate(
         &self,
         client: Option<SocketAddr>,
+        barrier: Barrier,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
         let began = engine::io::now();
         let is_guess = Cell::new(false);
-        let verified = authenticate(&self.metadata, &self.verifier, |verifier| {
+        let verified = authenticate_with(&self.metadata, &self.verifier, barrier, |verifier| {
             // Clear what an earlier use of the verifier has recorded.
             verifier.identities.take_guessable();
             let verified = verify(verifier);

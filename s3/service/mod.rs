@@ -294,10 +294,19 @@ impl Service {
         head: &RequestHead,
         client: Option<SocketAddr>,
         now_s: u64,
+        barrier: access::Barrier,
     ) -> S3Result<Verified> {
         let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
-        self.authenticate(client, |verifier| verifier.verify(head, host_bucket, now_s))
-            .await
+        self.authenticate(client, barrier, |verifier| {
+            verifier.verify(head, host_bucket, now_s)
+        })
+        .await
+    }
+
+    /// Verifies a request that was verified before, against the keys that this core knows now.
+    pub(crate) fn verify_again(&self, head: &RequestHead, now_s: u64) -> S3Result<Verified> {
+        let host_bucket = bucket_of_host(head.host(), &self.settings.domains);
+        self.verifier.borrow_mut().verify(head, host_bucket, now_s)
     }
 
     pub(crate) fn region(&self) -> String {

@@ -27,6 +27,7 @@ use crate::pipeline::receive::{self, Received};
 use crate::pipeline::{Exchange, HeadValues, check_head};
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::tags;
+use crate::service::access::Barrier;
 use crate::service::audit;
 use crate::xml;
 use crate::xml::write::Xml;
@@ -139,7 +140,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.access.audit.get_mut().form_access_key = claimed_access_key.map(str::to_owned);
     let verified = ex
         .service
-        .authenticate(ex.access.client, |verifier| {
+        .authenticate(ex.access.client, Barrier::First, |verifier| {
             verifier.verify_form(&form.fields, ex.now_ms / 1000)
         })
         .await?;

@@ -16,7 +16,16 @@ const EARLY_QUOTA_BYTES: u64 = 16 << 20;
 
 /// Handles PutObject.
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let (new_object, customer_key) = describe(ex).await?;
+    let mut described = describe(ex).await;
+    if described.is_err() && ex.must_confirm_before(&described) {
+        // The caller may have a right that this node has yet to learn of.
+        Box::pin(ex.confirm()).await?;
+        described = Box::pin(describe(ex)).await;
+        if described.is_ok() {
+            ex.access.denial.take();
+        }
+    }
+    let (new_object, customer_key) = described?;
     if let Some(size) = ex.body.declared_length()
         && size >= EARLY_QUOTA_BYTES
     {
