@@ -200,6 +200,24 @@ impl Progress {
         }
     }
 
+    /// Like [`Progress::wait`], for one core.
+    pub async fn wait_for_core(&self, core: usize) {
+        let CoreProgress { announced, seen } = &self.cores[core];
+        seen.wait_for(announced.load(Ordering::Acquire)).await;
+    }
+
+    /// Returns an index up to which both the store and this core's caches include all changes.
+    pub fn visible_to(&self, core: usize) -> u64 {
+        let applied = self.applied();
+        let announced = self.cores[core].announced.load(Ordering::Acquire);
+        let seen = self.cores[core].seen.get();
+        if seen >= announced {
+            applied
+        } else {
+            seen.min(applied)
+        }
+    }
+
     /// Returns the index that each core must reach before the result of a completed store read may be used.
     pub fn announced(&self) -> smallvec::SmallVec<[u64; 16]> {
         self.cores
@@ -209,6 +227,7 @@ impl Progress {
     }
 
     /// Whether every core has reached these indexes.
+    #[cfg(sim)]
     pub fn reached(&self, announced: &[u64]) -> bool {
         self.cores
             .iter()

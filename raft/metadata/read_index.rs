@@ -7,15 +7,20 @@
 //! waits for the changes that every core caches, because the cores learn of them one after another.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::io::{Event, OneshotSender, now, oneshot, sleep, spawn, timeout};
+use futures_lite::future::{or, pending};
 
-use super::{CoreReply, CoreRequest, FEED_TIMEOUT, Metadata};
+use super::{CoreReply, CoreRequest, FEED_TIMEOUT, Metadata, Resolved};
 use crate::consensus::group::RaftHandle;
 use crate::consensus::node::Node;
 use crate::limits::{ABANDON_WAIT, READ_INDEXES_IN_FLIGHT};
+use crate::state::command::Selector;
+use crate::state::record::VersionRecord;
 use crate::{Error, Result};
 
 /// A request follows an unanswered one no sooner than this, so that reads on a fast network still share their requests.
@@ -71,15 +76,64 @@ impl Metadata {
             self.0.progress.wait_for(index).await;
             self.0.progress.wait().await;
         };
-        timeout(FEED_TIMEOUT, caught_up).await.map_err(|_| {
-            engine::reach!("read-gives-up-on-the-log");
-            Error::Unavailable("this node lags behind the Raft log")
-        })?;
+        within_feed_timeout(caught_up).await?;
         self.0
             .read_index_queue
             .settled
             .update(|settled| settled.max(unknown_outcomes));
         Ok(())
+    }
+
+    /// Like [`Metadata::resolve`], but runs `fetch` on the version that this node knows while the leader is asked. Returns
+    /// the confirmed version, and the output of `fetch` if it got that same version. Otherwise `fetch` is dropped.
+    ///
+    /// Afterwards this core's keys and buckets are as current as after [`Metadata::read_barrier`].
+    ///
+    /// # Errors
+    /// As for [`Metadata::read_barrier`] and [`Metadata::resolve`].
+    pub async fn resolve_while_fetching<T>(
+        &self,
+        bucket: &str,
+        key: &str,
+        selector: Selector,
+        fetch: impl AsyncFnOnce(Resolved) -> T,
+    ) -> Result<(Option<Arc<VersionRecord>>, Option<T>)> {
+        let index = self.read_index();
+        let progress = &self.0.progress;
+        let home = self.home_of(bucket, key);
+        let visible = progress
+            .visible_to(home)
+            .min(progress.visible_to(self.0.core));
+        let resolved = self.resolve_located(bucket, key, selector.clone()).await?;
+        let presumed = resolved.version.clone();
+        let confirm = async {
+            let index = index.await?;
+            if index <= visible {
+                return Ok(presumed.clone());
+            }
+            let caught_up = async {
+                progress.wait_for(index).await;
+                progress.wait_for_core(home).await;
+                progress.wait_for_core(self.0.core).await;
+            };
+            within_feed_timeout(caught_up).await?;
+            self.resolve_local(bucket, key, selector).await
+        };
+        let mut fetching = pin!(fetch(resolved));
+        let mut fetched = None;
+        let fetch_meanwhile = async {
+            fetched = Some(fetching.as_mut().await);
+            pending().await
+        };
+        let confirmed = or(confirm, fetch_meanwhile).await?;
+        if confirmed != presumed {
+            engine::reach!("early-read-discarded");
+            return Ok((confirmed, None));
+        }
+        match fetched {
+            Some(output) => Ok((confirmed, Some(output))),
+            None => Ok((confirmed, Some(fetching.await))),
+        }
     }
 
     /// Returns the error for a command whose outcome is still unknown after its deadline, and makes later reads wait for it.
@@ -149,4 +203,12 @@ impl Metadata {
             read.send(index.clone());
         }
     }
+}
+
+/// Waits until this node has `caught_up` with a read index.
+async fn within_feed_timeout(caught_up: impl Future<Output = ()>) -> Result<()> {
+    timeout(FEED_TIMEOUT, caught_up).await.map_err(|_| {
+        engine::reach!("read-gives-up-on-the-log");
+        Error::Unavailable("this node lags behind the Raft log")
+    })
 }

@@ -48,16 +48,29 @@ pub(crate) async fn find(
     let selector = version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
-    let Resolved {
-        version: resolved_version,
-        located,
-    } = match lookup {
+    let resolved = match lookup {
         Lookup::RecordAndLocation => metadata.resolve_located(bucket, key, selector).await?,
         Lookup::Record => Resolved {
             version: metadata.resolve_local(bucket, key, selector).await?,
             located: None,
         },
     };
+    accept(ex, version, resolved).await
+}
+
+/// Authorises the request for the version that was resolved after a read barrier. Fails if that is no object.
+pub(crate) async fn accept(
+    ex: &Exchange<'_, '_>,
+    version: &Option<Selector>,
+    resolved: Resolved,
+) -> S3Result<FoundObject> {
+    let bucket = ex.bucket()?;
+    let key = ex.key()?;
+    let metadata = &ex.service.metadata;
+    let Resolved {
+        version: resolved_version,
+        located,
+    } = resolved;
     if resolved_version.is_none() && metadata.local_bucket(bucket).await?.is_none() {
         return Err(no_such_bucket(bucket));
     }

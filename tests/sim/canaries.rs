@@ -71,6 +71,8 @@ const OF_CLUSTERS: &[&str] = &[
     "expiry-by-one-clock",
     "quota-ignores-bytes",
     "counted-changes-counted-again",
+    "unconfirmed-caller-reads",
+    "early-read-of-a-replaced-version-served",
 ];
 
 /// Whether only seeds with several nodes can find a planted bug.

@@ -12,6 +12,7 @@ pub const SEEDS_MIN: u64 = 2000;
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
+    "early-read-discarded",
     "unconfirmed-caller-checked-again",
     "read-index-requests-overlap",
     "log-segment-only-allocated",

@@ -3,8 +3,9 @@
 use std::rc::Rc;
 
 use engine::ids::DataId;
-use engine::limits::HOT_BLOB_BYTES;
+use engine::limits::{HOT_BLOB_BYTES, SMALL_BLOB_BYTES};
 use engine::shard::ByteStore;
+use raft::metadata::Resolved;
 use raft::state::command::Selector;
 use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
 
@@ -15,7 +16,7 @@ use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::iam::action::Action;
-use crate::pipeline::lookup::{FoundObject, Lookup, find, version_selector};
+use crate::pipeline::lookup::{FoundObject, Lookup, accept, find, version_selector};
 use crate::pipeline::{Exchange, expiry, headers};
 use crate::request::condition::{Conditions, if_range_holds};
 use crate::request::encryption::{self, CustomerKey};
@@ -28,33 +29,88 @@ use crate::request::{checksum, object_lock};
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
     let mut reclaimed = Reclaimed::default();
+    let needs_round_trip = !ex.access.is_fresh.get() && !ex.service.metadata.is_alone();
+    if needs_round_trip
+        && let Some(reply) = Box::pin(read_during_barrier(ex, &read, &mut reclaimed)).await?
+    {
+        return Ok(reply);
+    }
     // The version may be reclaimed between the lookup and the read. The key is then resolved again.
     loop {
         let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
         let selection = read.select(&object)?;
-        let mut reply = read.reply_head(ex, &object, &selection);
-        if selection.length == 0 {
-            return Ok(reply);
-        }
-        let range = selection.offset..selection.offset + selection.length;
-        if let Some(payload) = cached_payload(&ex.service.shard_store, &object.version) {
-            reply.body = ReplyBody::Memory(payload, selection.offset as usize..range.end as usize);
-            return Ok(reply);
-        }
-        let opened = ObjectStream::open(
-            BlobAccess::new(ex.service, read.customer_key.as_ref()),
-            ex.holder,
-            &mut reclaimed,
-            object.version,
-            object.located,
-            range,
-        );
-        if let Some(mut stream) = opened.await? {
-            stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
-            reply.body = ReplyBody::Object(selection.length, Box::new(stream));
-            return Ok(reply);
+        let head = read.reply_head(ex, &object, &selection);
+        if let Some(body) = open_body(ex, &read, object, &selection, &mut reclaimed).await? {
+            return Ok(Reply { body, ..head });
         }
     }
+}
+
+/// Passes the read barrier, and meanwhile reads the version that this node knows, if few bytes are asked for. They are used
+/// only if the barrier confirms that version and the caller. Returns `None` if the version was reclaimed.
+async fn read_during_barrier(
+    ex: &mut Exchange<'_, '_>,
+    read: &ReadRequest<'_>,
+    reclaimed: &mut Reclaimed,
+) -> S3Result<Option<Reply>> {
+    let read_early = async |resolved: Resolved| {
+        let presumed = FoundObject {
+            version: resolved.version?,
+            version_id: None,
+            located: resolved.located,
+        };
+        let selection = read.select(&presumed).ok()?;
+        if selection.length > SMALL_BLOB_BYTES as u64 {
+            return None;
+        }
+        Some(open_body(ex, read, presumed, &selection, reclaimed).await)
+    };
+    let selector = read.version.clone().unwrap_or(Selector::Current(true));
+    let metadata = &ex.service.metadata;
+    let (version, early_body) = metadata
+        .resolve_while_fetching(ex.bucket()?, ex.key()?, selector, read_early)
+        .await?;
+    ex.confirm_after_barrier().await?;
+    let located = None;
+    let object = accept(ex, &read.version, Resolved { version, located }).await?;
+    let selection = read.select(&object)?;
+    let head = read.reply_head(ex, &object, &selection);
+    let body = match early_body.flatten() {
+        Some(opened) => opened?,
+        None => open_body(ex, read, object, &selection, reclaimed).await?,
+    };
+    Ok(body.map(|body| Reply { body, ..head }))
+}
+
+/// Begins to read the selected bytes of an object. Returns `None` if its version was reclaimed.
+async fn open_body(
+    ex: &Exchange<'_, '_>,
+    read: &ReadRequest<'_>,
+    object: FoundObject,
+    selection: &Selection,
+    reclaimed: &mut Reclaimed,
+) -> S3Result<Option<ReplyBody>> {
+    if selection.length == 0 {
+        return Ok(Some(ReplyBody::Empty));
+    }
+    let range = selection.offset..selection.offset + selection.length;
+    if let Some(payload) = cached_payload(&ex.service.shard_store, &object.version) {
+        let range = range.start as usize..range.end as usize;
+        return Ok(Some(ReplyBody::Memory(payload, range)));
+    }
+    let opened = ObjectStream::open(
+        BlobAccess::new(ex.service, read.customer_key.as_ref()),
+        ex.holder,
+        reclaimed,
+        object.version,
+        object.located,
+        range,
+    );
+    let Some(mut stream) = opened.await? else {
+        return Ok(None);
+    };
+    stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
+    Ok(Some(ReplyBody::Object(selection.length, Box::new(stream))))
 }
 
 /// Returns all bytes of a version if they are in the blob cache.
