@@ -80,6 +80,11 @@ pub const PEER_OPERATIONS: usize = 2048;
 /// Lower and upper bound of the limit on the reads, and on the writes, that one core has open at another.
 pub const PEER_OPERATIONS_PER_PAIR: (usize, usize) = if cfg!(sim) { (4, 4) } else { (32, 1024) };
 
+/// The shortest time for which a write that has its quorum waits for its other shards.
+pub const STRAGGLER_GRACE: Duration = Duration::from_millis(if cfg!(sim) { 10 } else { 50 });
+/// Memory of one core for shards that are still being written after their blob was committed, bytes.
+pub const STRAGGLER_BYTES: usize = if cfg!(sim) { 512 << 10 } else { 4 << 20 };
+
 /// Longest wait for admission to a queue: for a call over a link, a request to another core, or a command.
 pub const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest wait for one step of a peer: a response, or room for the next blocks.

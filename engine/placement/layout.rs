@@ -359,6 +359,19 @@ impl Layout {
         (0..LEVELS).all(|level| tolerated[level] >= other_tolerated[level])
     }
 
+    /// Whether a blob that has only the shards on `durable` survives every single failure of a zone, a host, a node or a file
+    /// system that it would survive with the shards on `all` its drives.
+    pub fn survives_single_failures(
+        &self,
+        profile: Profile,
+        durable: &[DriveId],
+        all: &[DriveId],
+    ) -> bool {
+        let tolerated = self.tolerated_by((profile, durable));
+        let tolerated_by_all = self.tolerated_by((profile, all));
+        (0..LEVELS).all(|level| tolerated[level] > 0 || tolerated_by_all[level] == 0)
+    }
+
     /// Returns the failures that a blob with this profile tolerates on these drives.
     fn tolerated_by(&self, (profile, drives): (Profile, &[DriveId])) -> Tolerated {
         let positions = drives.iter().filter_map(|id| self.position(*id));

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
+use super::stragglers::StragglerBudget;
 use super::{ByteStore, Drive, Holder, Placement, RemoteDrive, ShardAddress};
 use crate::drives::{DiskFault, DriveStatus};
 use crate::error::{Error, Result};
@@ -39,6 +40,7 @@ struct ClusterViewInner {
     local: ByteStore,
     links: Links,
     layout: RefCell<Rc<Layout>>,
+    stragglers: StragglerBudget,
     /// When the limping drives were last counted, and whether they were few.
     few_limping: Cell<Option<(Instant, bool)>>,
 }
@@ -57,6 +59,7 @@ impl ClusterView {
             local,
             links,
             layout: RefCell::default(),
+            stragglers: StragglerBudget::default(),
             few_limping: Cell::new(None),
         }))
     }
@@ -77,6 +80,11 @@ impl ClusterView {
     /// The current layout.
     pub fn layout(&self) -> Rc<Layout> {
         self.0.layout.borrow().clone()
+    }
+
+    /// This core's allowance of early commits.
+    pub(super) fn stragglers(&self) -> &StragglerBudget {
+        &self.0.stragglers
     }
 
     /// The shards of this node.

@@ -1,14 +1,18 @@
 //! Waits until enough shards of a blob are durable, and returns a [`Durable`]: the guard that a commit requires, and
 //! that deletes the blob if it is never committed.
 
+use std::future::poll_fn;
 use std::iter::repeat_n;
+use std::pin::Pin;
+use std::task::Poll;
 
 use smallvec::SmallVec;
 
-use super::{BlobRef, Drive, InFlightGuard, Placement, SmallBlob};
+use super::stragglers::grace_period;
+use super::{BlobRef, ClusterView, Drive, InFlightGuard, Placement, SmallBlob};
 use crate::error::{Error, Result};
-use crate::io::{self, JoinHandle, oneshot};
-use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss};
+use crate::io::{self, JoinHandle, Permit, oneshot};
+use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss, write_quorum};
 use crate::placement::{DriveId, DriveIds, Profile};
 
 /// The number of other drives that are tried for a copy of a small blob.
@@ -142,15 +146,19 @@ impl Drop for Durable {
 /// Deletes an unreferenced blob from all of its drives. If that fails, orphan garbage collection deletes it.
 async fn delete(placement: &Placement, blob: BlobRef) {
     for drive in placement.used_drives(blob.profile) {
-        let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else {
-            continue;
-        };
-        if error != Error::Unreachable {
-            tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
-        }
-        if let Drive::Local(drive) = drive {
-            drive.disk().note_orphans();
-        }
+        delete_from(&drive, blob).await;
+    }
+}
+
+async fn delete_from(drive: &Drive, blob: BlobRef) {
+    let Err(error) = drive.delete(blob.partition, vec![blob.data_id]).await else {
+        return;
+    };
+    if error != Error::Unreachable {
+        tracing::warn!(blob = %blob.data_id, drive = %drive.id(), %error, "cannot delete a shard of an abandoned write");
+    }
+    if let Drive::Local(drive) = drive {
+        drive.disk().note_orphans();
     }
 }
 
@@ -180,8 +188,13 @@ impl Durable {
         let copies = drives
             .zip(repeat_n(blob, profile.shards()))
             .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
-        let mut results = join_shards(copies.collect()).await;
-        note_failures(&self.placement, &results);
+        let mut results = match join_shards(&self.placement, self.blob, copies.collect()).await {
+            Joined::All(results) => results,
+            Joined::Early { missing } => {
+                self.set_missing(missing);
+                return Ok(());
+            }
+        };
         if let Some(blob) = spare {
             for _ in 0..SUBSTITUTES_MAX {
                 self.store_elsewhere(&blob, &mut results).await;
@@ -241,14 +254,17 @@ pub(crate) fn log_failed_shard(error: &Error) {
 ///
 /// # Errors
 /// The error of the first shard that failed; [`Error::Busy`] if too few are durable.
-pub(crate) async fn all_durable(
+pub(crate) async fn enough_durable(
     placement: &Placement,
-    profile: Profile,
+    blob: BlobRef,
     shards: SmallVec<[JoinHandle<Result<()>>; 1]>,
 ) -> Result<u64> {
-    let results = join_shards(shards).await;
-    note_failures(placement, &results);
-    acknowledge(profile, &placement.drive_ids(profile), results)
+    match join_shards(placement, blob, shards).await {
+        Joined::All(results) => {
+            acknowledge(blob.profile, &placement.drive_ids(blob.profile), results)
+        }
+        Joined::Early { missing } => Ok(missing),
+    }
 }
 
 fn note_failures(placement: &Placement, results: &ShardResults) {
@@ -262,13 +278,137 @@ fn note_failures(placement: &Placement, results: &ShardResults) {
 /// For each shard, whether it is durable.
 type ShardResults = SmallVec<[Result<()>; 4]>;
 
-async fn join_shards(shards: SmallVec<[JoinHandle<Result<()>>; 1]>) -> ShardResults {
-    let mut results = ShardResults::new();
-    for shard in shards {
-        let result = shard.await.unwrap_or(Err(Error::Closed));
-        results.push(result.inspect_err(log_failed_shard));
+/// The writes of a blob's shards, in order.
+struct ShardWrites {
+    tasks: SmallVec<[JoinHandle<Result<()>>; 1]>,
+    /// `None` while the shard is being written.
+    results: SmallVec<[Option<Result<()>>; 4]>,
+}
+
+/// How the wait for a blob's shards has ended.
+enum Joined {
+    /// All writes have ended.
+    All(ShardResults),
+    /// Enough shards are durable, and the others are left to repair: bit i is shard i.
+    Early { missing: u64 },
+}
+
+impl ShardWrites {
+    fn is_pending(&self) -> bool {
+        self.results.iter().any(Option::is_none)
     }
-    results
+
+    /// Waits until at least one more write has ended.
+    async fn wait_for_next(&mut self) {
+        poll_fn(|cx| {
+            let mut progress = Poll::Pending;
+            for (task, result) in self.tasks.iter_mut().zip(&mut self.results) {
+                if result.is_none()
+                    && let Poll::Ready(output) = Pin::new(task).poll(cx)
+                {
+                    *result = Some(
+                        output
+                            .unwrap_or(Err(Error::Closed))
+                            .inspect_err(log_failed_shard),
+                    );
+                    progress = Poll::Ready(());
+                }
+            }
+            progress
+        })
+        .await;
+    }
+
+    async fn wait_for_all(&mut self) {
+        while self.is_pending() {
+            self.wait_for_next().await;
+        }
+    }
+
+    /// Returns the shards that are not known to be durable: bit i is shard i.
+    fn missing(&self) -> u64 {
+        let mut missing = 0;
+        for (shard, result) in self.results.iter().enumerate() {
+            if *result != Some(Ok(())) {
+                missing |= 1 << shard;
+            }
+        }
+        missing
+    }
+
+    /// Whether the blob may be committed with the shards that are durable now. After a failure it may not, because the
+    /// caller has to handle that.
+    fn suffice(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
+        let mut durable = DriveIds::new();
+        for (drive, result) in drives.iter().zip(&self.results) {
+            match result {
+                Some(Ok(())) => durable.push(*drive),
+                Some(Err(_)) => return false,
+                None => {}
+            }
+        }
+        durable.len() >= write_quorum(profile)
+            && survives_node_loss(profile, drives, self.missing())
+            && cluster
+                .layout()
+                .survives_single_failures(profile, &durable, drives)
+    }
+
+    /// Waits for enough shards, and then for the grace period. Returns a permit if the remaining shards may be left behind.
+    async fn wait_for_quorum(&mut self, placement: &Placement, blob: BlobRef) -> Option<Permit> {
+        let cluster = placement.cluster()?;
+        cluster.stragglers().count_write();
+        let drives = placement.drive_ids(blob.profile);
+        let began = io::now();
+        while self.is_pending() && !self.suffice(cluster, blob.profile, &drives) {
+            self.wait_for_next().await;
+        }
+        let grace = grace_period(began.elapsed(), blob.size);
+        let have_all_ended = io::timeout(grace, self.wait_for_all()).await.is_ok();
+        if have_all_ended || !self.suffice(cluster, blob.profile, &drives) {
+            return None;
+        }
+        let stragglers = self.missing().count_ones() as usize;
+        cluster.stragglers().try_spend(stragglers, blob.size)
+    }
+
+    /// Deletes the shards that were left behind, once their writes have ended. No record will name them, because repair stores
+    /// its shards under new ids.
+    async fn discard_stragglers(mut self, placement: Placement, blob: BlobRef, _permit: Permit) {
+        let stragglers = self.missing();
+        self.wait_for_all().await;
+        note_failures(&placement, &self.into_results());
+        for (shard, drive) in placement.drives().iter().enumerate() {
+            if stragglers & (1 << shard) != 0 {
+                delete_from(drive, blob).await;
+            }
+        }
+    }
+
+    /// Returns the results, once all writes have ended.
+    fn into_results(self) -> ShardResults {
+        self.results.into_iter().flatten().collect()
+    }
+}
+
+/// Waits for the tasks that store a blob's shards, except for [stragglers](super::stragglers).
+async fn join_shards(
+    placement: &Placement,
+    blob: BlobRef,
+    tasks: SmallVec<[JoinHandle<Result<()>>; 1]>,
+) -> Joined {
+    let results = repeat_n(None, tasks.len()).collect();
+    let mut writes = ShardWrites { tasks, results };
+    if let Some(permit) = writes.wait_for_quorum(placement, blob).await {
+        crate::reach!("committed-without-a-straggler");
+        let missing = writes.missing();
+        io::spawn(writes.discard_stragglers(placement.clone(), blob, permit));
+        return Joined::Early { missing };
+    }
+    writes.wait_for_all().await;
+    let results = writes.into_results();
+    note_failures(placement, &results);
+    Joined::All(results)
 }
 
 /// Decides whether a write with these results succeeds. Returns the missing shards: bit i is shard

@@ -104,6 +104,11 @@ impl Placement {
         }
     }
 
+    /// The cluster that has chosen the drives; `None` if the caller has, and so needs a shard on each of them.
+    pub(super) fn cluster(&self) -> Option<&ClusterView> {
+        Some(&self.alternatives.as_ref()?.cluster)
+    }
+
     /// Whether a copy of a small blob may go to another drive if its own fails.
     pub(super) fn allows_substitutes(&self) -> bool {
         self.alternatives.is_some()

@@ -71,6 +71,7 @@ const OF_CLUSTERS: &[&str] = &[
     "expiry-by-one-clock",
     "quota-ignores-bytes",
     "counted-changes-counted-again",
+    "straggler-recorded-as-durable",
     "unconfirmed-caller-reads",
     "early-read-of-a-replaced-version-served",
 ];

@@ -12,6 +12,7 @@ pub const SEEDS_MIN: u64 = 2000;
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
+    "committed-without-a-straggler",
     "early-read-discarded",
     "unconfirmed-caller-checked-again",
     "read-index-requests-overlap",

@@ -47,7 +47,7 @@ use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
     BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob,
-    all_durable, failure_of_shard, log_failed_shard,
+    enough_durable, failure_of_shard, log_failed_shard,
 };
 
 /// Writes one blob as its bytes arrive.
@@ -695,7 +695,7 @@ impl BlobWriter {
             self.hash().await;
         }
         self.flush().await?;
-        let profile = self.profile();
+        let blob_ref = self.blob_ref();
         let mut written = SmallVec::<[Result<ShardWriter>; 1]>::new();
         let mut unhashed = None;
         for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
@@ -736,7 +736,7 @@ impl BlobWriter {
                 .into_iter()
                 .map(|shard| io::spawn(async move { shard?.finish(blob).await }))
                 .collect();
-            let durable = all_durable(&self.placement, profile, tasks).await;
+            let durable = enough_durable(&self.placement, blob_ref, tasks).await;
             // The sync is over, so the last blocks must not wait for other streams any longer.
             if let Some(flush_handle) = flush_handle {
                 flush_handle.flush();
