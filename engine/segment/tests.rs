@@ -735,5 +735,6 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
 }
 
 mod crash;
+mod open_files;
 mod orphans;
 mod syncs;
