@@ -3,9 +3,13 @@
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Arc;
 
 use engine::io::Stream;
 use httparse::Status;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, RootCertStore};
 
 use crate::sign::{Body, CHUNK_BYTES, Signer, Signing};
 
@@ -33,10 +37,31 @@ fn malformed(why: impl ToString) -> Error {
     Error::new(ErrorKind::InvalidData, why.to_string())
 }
 
+/// Returns the settings for TLS 1.3 that trust only the certificate in a PEM file.
+pub fn trusting(path: &str) -> Result<Arc<ClientConfig>> {
+    let certificate = CertificateDer::from_pem_file(path).map_err(malformed)?;
+    let mut roots = RootCertStore::empty();
+    roots.add(certificate).map_err(malformed)?;
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut config = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(Error::other)?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    config.enable_secret_extraction = true;
+    Ok(Arc::new(config))
+}
+
 impl Client {
-    pub async fn connect(address: SocketAddr) -> Result<Client> {
+    pub async fn connect(address: SocketAddr, tls: Option<&Arc<ClientConfig>>) -> Result<Client> {
+        let mut stream = Stream::connect(address).await?;
+        if let Some(config) = tls {
+            stream = stream
+                .connect_tls(config.clone(), address.ip().into())
+                .await?;
+        }
         Ok(Client {
-            stream: Stream::connect(address).await?,
+            stream,
             out: Vec::new(),
             input: vec![0; BUFFER_BYTES],
             unused: 0..0,

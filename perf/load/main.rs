@@ -16,13 +16,15 @@ use workload::Operation;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Loads an S3 server over plain HTTP and prints one line of JSON. Exits with 1 if any request failed.
+/// Loads an S3 server and prints one line of JSON. Exits with 1 if any request failed.
 #[derive(Parser)]
 enum Command {
     /// Write the keys in turn, and create the bucket first
     Put(workload::Flags),
     /// Read keys at random
     Get(workload::Flags),
+    /// Delete the keys in turn
+    Delete(workload::Flags),
     /// List up to 1,000 keys from a random key on
     List(workload::Flags),
     /// Forward TCP connections with a delay in each direction
@@ -35,6 +37,7 @@ async fn run(command: Command) -> std::io::Result<bool> {
     let report = match command {
         Command::Put(flags) => workload::run(Operation::Put, flags).await?,
         Command::Get(flags) => workload::run(Operation::Get, flags).await?,
+        Command::Delete(flags) => workload::run(Operation::Delete, flags).await?,
         Command::List(flags) => workload::run(Operation::List, flags).await?,
         Command::Relay(flags) => return relay::run(flags).await.map(|()| true),
         Command::Floor(flags) => {

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::io::{Error, Result};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{self, Instant, now};
 use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 
-use crate::client::{Client, Response};
+use crate::client::{Client, Response, trusting};
 use crate::sign::{Body, Signer, Signing};
 
 /// The time limit of one request.
@@ -24,6 +25,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub enum Operation {
     Put,
     Get,
+    Delete,
     List,
 }
 
@@ -48,7 +50,7 @@ pub struct Flags {
     /// Number of different keys [default: one for each connection]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     keys: Option<u64>,
-    /// Number of the first key that a PUT writes
+    /// Number of the first key that is written or deleted
     #[arg(long, default_value_t = 0)]
     first_key: u64,
     /// Begin no request after this time
@@ -62,6 +64,19 @@ pub struct Flags {
     rate: Option<u64>,
     #[arg(long, value_enum, default_value = "chunks")]
     signing: Signing,
+    /// Use HTTPS, and trust the certificate in this PEM file
+    #[arg(long, value_name = "FILE", value_parser = trusting)]
+    tls_cert: Option<Arc<rustls::ClientConfig>>,
+    /// Read only this many bytes of each object, from a random offset
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    range: Option<u64>,
+}
+
+impl Flags {
+    /// The length of the response to a GET, bytes.
+    fn read_bytes(&self) -> u64 {
+        self.range.unwrap_or(u64::MAX).min(self.size)
+    }
 }
 
 /// The result of a run. Only requests that succeeded count, except in `errors`.
@@ -71,6 +86,7 @@ pub struct Report {
     /// The bytes of the objects, or of the listings.
     bytes: u64,
     seconds: f64,
+    mean_ms: f64,
     p50_ms: f64,
     p99_ms: f64,
     max_ms: f64,
@@ -144,9 +160,9 @@ impl Run {
         } = &self.flags;
         let client = match client {
             Some(client) => client,
-            none => none.insert(Client::connect(*endpoint).await?),
+            none => none.insert(Client::connect(*endpoint, self.flags.tls_cert.as_ref()).await?),
         };
-        let index = if self.operation == Operation::Put {
+        let index = if matches!(self.operation, Operation::Put | Operation::Delete) {
             self.flags.first_key + number
         } else {
             scatter(self.began.as_nanos() ^ number)
@@ -155,19 +171,21 @@ impl Run {
         let (method, path, query) = match self.operation {
             Operation::Put => ("PUT", format!("/{bucket}/{key:016x}"), String::new()),
             Operation::Get => ("GET", format!("/{bucket}/{key:016x}"), String::new()),
+            Operation::Delete => ("DELETE", format!("/{bucket}/{key:016x}"), String::new()),
             Operation::List => (
                 "GET",
                 format!("/{bucket}"),
                 format!("list-type=2&start-after={key:016x}"),
             ),
         };
-        client
-            .send(
-                &signer.head(method, &path, &query, &self.body),
-                signer,
-                &self.body,
-            )
-            .await?;
+        let mut head = signer.head(method, &path, &query, &self.body);
+        let length = self.flags.read_bytes();
+        if self.operation == Operation::Get && length < self.flags.size {
+            let first = scatter(index) % (self.flags.size - length + 1);
+            let line = format!("range:bytes={first}-{}\r\n", first + length - 1);
+            head.insert_str(head.len() - "\r\n".len(), &line);
+        }
+        client.send(&head, signer, &self.body).await?;
         client.receive().await
     }
 
@@ -184,14 +202,14 @@ impl Run {
             client = client.filter(|_| result.as_ref().is_ok_and(|response| !response.closes));
             let cause = match result {
                 Ok(Response {
-                    status: 200,
+                    status: 200..300,
                     body_bytes,
                     ..
-                }) if self.operation == Operation::Get && body_bytes != self.flags.size => {
+                }) if self.operation == Operation::Get && body_bytes != self.flags.read_bytes() => {
                     "wrong size".to_owned()
                 }
                 Ok(Response {
-                    status: 200,
+                    status: 200..300,
                     body_bytes,
                     ..
                 }) => {
@@ -215,7 +233,7 @@ impl Run {
 
 /// Creates the bucket. A refusal is ignored: the bucket may exist, and otherwise every write will fail.
 async fn create_bucket(flags: &Flags, signer: &mut Signer) -> Result<()> {
-    let mut client = Client::connect(flags.endpoint).await?;
+    let mut client = Client::connect(flags.endpoint, flags.tls_cert.as_ref()).await?;
     let empty = Body::new(0, Signing::Whole);
     client
         .send(
@@ -275,6 +293,7 @@ pub async fn run(operation: Operation, flags: Flags) -> Result<Report> {
         requests: latencies.len(),
         bytes: run.bytes.get(),
         seconds: run.began.elapsed().as_secs_f64(),
+        mean_ms: latencies.mean() / 1000.0,
         p50_ms,
         p99_ms,
         max_ms,

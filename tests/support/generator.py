@@ -14,9 +14,15 @@ def program():
     return pathlib.Path(os.environ.get("HAMSTER_LOAD") or target_dir() / "debug/examples/load")
 
 
+def command_for(server, operation, port=None, **flags):
+    """Returns the command line of a workload. It needs the environment of `server.client_env()`."""
+    options = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
+    return [program(), operation, f"{server.host}:{port or server.s3_port}", *options]
+
+
 def load(server, operation, may_fail=False, port=None, **flags):
-    """Runs `put`, `get` or `list` at a server. Each keyword is a flag. Returns the report."""
-    command = [program(), operation, f"{server.host}:{port or server.s3_port}", *(f"--{name}={value}" for name, value in flags.items())]
+    """Runs `put`, `get`, `delete` or `list` at a server. Each keyword is a flag. Returns the report."""
+    command = command_for(server, operation, port, **flags)
     done = subprocess.run(command, env=server.client_env(), capture_output=True, text=True)
     assert done.returncode == 0 or may_fail and done.returncode == 1, done.stdout + done.stderr
     return json.loads(done.stdout)
