@@ -1,0 +1,90 @@
+"""Counts what nodes do during a workload: with the kernel's tracepoints, through /proc, and under callgrind."""
+
+import collections
+import json
+import pathlib
+import re
+import subprocess
+import tempfile
+
+from support.generator import command_for, load
+
+# The tracepoints that add up to each count.
+TRACEPOINTS = {
+    "system calls": ["raw_syscalls:sys_enter"],
+    "syncs": ["syscalls:sys_enter_fdatasync", "syscalls:sys_enter_fsync"],
+    "thread sleeps": ["sched:sched_switch"],
+    "file opens": ["syscalls:sys_enter_open*"],
+    "sends": ["syscalls:sys_enter_sendto", "syscalls:sys_enter_sendmsg"],
+}
+# A thread that is only preempted does not sleep.
+FILTERS = {"sched:sched_switch": "prev_state & 3"}
+ALLOCATORS = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
+
+
+def bytes_written(nodes):
+    return sum(node.disk_bytes()[1] for node in nodes)
+
+
+def kernel_counts(nodes, client, operation, **flags):
+    """Runs a workload as `client`. Returns the counts of TRACEPOINTS and the bytes written, per request, over all `nodes`."""
+    command = ["perf", "stat", "--field-separator=,", "--pid", ",".join(str(node.pid) for node in nodes)]
+    for events in TRACEPOINTS.values():
+        for event in events:
+            command += ["--event", event]
+            if event in FILTERS:
+                command += ["--filter", FILTERS[event]]
+    written_before = bytes_written(nodes)
+    with tempfile.NamedTemporaryFile("r") as output:
+        command += ["--output", output.name, "--", *command_for(client, operation, **flags)]
+        done = subprocess.run(command, env=client.client_env(), capture_output=True, text=True)
+        rows = [line.split(",") for line in output if line[0].isdigit()]
+    assert rows, f"perf has counted nothing; it needs root, and a kernel with tracepoints: {done.stderr}"
+    report = json.loads(done.stdout)
+    assert not report["errors"], f"requests have failed: {report['errors']}"
+    totals = {}
+    for name, events in TRACEPOINTS.items():
+        prefixes = tuple(event.rstrip("*") for event in events)
+        totals[name] = sum(int(count) for count, _unit, event, *_ in rows if event.startswith(prefixes))
+    totals["bytes written"] = bytes_written(nodes) - written_before
+    return {name: total / report["requests"] for name, total in totals.items()}
+
+
+def read_calls(node, thread_name):
+    """Returns the number of read system calls that a thread has made."""
+    for task in pathlib.Path(f"/proc/{node.pid}/task").iterdir():
+        if (task / "comm").read_text().strip() == thread_name:
+            return int(re.search(r"syscr: (\d+)", (task / "io").read_text())[1])
+    raise LookupError(f"the node has no thread named {thread_name}")
+
+
+class Callgrind:
+    """Restarts a node under callgrind, which counts instructions also where the CPU's counters are not available."""
+
+    def __init__(self, node):
+        self.node = node
+        self.output = node.data_dir.parent / "callgrind.out"
+        self.dumps = 0
+        command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--compress-strings=no", "--max-threads=2000",
+                   f"--callgrind-out-file={self.output}", *node.command()]
+        assert node.stop() == 0
+        node.command = lambda: command
+        node.start(timeout=600)
+
+    def control(self, command):
+        subprocess.run(["vgdb", f"--pid={self.node.pid}", command], check=True, capture_output=True, timeout=120)
+
+    def counts(self, operation, **flags):
+        """Runs a workload. Returns the allocations and the instructions outside the kernel, per request."""
+        self.control("zero")
+        requests = load(self.node.user, operation, **flags)["requests"]
+        self.control("dump")
+        self.dumps += 1
+        profile = pathlib.Path(f"{self.output}.{self.dumps}").read_text()
+        calls = collections.Counter()
+        for function, count in re.findall(r"^cfn=(.+)\ncalls=(\d+)", profile, re.MULTILINE):
+            calls[function] += int(count)
+        allocations = sum(count for function, count in calls.items() if ALLOCATORS.fullmatch(function))
+        assert allocations, "the profile names no allocator: the binary must have its symbols"
+        instructions = int(re.search(r"^totals: (\d+)", profile, re.MULTILINE)[1])
+        return {"allocations": allocations / requests, "instructions": instructions / requests}
