@@ -69,10 +69,10 @@ pub const SMALL_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of parts of an object that one read locates and pins at a time; their locations take 56 KiB. An
 /// object with at most this many parts is read to its end even if it is replaced meanwhile.
 pub const LOCATED_PARTS: usize = if cfg!(sim) { 3 } else { 1024 };
-/// Capacity of one core's cache of frequently read small blobs, bytes.
-pub const HOT_BLOBS_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 32 << 20 };
-/// Largest payload in that cache, bytes.
-pub const HOT_BLOB_BYTES: usize = 32 << 10;
+/// What each core contributes to the node's cache of blocks by default, bytes.
+pub const CACHE_BYTES_PER_CORE: usize = if cfg!(sim) { 256 << 10 } else { 32 << 20 };
+/// The part of that cache that one lock guards, bytes.
+pub const CACHE_SECTION_BYTES: usize = if cfg!(sim) { 256 << 10 } else { 2 << 20 };
 /// Free buffers that one core keeps for reuse, bytes.
 pub const BUFFER_POOL_BYTES: usize = 64 << 20;
 /// Approximate limit on the reads, and on the writes, that all other cores together have open at one core.
@@ -210,8 +210,8 @@ pub const MAX_REPORTED_DAMAGE: usize = 1000;
 pub const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
 /// Number of hash tables in the index of a core.
 pub const INDEX_TABLES: usize = if cfg!(sim) { 1 } else { 64 };
-/// Slots in the blob cache's admission filter, which remembers recent reads; a power of two.
-pub const CACHE_FILTER_SLOTS: usize = if cfg!(sim) { 64 } else { 8192 };
+/// The cache's admission filter remembers one recent read for each this many bytes of the cache.
+pub const CACHE_BYTES_PER_FILTER_SLOT: usize = 4 << 10;
 /// Maximum number of data ids in one request to another node.
 pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 /// Maximum number of blocks of one shard in a step of a rebuild or a scrub; a power of two.

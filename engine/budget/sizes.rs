@@ -1,6 +1,8 @@
 //! The sizes of one core's buffers and caches.
 
-use crate::limits::{BODY_BUDGET_BYTES, BUFFER_POOL_BYTES, HOT_BLOBS_BYTES, INPUT_BUDGET_BYTES};
+use crate::limits::{
+    BODY_BUDGET_BYTES, BUFFER_POOL_BYTES, CACHE_BYTES_PER_CORE, INPUT_BUDGET_BYTES,
+};
 
 /// The memory of one core, bytes. The default has the full sizes of [`crate::limits`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -9,8 +11,8 @@ pub struct CoreMemory {
     pub bodies: usize,
     /// See [`INPUT_BUDGET_BYTES`].
     pub input: usize,
-    /// See [`HOT_BLOBS_BYTES`].
-    pub hot_blobs: usize,
+    /// The core's contribution to the node's cache of blocks.
+    pub block_cache: usize,
     /// See [`BUFFER_POOL_BYTES`].
     pub buffer_pool: usize,
 }
@@ -22,9 +24,9 @@ impl Default for CoreMemory {
 }
 
 impl CoreMemory {
-    /// The most memory that a core can use.
+    /// The most memory that a core can use, unless the cache is enlarged.
     pub const MAX_BYTES: usize =
-        BODY_BUDGET_BYTES + INPUT_BUDGET_BYTES + HOT_BLOBS_BYTES + BUFFER_POOL_BYTES;
+        BODY_BUDGET_BYTES + INPUT_BUDGET_BYTES + CACHE_BYTES_PER_CORE + BUFFER_POOL_BYTES;
     /// The least memory with which a core can serve the largest document, and rebuild the widest
     /// stripe.
     pub const MIN_BYTES: usize = CoreMemory::MAX_BYTES / 8;
@@ -36,14 +38,14 @@ impl CoreMemory {
         CoreMemory {
             bodies: scale(BODY_BUDGET_BYTES),
             input: scale(INPUT_BUDGET_BYTES),
-            hot_blobs: scale(HOT_BLOBS_BYTES),
+            block_cache: scale(CACHE_BYTES_PER_CORE),
             buffer_pool: scale(BUFFER_POOL_BYTES),
         }
     }
 
     /// Returns the sum of all sizes.
     pub fn total(&self) -> usize {
-        self.bodies + self.input + self.hot_blobs + self.buffer_pool
+        self.bodies + self.input + self.block_cache + self.buffer_pool
     }
 
     /// Scales a limit of [`crate::limits`] that is derived from the body budget. The result is at least 1.

@@ -10,6 +10,7 @@
 //! operation that still refers to an earlier slot fails, and never touches the files of the
 //! reopened drive.
 
+mod block_cache;
 mod health;
 mod open_files;
 mod pending;
@@ -20,6 +21,8 @@ mod status;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub(crate) use block_cache::BlockCache;
+pub use block_cache::CachedBytes;
 pub use health::{
     Device, DiskFault, DriveHistory, Integrity, IoSource, PROBE_FILE, probe_count, probe_page,
 };
@@ -118,6 +121,7 @@ pub struct NodeDrives {
     pub suspects: Suspects,
     /// The drives of any node on which a write has just failed.
     pub recent_errors: RecentErrors,
+    block_cache: OnceLock<Arc<BlockCache>>,
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled.
     filled: AtomicUsize,
@@ -143,6 +147,7 @@ impl NodeDrives {
             arrivals: Arrivals::default(),
             suspects: Suspects::default(),
             recent_errors: RecentErrors::default(),
+            block_cache: OnceLock::new(),
             slots: (0..drives.len() + DRIVE_SLOTS)
                 .map(|_| OnceLock::new())
                 .collect(),
@@ -199,6 +204,12 @@ impl NodeDrives {
             self.forget(earlier);
         }
         self.divide_open_files();
+    }
+
+    /// Returns the node's cache of blocks. The first call decides its size.
+    pub(crate) fn block_cache(&self, bytes_per_core: usize) -> Arc<BlockCache> {
+        let create = || Arc::new(BlockCache::new(self.cores * bytes_per_core));
+        self.block_cache.get_or_init(create).clone()
     }
 
     /// Sets the number of segment files that all drives together keep open.

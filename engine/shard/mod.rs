@@ -8,7 +8,6 @@
 //! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
 //! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
 
-pub(crate) mod cache;
 mod client;
 mod cluster_view;
 mod damage;
@@ -35,7 +34,6 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use cache::HotBlobs;
 pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
 pub use drive::{Drive, Holder};
@@ -52,13 +50,14 @@ pub use pin::Pins;
 pub use placement::Placement;
 pub use server::serve;
 pub use slots::SlotRequest;
+use smallvec::SmallVec;
 pub(crate) use writer::Blocks;
 #[cfg(test)]
 pub(crate) use writer::LocalWriter;
 
 use crate::budget::{Budget, CoreMemory};
 use crate::buf::Buf;
-use crate::drives::NodeDrives;
+use crate::drives::{BlockCache, CachedBytes, NodeDrives};
 use crate::erasure::{Layout, Position, REED_SOLOMON};
 pub use crate::error::Error;
 use crate::error::Result;
@@ -363,7 +362,8 @@ struct ByteStoreInner {
     hashes: HashService,
     corrupt_reads: Cell<u64>,
     reported: RefCell<damage::Reported>,
-    hot: HotBlobs,
+    cache: Arc<BlockCache>,
+    cache_hits: Cell<u64>,
 }
 
 /// One core's access to all shards on the node, and the resources that its requests share: open files, the budget of
@@ -393,6 +393,8 @@ impl ByteStore {
         };
         let mesh = init.start(move |request, replier| server.serve(request, replier));
         Ok(ByteStore(Rc::new(ByteStoreInner {
+            cache: drives.block_cache(memory.block_cache),
+            cache_hits: Cell::new(0),
             drives,
             slots,
             mesh,
@@ -406,7 +408,6 @@ impl ByteStore {
             hashes: HashService::new(),
             corrupt_reads: Cell::new(0),
             reported: RefCell::default(),
-            hot: HotBlobs::new(memory.hot_blobs),
         })))
     }
 
@@ -458,18 +459,25 @@ impl ByteStore {
         &self.0.hashes
     }
 
-    /// Returns the payload of a blob if it is in the cache of small blobs.
-    pub fn cached(&self, blob: DataId) -> Option<Rc<[u8]>> {
-        self.0.hot.get(blob)
+    /// Returns the bytes of consecutive ranges of blobs, if the node's cache has all of them.
+    pub fn cached(
+        &self,
+        ranges: impl Iterator<Item = (DataId, Range<u64>)>,
+    ) -> Option<SmallVec<[CachedBytes; 1]>> {
+        let blocks = ranges.flat_map(|(blob, range)| self.0.cache.read(blob, range));
+        let blocks = blocks.collect::<Option<_>>()?;
+        crate::reach!("hot-blob-served");
+        self.0.cache_hits.update(|hits| hits + 1);
+        Some(blocks)
     }
 
-    /// Number of reads served from the cache of small blobs.
+    /// Number of reads that this core has served from the cache.
     pub fn cache_hits(&self) -> u64 {
-        self.0.hot.hits()
+        self.0.cache_hits.get()
     }
 
-    pub(crate) fn note_read(&self, blob: DataId, payload: &[u8]) {
-        self.0.hot.note_read(blob, payload);
+    pub(crate) fn note_read(&self, blob: DataId, block: u64, payload: &[u8]) {
+        self.0.cache.note_read(blob, block, payload);
     }
 
     /// Waits for a permit to copy `bytes` bytes. Hold it while writing one blob from the contents of another.

@@ -2,10 +2,10 @@
 //! in one write, a large body in vectored writes of several blocks.
 
 use std::io::IoSlice;
-use std::ops::Range;
 use std::rc::Rc;
 
 use engine::budget::{BudgetHolder, BudgetPermit, Class};
+use engine::drives::CachedBytes;
 use engine::limits::{SEND_BLOCKS, SMALL_BLOB_BYTES};
 use smallvec::SmallVec;
 
@@ -33,8 +33,8 @@ pub(crate) enum ReplyBody {
     LengthOnly(u64),
     /// XML or other text.
     Bytes(Vec<u8>),
-    /// A range of a small object that is in memory.
-    Memory(Rc<[u8]>, Range<usize>),
+    /// This many bytes of an object, from the cache.
+    Cached(u64, SmallVec<[CachedBytes; 1]>),
     /// This many bytes of an object, read as they are sent.
     Object(u64, Box<ObjectStream>),
 }
@@ -142,10 +142,9 @@ impl Reply {
             ReplyBody::Bytes(bytes) => {
                 head.number("Content-Length", bytes.len() as u64);
             }
-            ReplyBody::Memory(_, range) => {
-                head.number("Content-Length", range.len() as u64);
-            }
-            ReplyBody::LengthOnly(length) | ReplyBody::Object(length, _) => {
+            ReplyBody::LengthOnly(length)
+            | ReplyBody::Cached(length, _)
+            | ReplyBody::Object(length, _) => {
                 head.number("Content-Length", *length);
             }
         }
@@ -183,14 +182,17 @@ impl Reply {
                     }
                 }
             }
-            ReplyBody::Memory(payload, range) => {
+            ReplyBody::Cached(length, blocks) => {
                 // This accounts for the copy in `out`.
-                let length = range.len();
+                let length = length as usize;
                 let _memory = match length {
                     0..=UNCHARGED_REPLY_BYTES => None,
                     _ => Some(wire.holder().acquire(Class::Small, length).await?),
                 };
-                out.extend_from_slice(&payload[range]);
+                out.reserve_exact(length);
+                for bytes in blocks {
+                    out.extend_from_slice(&bytes);
+                }
                 wire.write_all(out).await
             }
             ReplyBody::Object(_, stream) => return Box::pin(send_object(wire, out, stream)).await,

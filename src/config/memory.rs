@@ -91,7 +91,9 @@ impl MemoryPlan {
         }
         let available = total - OVERHEAD_BYTES;
         let for_cores = (available / 5 * 3).min(available - METADATA_MIN_BYTES);
-        let core = CoreMemory::within((for_cores / cores) as usize);
+        let mut core = CoreMemory::within((for_cores / cores) as usize);
+        // The cache of blocks gets half of all memory beyond twice the default of each core.
+        core.block_cache += (total / 2 / cores).saturating_sub(DEFAULT_BYTES_PER_CORE) as usize;
         let metadata = available - cores * core.total() as u64;
         Ok(MemoryPlan {
             total,
@@ -144,13 +146,17 @@ mod tests {
     #[test]
     fn the_default_follows_the_cores_and_leaves_half_of_a_small_machine() {
         let plan = |cores, machine| MemoryPlan::new(None, cores, Some(machine * MIB)).unwrap();
-        assert_eq!(
-            (plan(2, 24_000).total, plan(2, 24_000).core),
-            (768 * MIB, CoreMemory::default())
-        );
+        assert_eq!(plan(2, 24_000).total, 768 * MIB);
+        assert_eq!(plan(2, 24_000).core.bodies, CoreMemory::default().bodies);
         assert_eq!(plan(2, 512).total, 256 * MIB);
         assert_eq!(plan(2, 128).total, 116 * MIB);
         assert!(of_machine().is_some_and(|bytes| bytes > 64 * MIB));
+    }
+
+    #[test]
+    fn the_cache_of_blocks_grows_with_the_budget() {
+        let plan = MemoryPlan::new(Some(16_384 * MIB), 8, None).unwrap();
+        assert_eq!(8 * plan.core.block_cache as u64, 6400 * MIB);
     }
 
     #[test]

@@ -379,8 +379,9 @@ impl BlobReader {
             return Err(Corrupt::Block(block as u32).into());
         }
         self.tag = tag;
-        if len as u64 == self.blob.size && tag.is_none() {
-            self.bytes.note_read(self.blob.data_id, &framed[..len]);
+        if self.class == MemoryClass::Small && tag.is_none() {
+            self.bytes
+                .note_read(self.blob.data_id, block, &framed[..len]);
         }
         let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(block_offset) as usize;

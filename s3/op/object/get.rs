@@ -1,10 +1,9 @@
 //! GetObject and HeadObject (AWS, "GetObject", "HeadObject").
 
-use std::rc::Rc;
+use std::ops::Range;
 
 use engine::ids::DataId;
-use engine::limits::{HOT_BLOB_BYTES, SMALL_BLOB_BYTES};
-use engine::shard::ByteStore;
+use engine::limits::SMALL_BLOB_BYTES;
 use raft::metadata::Resolved;
 use raft::state::command::Selector;
 use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
@@ -94,9 +93,13 @@ async fn open_body(
         return Ok(Some(ReplyBody::Empty));
     }
     let range = selection.offset..selection.offset + selection.length;
-    if let Some(payload) = cached_payload(&ex.service.shard_store, &object.version) {
-        let range = range.start as usize..range.end as usize;
-        return Ok(Some(ReplyBody::Memory(payload, range)));
+    if selection.length <= SMALL_BLOB_BYTES as u64
+        && let Some(blocks) = ex
+            .service
+            .shard_store
+            .cached(ranges_in_blobs(&object.version, &range))
+    {
+        return Ok(Some(ReplyBody::Cached(selection.length, blocks)));
     }
     let opened = ObjectStream::open(
         BlobAccess::new(ex.service, read.customer_key.as_ref()),
@@ -113,14 +116,19 @@ async fn open_body(
     Ok(Some(ReplyBody::Object(selection.length, Box::new(stream))))
 }
 
-/// Returns all bytes of a version if they are in the blob cache.
-fn cached_payload(shard_store: &ByteStore, version: &VersionRecord) -> Option<Rc<[u8]>> {
-    match version.blobs.as_slice() {
-        [blob] if version.size <= HOT_BLOB_BYTES as u64 => shard_store
-            .cached(DataId(blob.data_id.to_bytes()))
-            .filter(|payload| payload.len() as u64 == version.size),
-        _ => None,
-    }
+/// Divides a range of a version among its blobs.
+fn ranges_in_blobs(
+    version: &VersionRecord,
+    range: &Range<u64>,
+) -> impl Iterator<Item = (DataId, Range<u64>)> {
+    assert!(!version.has_blob_list, "a resolved version has its blobs");
+    let mut blob_offset = 0;
+    version.blobs.iter().filter_map(move |blob| {
+        let start = range.start.saturating_sub(blob_offset);
+        let end = range.end.saturating_sub(blob_offset).min(blob.size);
+        blob_offset += blob.size;
+        (start < end).then(|| (DataId(blob.data_id.to_bytes()), start..end))
+    })
 }
 
 /// Handles HeadObject: like GetObject, but without the body.

@@ -95,7 +95,7 @@ pub struct CoreStats {
     pub cache_hits: u64,
     /// Rows read from the metadata store.
     pub cache_misses: u64,
-    /// Small objects served from the blob cache.
+    /// Reads served from the cache of blocks.
     pub blob_cache_hits: u64,
     /// The state of this core's links to the other nodes.
     pub peers: Vec<PeerStats>,

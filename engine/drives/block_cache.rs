@@ -1,0 +1,147 @@
+//! The node's cache of frequently read blocks. It is needed because direct I/O bypasses the kernel's page cache.
+//!
+//! It serves short reads: small objects, and hot ranges of large ones, such as the footer of a Parquet file. Blobs are
+//! immutable, so entries are never invalidated. A block is admitted when it is read twice in close succession, so a scan over
+//! many blobs evicts nothing and copies nothing.
+
+use std::hash::BuildHasher;
+use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use crossbeam::utils::CachePadded;
+
+use crate::FixedState;
+use crate::frame::blocks_of;
+use crate::ids::DataId;
+use crate::limits::{BLOCK_PAYLOAD_BYTES, CACHE_BYTES_PER_FILTER_SLOT, CACHE_SECTION_BYTES};
+use crate::lru::LruCache;
+
+type Section = LruCache<Arc<[u8]>>;
+
+/// A data id, followed by the number of a block.
+type BlockKey = [u8; 24];
+
+/// Some bytes of a cached block.
+pub struct CachedBytes {
+    payload: Arc<[u8]>,
+    range: Range<usize>,
+}
+
+impl std::ops::Deref for CachedBytes {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.payload[self.range.clone()]
+    }
+}
+
+/// Caches the verified and decrypted payloads of blocks, for all cores.
+pub(crate) struct BlockCache {
+    /// Each has its own lock, and is small enough that an eviction holds it only briefly.
+    sections: Box<[CachePadded<Mutex<Section>>]>,
+    /// The admission filter: fingerprints of recently read blocks, indexed by a hash of their keys.
+    recent_reads: Box<[AtomicU32]>,
+}
+
+impl std::fmt::Debug for BlockCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("BlockCache")
+    }
+}
+
+impl BlockCache {
+    pub(crate) fn new(capacity_bytes: usize) -> BlockCache {
+        let sections = (capacity_bytes / CACHE_SECTION_BYTES).max(1);
+        let slots = (capacity_bytes / CACHE_BYTES_PER_FILTER_SLOT).max(1);
+        let new_section = |_| Mutex::new(LruCache::new(capacity_bytes / sections)).into();
+        BlockCache {
+            sections: (0..sections).map(new_section).collect(),
+            recent_reads: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+        }
+    }
+
+    /// Yields the bytes of a blob's `range` block by block, with `None` for a block that is not cached.
+    pub(crate) fn read(
+        &self,
+        blob: DataId,
+        range: Range<u64>,
+    ) -> impl Iterator<Item = Option<CachedBytes>> {
+        blocks_of(range.clone()).map(move |block| {
+            let key = key(blob, block);
+            let payload = self.section(FixedState.hash_one(key)).get(&key)?;
+            let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
+            let from = range.start.saturating_sub(block_offset) as usize;
+            let to = (range.end - block_offset).min(BLOCK_PAYLOAD_BYTES as u64) as usize;
+            payload.get(from..to)?;
+            Some(CachedBytes {
+                payload,
+                range: from..to,
+            })
+        })
+    }
+
+    /// Records that a block was read from disk, and caches it if it was also read recently.
+    pub(crate) fn note_read(&self, blob: DataId, block: u64, payload: &[u8]) {
+        let key = key(blob, block);
+        let hash = FixedState.hash_one(key);
+        let slot = &self.recent_reads[hash as usize % self.recent_reads.len()];
+        let fingerprint = (hash >> 32) as u32;
+        let was_read_recently = slot.swap(fingerprint, Ordering::Relaxed) == fingerprint;
+        if was_read_recently {
+            let copy = payload.into();
+            self.section(hash)
+                .insert(&key, copy, payload.len(), |_| false);
+        }
+    }
+
+    fn section(&self, hash: u64) -> MutexGuard<'_, Section> {
+        let section = &self.sections[(hash >> 32) as usize % self.sections.len()];
+        section.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn key(blob: DataId, block: u64) -> BlockKey {
+    let mut key = BlockKey::default();
+    key[..16].copy_from_slice(&blob.0);
+    key[16..].copy_from_slice(&block.to_le_bytes());
+    key
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const BLOB: DataId = DataId([7; 16]);
+
+    fn read(cache: &BlockCache, blob: DataId, range: Range<u64>) -> Option<Vec<u8>> {
+        let mut bytes = Vec::new();
+        for block in cache.read(blob, range) {
+            bytes.extend_from_slice(&block?);
+        }
+        Some(bytes)
+    }
+
+    #[test]
+    fn a_block_is_kept_from_its_second_read_on() {
+        let cache = BlockCache::new(32 << 20);
+        cache.note_read(BLOB, 0, b"payload");
+        assert_eq!(read(&cache, BLOB, 0..7), None);
+        cache.note_read(BLOB, 0, b"payload");
+        assert_eq!(read(&cache, BLOB, 3..7).unwrap(), b"load");
+        assert_eq!(read(&cache, BLOB, 0..8), None);
+        assert_eq!(read(&cache, DataId([8; 16]), 0..7), None);
+    }
+
+    #[test]
+    fn a_range_is_served_once_all_its_blocks_are_kept() {
+        let cache = BlockCache::new(32 << 20);
+        let boundary = 9 * BLOCK_PAYLOAD_BYTES as u64;
+        let range = boundary - 2..boundary + 1;
+        for block in [8, 8, 9, 9] {
+            assert_eq!(read(&cache, BLOB, range.clone()), None);
+            cache.note_read(BLOB, block.into(), &vec![block; BLOCK_PAYLOAD_BYTES]);
+        }
+        assert_eq!(read(&cache, BLOB, range).unwrap(), [8, 8, 9]);
+    }
+}
