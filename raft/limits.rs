@@ -55,6 +55,10 @@ pub const RECLAIM_BATCH: usize = if cfg!(sim) { 7 } else { 1000 };
 pub const CORES_PER_RECLAIMER: usize = if cfg!(sim) { 2 } else { 8 };
 /// The minimum size of a part that is not the last, bytes.
 pub const MIN_PART_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 5 * 1024 * 1024 };
+/// A run of this many tombstones is remembered as a gap, which scans skip.
+pub const GAP_TOMBSTONES_MIN: usize = if cfg!(sim) { 3 } else { 256 };
+/// Maximum number of such gaps.
+pub const GAPS_MAX: usize = if cfg!(any(sim, test)) { 4 } else { 256 };
 /// Rows that a listing steps over one by one before it seeks: a seek costs as much as reading about twenty rows.
 pub const STEPS_BEFORE_SEEK: usize = if cfg!(sim) { 2 } else { 16 };
 /// Maximum number of entries in one append message. Simulated entries are too small to reach its limit in bytes.

@@ -270,6 +270,9 @@ pub fn start<K: Kv>(
     };
     spawn_worker("store-write", move || writer.run(wakeups))
         .map_err(|error| crate::Error::thread("store-write", error))?;
+    let scanned = kv.clone();
+    spawn_worker("find-gaps", move || scanned.find_gaps())
+        .map_err(|error| crate::Error::thread("find-gaps", error))?;
     let prefetcher = Prefetcher::start(&kv, feeds.len())?;
     let thread = ApplyThread {
         prefetcher: Some(prefetcher.clone()),

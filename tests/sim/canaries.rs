@@ -152,6 +152,7 @@ const OF_ANY_SEED: &[&str] = &[
     "unknown-outcome-taken-for-none",
     "deferred-error-without-end",
     "news-announced-late",
+    "gap-hides-a-new-row",
     "outdated-prefetch-applied",
     "scan-skips-staged-rows",
     "staged-delete-not-seen",

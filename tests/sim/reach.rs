@@ -12,6 +12,8 @@ pub const SEEDS_MIN: u64 = 2000;
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
+    "gap-split",
+    "scan-skips-a-gap",
     "committed-without-a-straggler",
     "early-read-discarded",
     "unconfirmed-caller-checked-again",

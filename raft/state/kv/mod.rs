@@ -10,6 +10,7 @@
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
 mod fjall;
+mod gaps;
 mod memory;
 mod write_behind;
 

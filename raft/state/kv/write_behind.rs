@@ -7,14 +7,20 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use engine::io::preemption_point;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
+use super::gaps::{Gaps, key_after};
 use super::{Batch, Kv, Reader, Slice, Visit, scan_with_changes};
-use crate::limits::{STAGED_BATCHES, STAGED_BYTES};
+use crate::limits::{GAPS_MAX, ROWS_PER_TURN, STAGED_BATCHES, STAGED_BYTES};
 use crate::{Error, Result};
+
+/// Greater than the key of any row.
+const END_OF_KEYS: [u8; 1] = [u8::MAX];
 
 type RowChange = (Slice, Option<Slice>);
 
@@ -57,7 +63,6 @@ fn sort_keeping_latest(changes: &mut Vec<RowChange>) {
     });
 }
 
-#[derive(Default)]
 struct Staged {
     /// Oldest first. Snapshots share the list.
     layers: Arc<VecDeque<Arc<Layer>>>,
@@ -65,6 +70,32 @@ struct Staged {
     sequence: u64,
     /// The error after which nothing more is written.
     failure: Option<Error>,
+    /// Snapshots share them too.
+    gaps: Arc<Gaps>,
+    measurement: Measurement,
+}
+
+/// Whether a run of tombstones is being measured.
+enum Measurement {
+    Idle,
+    /// No row in this range was written since the measurement began.
+    Running(Range<Slice>),
+    /// All rows are being replaced.
+    Forbidden,
+}
+
+impl Staged {
+    /// Keeps a new row out of all gaps, also the one that is being measured.
+    fn note_row(&mut self, key: &Slice) {
+        if self.gaps.contains(key) {
+            Arc::make_mut(&mut self.gaps).split_at(key);
+        }
+        if let Measurement::Running(unwritten) = &mut self.measurement
+            && unwritten.contains(key)
+        {
+            unwritten.end = key.clone();
+        }
+    }
 }
 
 /// A store and the batches that are still to be written to it. One thread stages batches, and one writes them.
@@ -72,14 +103,25 @@ pub struct WriteBehind<K> {
     store: Arc<K>,
     staged: RwLock<Staged>,
     written: Notify,
+    /// The first keys of the long runs of tombstones that scans have met.
+    reported_runs: flume::Receiver<Vec<u8>>,
 }
 
 impl<K: Kv> WriteBehind<K> {
     /// Wraps a store, which must not be changed in any other way from now on.
     pub fn new(store: Arc<K>) -> WriteBehind<K> {
+        let (reports, reported_runs) = flume::bounded(GAPS_MAX);
+        let staged = Staged {
+            layers: Arc::default(),
+            sequence: 0,
+            failure: None,
+            gaps: Arc::new(Gaps::new(reports)),
+            measurement: Measurement::Idle,
+        };
         WriteBehind {
             store,
-            staged: RwLock::default(),
+            staged: RwLock::new(staged),
+            reported_runs,
             written: Notify::new(),
         }
     }
@@ -89,8 +131,11 @@ impl<K: Kv> WriteBehind<K> {
         // The lock keeps the store from getting a batch that is newer than these layers.
         let staged = self.read();
         LayeredSnapshot {
-            base: self.store.snapshot(),
-            layers: staged.layers.clone(),
+            rows: Layers {
+                base: self.store.snapshot(),
+                layers: staged.layers.clone(),
+            },
+            gaps: staged.gaps.clone(),
             sequence: staged.sequence,
         }
     }
@@ -118,6 +163,11 @@ impl<K: Kv> WriteBehind<K> {
     pub fn stage(&self, batch: Batch) {
         let layer = Arc::new(Layer::of(batch));
         let mut staged = self.write();
+        for (key, value) in &layer.changes {
+            if value.is_some() {
+                staged.note_row(key);
+            }
+        }
         Arc::make_mut(&mut staged.layers).push_back(layer);
         staged.sequence += 1;
     }
@@ -172,9 +222,75 @@ impl<K: Kv> WriteBehind<K> {
     /// The store or `replace` fails.
     pub async fn replace_with<T>(&self, replace: impl FnOnce(&K) -> Result<T>) -> Result<T> {
         self.flush().await?;
+        self.write().measurement = Measurement::Forbidden;
+        Arc::make_mut(&mut self.write().gaps).clear();
         let result = replace(&self.store);
-        self.write().sequence += 1;
+        let mut staged = self.write();
+        staged.sequence += 1;
+        staged.measurement = Measurement::Idle;
         result
+    }
+
+    /// Turns the runs of tombstones that scans report into [gaps](super::gaps), until the store is dropped. It blocks, so it
+    /// needs a thread of its own. Only one thread may run it.
+    pub async fn find_gaps(self: Arc<Self>) {
+        let reported_runs = self.reported_runs.clone();
+        let weak = Arc::downgrade(&self);
+        drop(self);
+        while let Ok(first_key) = reported_runs.recv_async().await {
+            let mut next = Some(Slice::from(first_key));
+            while let Some(start) = next.take()
+                && let Some(kv) = weak.upgrade()
+                && let Some(snapshot) = kv.begin_measurement(&start)
+            {
+                preemption_point().await;
+                match kv.finish_measurement(&snapshot, &start) {
+                    Ok(continuation) => next = continuation,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot scan the deleted rows of the metadata")
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the view in which to measure the run of tombstones at `start`.
+    fn begin_measurement(&self, start: &Slice) -> Option<LayeredSnapshot<K::Snapshot>> {
+        match &mut self.write().measurement {
+            Measurement::Forbidden => return None,
+            measurement => *measurement = Measurement::Running(start.clone()..END_OF_KEYS.into()),
+        }
+        Some(self.snapshot())
+    }
+
+    /// Records a limited number of tombstones from `start` on as a gap. Returns where the run may go on.
+    fn finish_measurement(
+        &self,
+        snapshot: &LayeredSnapshot<K::Snapshot>,
+        start: &Slice,
+    ) -> Result<Option<Slice>> {
+        let mut last_tombstone = Vec::new();
+        let mut count = 0;
+        let mut visit = |key: &[u8], value: &[u8]| {
+            if !value.is_empty() || count == ROWS_PER_TURN {
+                return Ok(ControlFlow::Break(()));
+            }
+            key.clone_into(&mut last_tombstone);
+            count += 1;
+            Ok(ControlFlow::Continue(()))
+        };
+        snapshot
+            .gaps
+            .scan(&snapshot.rows, start, &END_OF_KEYS, |_| (), &mut visit)?;
+        let end = key_after(&last_tombstone);
+        let mut staged = self.write();
+        let Measurement::Running(unwritten) = &staged.measurement else {
+            return Ok(None);
+        };
+        let gap_end = end.clone().min(unwritten.end.clone());
+        Arc::make_mut(&mut staged.gaps).insert(start.clone(), gap_end);
+        staged.measurement = Measurement::Idle;
+        Ok((count == ROWS_PER_TURN).then_some(end))
     }
 
     /// Waits for the writing thread. If that hangs, the disk's monitor reports it, and requests end at their own deadlines.
@@ -202,8 +318,8 @@ impl<K: Kv> WriteBehind<K> {
 
 /// The rows of a [`WriteBehind`] at one point in time.
 pub struct LayeredSnapshot<S> {
-    base: S,
-    layers: Arc<VecDeque<Arc<Layer>>>,
+    rows: Layers<S>,
+    gaps: Arc<Gaps>,
     sequence: u64,
 }
 
@@ -215,6 +331,23 @@ impl<S> LayeredSnapshot<S> {
 }
 
 impl<S: Reader> Reader for LayeredSnapshot<S> {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
+        self.rows.get(key)
+    }
+
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        let report = |first_key: &[u8]| self.gaps.report(first_key);
+        self.gaps.scan(&self.rows, start, end, report, visit)
+    }
+}
+
+/// A view of the store, and the staged batches on top of it.
+struct Layers<S> {
+    base: S,
+    layers: Arc<VecDeque<Arc<Layer>>>,
+}
+
+impl<S: Reader> Reader for Layers<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
         for layer in self.layers.iter().rev() {
             if let Some((changed_key, value)) = layer.changes.get(layer.position(key))
@@ -273,7 +406,6 @@ impl<'a> Iterator for MergedChanges<'a> {
 
 #[cfg(test)]
 mod tests {
-    use std::ops::ControlFlow;
     use std::pin::pin;
 
     use futures_lite::future::{block_on, poll_once};
@@ -312,8 +444,8 @@ mod tests {
         #[test]
         fn every_snapshot_equals_that_of_a_store_which_is_written_at_once(
             steps in prop::collection::vec(
-                (prop::collection::vec((0..12_u8, any::<Option<u8>>()), 0..8), prop::bool::weighted(0.25)),
-                1..12,
+                (prop::collection::vec((0..12_u8, any::<Option<u8>>()), 0..8), prop::bool::weighted(0.25), 0..12_u8),
+                1..24,
             ),
             start in 0..6_u8,
             end in 3..13_u8,
@@ -322,9 +454,12 @@ mod tests {
             let model = MemoryKv::new();
             let rows = WriteBehind::new(Arc::new(MemoryKv::new()));
             let mut snapshots = Vec::new();
-            for (changes, is_written) in steps {
+            for (changes, is_written, run_start) in steps {
                 model.write(batch_of(&changes)).unwrap();
+                let run_start = Slice::from([run_start]);
+                let measured = rows.begin_measurement(&run_start).unwrap();
                 rows.stage(batch_of(&changes));
+                rows.finish_measurement(&measured, &run_start).unwrap();
                 if is_written {
                     rows.write_staged().unwrap();
                 }
@@ -337,6 +472,38 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// Regression: each listing of an emptied prefix stepped over all its tombstones.
+    #[test]
+    fn only_the_first_scan_steps_over_a_long_run_of_tombstones() {
+        let rows = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
+        let mut deletes = Batch::default();
+        for number in 0..10_000_u16 {
+            deletes.delete(number.to_be_bytes());
+        }
+        rows.stage(deletes);
+        let count_steps = || {
+            let mut steps = 0;
+            let mut visit = |_: &[u8], _: &[u8]| {
+                steps += 1;
+                Ok(ControlFlow::Continue(()))
+            };
+            rows.snapshot()
+                .scan_with_tombstones(&[0], &END_OF_KEYS, &mut visit)
+                .unwrap();
+            steps
+        };
+        assert_eq!(count_steps(), 10_000);
+        block_on(poll_once(rows.clone().find_gaps()));
+        assert_eq!(count_steps(), 0);
+        rows.stage(batch_of(&[(7, Some(1))]));
+        assert_eq!(count_steps(), 1);
+
+        rows.write_staged().unwrap();
+        let mut new_rows = std::iter::once(Ok((vec![5], vec![2])));
+        block_on(rows.replace_with(|store| store.replace(&mut new_rows))).unwrap();
+        assert_eq!(scan(&rows.snapshot(), 0, 9, 9), [(5, 2)]);
     }
 
     /// The log is purged up to the state that was persisted.
