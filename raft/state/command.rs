@@ -22,7 +22,7 @@ pub use super::catalog::multipart::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, PutPart,
 };
 pub use super::catalog::object::command::{
-    ChangeRetention, ChangeVersion, DeleteVersion, Precondition, PutVersion, Selector,
+    ChangeRetention, ChangeVersion, DeleteVersion, NewMetadata, Precondition, PutVersion, Selector,
     VersionChange,
 };
 pub use super::catalog::object::import::Import;

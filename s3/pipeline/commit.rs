@@ -41,6 +41,15 @@ impl Exchange<'_, '_> {
     /// the write is not allowed.
     pub(crate) async fn commit_with_blob(
         &mut self,
+        write: CommandKind,
+        blob: Option<Finished>,
+    ) -> S3Result<Outcome> {
+        outcome::to_result(self.try_commit(write, blob).await?)
+    }
+
+    /// Like [`Exchange::commit_with_blob`], but leaves a refusal by apply to the caller.
+    pub(crate) async fn try_commit(
+        &mut self,
         mut write: CommandKind,
         mut blob: Option<Finished>,
     ) -> S3Result<Outcome> {
@@ -58,7 +67,7 @@ impl Exchange<'_, '_> {
             let Outcome::Stale(returned) = outcome else {
                 // Apply has found the records that allowed the write unchanged.
                 self.access.unconfirmed = None;
-                return outcome::to_result(outcome);
+                return Ok(outcome);
             };
             // Apply has handed the command back. Keep the blob for the next attempt.
             blob = claim.map(|claim| Finished::Stored(claim.take_back()));

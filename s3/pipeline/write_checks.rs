@@ -44,6 +44,14 @@ impl Exchange<'_, '_> {
                 authorise_bypass(self, delete.bypasses_governance)?;
                 self.authorise_condition(delete.precondition.as_ref()).await
             }
+            CommandKind::ChangeVersion(ChangeVersion {
+                change: Some(VersionChange::Metadata(new)),
+                ..
+            }) => {
+                self.authorise_new_object(new.tags.as_ref(), None).await?;
+                self.authorise_condition(headers::parse_precondition(self).as_ref())
+                    .await
+            }
             CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
             CommandKind::CreateBucket(create) => {
                 authorise_settings(self, create)?;
@@ -154,7 +162,7 @@ impl Exchange<'_, '_> {
                 });
             }
             Some(VersionChange::Grants(grants)) => self.authorise_grants(*grants).await?,
-            Some(VersionChange::Tags(_)) | None => {}
+            Some(VersionChange::Tags(_) | VersionChange::Metadata(_)) | None => {}
         }
         let depends_on_object = self.with_own_check(Object::Found(&found), |own| {
             let check = Check {
@@ -173,7 +181,7 @@ impl Exchange<'_, '_> {
             }
             Ok::<_, S3Error>(self.decide(&check).depends_on_object)
         })?;
-        command.expected = depends_on_object.then_some(found.version_id);
+        command.expected = depends_on_object.then_some(found.write_id());
         Ok(())
     }
 }

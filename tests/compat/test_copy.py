@@ -2,6 +2,7 @@
 
 import datetime
 import hashlib
+import time
 
 import pytest
 
@@ -53,6 +54,41 @@ def test_a_copy_onto_itself_needs_a_change(s3, bucket, source, refused):
     s3.copy_object(Bucket=bucket, Key="src", CopySource=source, MetadataDirective="REPLACE", Metadata={"n": "3"})
     got, data = read(s3, bucket, "src")
     assert data == b"source body" and got["Metadata"] == {"n": "3"}
+
+
+def test_new_metadata_keeps_the_parts_unless_the_bucket_keeps_the_old_version(s3, bucket, refused):
+    name = {"Bucket": bucket, "Key": "video"}
+    bodies = [b"a" * (5 << 20), b"b"]
+    upload = s3.create_multipart_upload(**name, Tagging="old=1")["UploadId"]
+    parts = [{"PartNumber": number, "ETag": s3.upload_part(**name, UploadId=upload, PartNumber=number, Body=body)["ETag"]}
+             for number, body in enumerate(bodies, 1)]
+    etag = s3.complete_multipart_upload(**name, UploadId=upload, MultipartUpload={"Parts": parts})["ETag"]
+
+    def set_mode(mode, **more):
+        return s3.copy_object(**name, CopySource=name, MetadataDirective="REPLACE", Metadata={"mode": mode}, **more)["CopyObjectResult"]
+
+    written = s3.head_object(**name)["LastModified"]
+    time.sleep(1)
+    assert set_mode("600", TaggingDirective="REPLACE", Tagging="new=2")["ETag"] == etag
+    with refused(412, "PreconditionFailed"):
+        set_mode("666", CopySourceIfMatch=OTHER)
+    got, data = read(s3, bucket, "video")
+    assert data == b"".join(bodies)
+    assert got["Metadata"] == {"mode": "600"}
+    assert got["LastModified"] > written
+    assert s3.get_object_tagging(**name)["TagSet"] == [{"Key": "new", "Value": "2"}]
+
+    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    assert set_mode("644")["ETag"] == f'"{hashlib.md5(data).hexdigest()}"'
+    assert s3.head_object(**name, VersionId="null")["Metadata"] == {"mode": "600"}
+
+
+def test_new_metadata_conflicts_with_a_conditional_upload_in_progress(s3, source, refused):
+    upload = s3.create_multipart_upload(**source)["UploadId"]
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**source, UploadId=upload, PartNumber=1, Body=b"new")["ETag"]}
+    etag = s3.copy_object(**source, CopySource=source, MetadataDirective="REPLACE")["CopyObjectResult"]["ETag"]
+    with refused(409, "ConditionalRequestConflict"):
+        s3.complete_multipart_upload(**source, UploadId=upload, MultipartUpload={"Parts": [part]}, IfMatch=etag)
 
 
 def test_a_copy_onto_itself_may_name_the_storage_class(s3, bucket, source, refused):

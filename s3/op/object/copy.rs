@@ -1,5 +1,5 @@
 //! CopyObject and UploadPartCopy (AWS, "CopyObject", "UploadPartCopy"): the server reads the source
-//! and writes the copy as a stream.
+//! and writes the copy as a stream. A copy onto itself that only changes metadata moves no bytes.
 
 use std::ops::Range;
 use std::pin::pin;
@@ -9,8 +9,11 @@ use engine::hash::{ChecksumAlgorithm, Plan};
 use engine::io::Permit;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::Partition;
-use raft::state::command::Selector;
-use raft::state::record::{Bytes16, VersionRecord, Versioning};
+use raft::state::command::{
+    ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
+};
+use raft::state::generation::SAFEGUARD_GENERATION;
+use raft::state::record::{BucketRecord, Bytes16, ObjectLock, Tags, VersionRecord, Versioning};
 
 use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply};
@@ -19,7 +22,7 @@ use crate::http::response::ResponseHead;
 use crate::op::multipart::{part_number, part_partition, upload, upload_id};
 use crate::pipeline::copy_source::find_source;
 use crate::pipeline::receive::{self, NewObject, Received};
-use crate::pipeline::{Exchange, expiry, headers};
+use crate::pipeline::{Exchange, expiry, headers, outcome};
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{self, CustomerKey};
 use crate::request::object_headers::{self, MetadataDirective};
@@ -35,92 +38,203 @@ const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 
 /// Handles CopyObject.
 pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let directive = object_headers::metadata_directive(ex.head)?;
-    let storage_class = object_headers::storage_class(ex.head)?;
-    let requested = ex
-        .head
-        .header_str("x-amz-checksum-algorithm")
-        .map(checksum::parse_algorithm)
-        .transpose()?;
-    let new_tags = tags::for_copy(ex.head)?;
-    let customer_key = ex.customer_key_for_write()?;
-    let mut precondition = headers::write_precondition(ex).await?;
-    let bucket = ex.bucket_record().await?;
-    let lock = ex.new_object_lock().await?;
-    let source_name = CopySource::from_head(ex.head)?;
-    let onto_itself =
-        source_name.bucket.as_str() == ex.bucket()? && source_name.key.as_str() == ex.key()?;
-    let reencrypts = customer_key.is_some()
+    let request = CopyRequest::parse(ex).await?;
+    let onto_itself = request.source.bucket.as_str() == ex.bucket()?
+        && request.source.key.as_str() == ex.key()?;
+    if !onto_itself {
+        return request.copy_bytes(ex).await;
+    }
+    let reencrypts = request.customer_key.is_some()
         || encryption::is_requested(ex.head)
-        || bucket.is_encryption_configured()
         || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
-    let changes_object = directive == MetadataDirective::Replace
-        || ex.head.header("x-amz-storage-class").is_some()
-        || reencrypts;
-    if onto_itself && !changes_object && source_name.version_id.is_none() {
+    let changes_metadata = request.directive == MetadataDirective::Replace
+        || ex.head.header("x-amz-storage-class").is_some();
+    let changes_object =
+        changes_metadata || reencrypts || request.bucket.is_encryption_configured();
+    if !changes_object && request.source.version_id.is_none() {
         return Err(Code::InvalidRequest.with(
             "This copy request is illegal because it is trying to copy an object to itself \
              without changing the object's metadata, storage class, website redirect location \
              or encryption attributes.",
         ));
     }
-    let is_versioned = bucket.versioning() == Versioning::Enabled;
-    let reserved_id = if is_versioned {
-        Some(reserve_version_id(ex).await?)
-    } else {
-        None
-    };
-    let early_lines = early_headers(ex, reserved_id, customer_key.as_ref());
-    let source = Source::open(ex, &source_name, &early_lines, whole_source).await?;
-    let source_id = source.id.clone();
-    let headers = match directive {
-        MetadataDirective::Copy => source.version.headers.clone(),
-        MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
-    };
-    let tags = new_tags.unwrap_or_else(|| source.version.tags.clone());
-    let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    // A copy keeps the algorithm of its source. The value is computed again, since a composite
-    // checksum does not apply to a single blob.
-    let stored = source.version.checksum.as_ref();
-    let algorithm = requested
-        .or_else(|| stored?.spec().algorithm())
-        .unwrap_or(checksum::DEFAULT);
-    let new_blob = source
-        .copy(ex, ex.partition()?, algorithm, customer_key.as_ref())
-        .await?;
-    let mut version_id = ex.service.new_id(ex.now_ms).into();
-    match reserved_id {
-        Some(reserved_id) if ex.early_reply.has_begun() => {
-            version_id = reserved_id;
-            precondition.get_or_insert_default().keeps_version_id = true;
+    if changes_metadata
+        && !reencrypts
+        && let Some(reply) = Box::pin(request.replace_metadata(ex)).await?
+    {
+        return Ok(reply);
+    }
+    request.copy_bytes(ex).await
+}
+
+/// The parameters of a CopyObject.
+struct CopyRequest {
+    directive: MetadataDirective,
+    storage_class: Option<String>,
+    algorithm: Option<ChecksumAlgorithm>,
+    /// `None` if the copy gets the tags of its source.
+    new_tags: Option<Option<Tags>>,
+    customer_key: Option<CustomerKey>,
+    precondition: Option<Precondition>,
+    bucket: Arc<BucketRecord>,
+    lock: Option<ObjectLock>,
+    source: CopySource,
+}
+
+impl CopyRequest {
+    async fn parse(ex: &Exchange<'_, '_>) -> S3Result<CopyRequest> {
+        let algorithm = ex.head.header_str("x-amz-checksum-algorithm");
+        Ok(CopyRequest {
+            directive: object_headers::metadata_directive(ex.head)?,
+            storage_class: object_headers::storage_class(ex.head)?,
+            algorithm: algorithm.map(checksum::parse_algorithm).transpose()?,
+            new_tags: tags::for_copy(ex.head)?,
+            customer_key: ex.customer_key_for_write()?,
+            precondition: headers::write_precondition(ex).await?,
+            bucket: ex.bucket_record().await?,
+            lock: ex.new_object_lock().await?,
+            source: CopySource::from_head(ex.head)?,
+        })
+    }
+
+    /// Returns and authorises the metadata that a copy of `source` gets.
+    async fn metadata(
+        &self,
+        ex: &Exchange<'_, '_>,
+        source: &VersionRecord,
+    ) -> S3Result<NewMetadata> {
+        let headers = match self.directive {
+            MetadataDirective::Copy => source.headers.clone(),
+            MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
+        };
+        let tags = self.new_tags.as_ref().unwrap_or(&source.tags).clone();
+        let grants = ex.authorise_new_object(tags.as_ref(), self.lock).await?;
+        Ok(NewMetadata {
+            headers,
+            storage_class: self.storage_class.clone(),
+            tags,
+            grants,
+        })
+    }
+
+    /// Executes a copy onto itself by changing the version's record. Returns `None` if the bytes must be copied after all.
+    async fn replace_metadata(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
+        let source = find_source(ex, &self.source, None).await?;
+        whole_source(&source)?;
+        if !self.can_keep_bytes(ex.service, &source) {
+            return Ok(None);
         }
-        // The state machine decides the id, so the reply waits for the commit.
-        Some(_) => ex.early_reply.forbid(),
-        None => {}
+        let source_id = headers::reported_version_id(ex, ex.bucket()?, &source).await?;
+        let metadata = self.metadata(ex, &source).await?;
+        let change = CommandKind::ChangeVersion(ChangeVersion {
+            bucket: ex.bucket()?.to_owned(),
+            key: ex.key()?.to_owned(),
+            selector: Some(Selector::Current(true)),
+            change: Some(VersionChange::Metadata(Box::new(metadata))),
+            expected: Some(source.write_id()),
+        });
+        let outcome = ex.try_commit(change, None).await?;
+        if matches!(outcome, Outcome::VersionReplaced | Outcome::NoSuchKey) {
+            return Ok(None);
+        }
+        let Outcome::Written { version } = outcome::to_result(outcome)? else {
+            return Err(Code::InternalError.into());
+        };
+        // The outcome lacks the blobs of a multipart object, which say how it is encrypted.
+        let version = VersionRecord {
+            blobs: source.blobs.clone(),
+            ..Arc::unwrap_or_clone(version)
+        };
+        Ok(Some(self.reply(ex, &version, source_id.as_deref())))
     }
-    let new_object = NewObject {
-        version_id,
-        headers,
-        storage_class,
-        lock,
-        tags,
-        grants,
-        precondition,
-    };
-    let version = new_blob.put_version(ex, new_object).await?;
-    let checksum = headers::checksum_of(&version);
-    let mut reply = Reply::xml(|out| {
-        xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
-    });
-    let mut lines = reply.lines();
-    // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
-    if !version.null_version || bucket.versioning() != Versioning::Unversioned {
-        lines.header("x-amz-version-id", version.public_id());
+
+    /// Whether the stored bytes of `source` can serve as its copy. Two versions never share a blob.
+    fn can_keep_bytes(&self, service: &Service, source: &VersionRecord) -> bool {
+        let has_checksum = self.algorithm.is_none()
+            || (source.part_count == 0 && self.algorithm == algorithm_of(source));
+        let is_encrypted =
+            !source.blobs.is_empty() && source.blobs.iter().all(|blob| blob.key.is_some());
+        let meets_precondition = self
+            .precondition
+            .as_ref()
+            .is_none_or(|checked| checked.base_version == Some(source.write_id()));
+        service.metadata.generation() >= SAFEGUARD_GENERATION
+            && source.is_replaced_by_writes(&self.bucket)
+            && self.lock.is_none()
+            && has_checksum
+            && is_encrypted == service.master_key().is_some()
+            && meets_precondition
     }
-    expiry::write_expiration_header(ex, &version, &mut lines);
-    encryption::write_version_headers(&version, customer_key.as_ref(), &mut lines);
-    write_source_id(&mut lines, source_id.as_deref());
-    Ok(reply)
+
+    /// Writes the source's bytes as a new version.
+    async fn copy_bytes(mut self, ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+        let reserved_id = if self.bucket.versioning() == Versioning::Enabled {
+            Some(reserve_version_id(ex).await?)
+        } else {
+            None
+        };
+        let customer_key = self.customer_key.as_ref();
+        let early_lines = early_headers(ex, reserved_id, customer_key);
+        let source = Source::open(ex, &self.source, &early_lines, whole_source).await?;
+        let source_id = source.id.clone();
+        let metadata = self.metadata(ex, &source.version).await?;
+        // A copy keeps the algorithm of its source. The value is computed again, since a composite
+        // checksum does not apply to a single blob.
+        let algorithm = self
+            .algorithm
+            .or(algorithm_of(&source.version))
+            .unwrap_or(checksum::DEFAULT);
+        let new_blob = source
+            .copy(ex, ex.partition()?, algorithm, customer_key)
+            .await?;
+        let mut version_id = ex.service.new_id(ex.now_ms).into();
+        let mut precondition = self.precondition.take();
+        match reserved_id {
+            Some(reserved_id) if ex.early_reply.has_begun() => {
+                version_id = reserved_id;
+                precondition.get_or_insert_default().keeps_version_id = true;
+            }
+            // The state machine decides the id, so the reply waits for the commit.
+            Some(_) => ex.early_reply.forbid(),
+            None => {}
+        }
+        let new_object = NewObject {
+            version_id,
+            headers: metadata.headers,
+            storage_class: metadata.storage_class,
+            lock: self.lock,
+            tags: metadata.tags,
+            grants: metadata.grants,
+            precondition,
+        };
+        let version = new_blob.put_version(ex, new_object).await?;
+        Ok(self.reply(ex, &version, source_id.as_deref()))
+    }
+
+    fn reply(
+        &self,
+        ex: &Exchange<'_, '_>,
+        version: &VersionRecord,
+        source_id: Option<&str>,
+    ) -> Reply {
+        let checksum = headers::checksum_of(version);
+        let mut reply = Reply::xml(|out| {
+            xml::object::copied(&version.etag(), version.modified_ms, checksum.as_ref(), out)
+        });
+        let mut lines = reply.lines();
+        // Unlike PutObject, a copy reports the id `null` while versioning is suspended.
+        if !version.null_version || self.bucket.versioning() != Versioning::Unversioned {
+            lines.header("x-amz-version-id", version.public_id());
+        }
+        expiry::write_expiration_header(ex, version, &mut lines);
+        encryption::write_version_headers(version, self.customer_key.as_ref(), &mut lines);
+        write_source_id(&mut lines, source_id);
+        reply
+    }
+}
+
+fn algorithm_of(version: &VersionRecord) -> Option<ChecksumAlgorithm> {
+    version.checksum.as_ref()?.spec().algorithm()
 }
 
 /// Returns the range that a CopyObject reads: all of its source.

@@ -48,7 +48,17 @@ impl Worker {
             && (source == key || self.random.one_in(2))
         {
             let copy = self.with_new_headers(source, request, known);
-            return self.send_copy(key, copy).await;
+            // An object from parts keeps its ETag unless its bytes are copied, which the model cannot predict.
+            let is_multipart = self.shared.values.borrow().get(known).etag.contains('-');
+            let names_algorithm = copy
+                .request
+                .headers
+                .iter()
+                .any(|(name, _)| name == "x-amz-checksum-algorithm");
+            if source != key || !is_multipart || names_algorithm {
+                self.send_copy(key, copy).await;
+            }
+            return;
         }
         if source == key {
             // Nothing would change.

@@ -2,7 +2,7 @@
 
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::object::precondition::refusal;
-use crate::state::catalog::version::apply::target_of;
+use crate::state::catalog::version::apply::{modified_ms, target_of};
 use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
     VersionChange,
@@ -150,7 +150,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(deleted(&marker, existed))
     }
 
-    /// Changes the lock, the ACL or the tags of a version.
+    /// Changes the lock, the ACL, the tags or all metadata of a version.
     pub(crate) fn change_version(
         &mut self,
         command: ChangeVersion,
@@ -176,13 +176,28 @@ impl<R: Reader> Session<'_, R> {
         let Some(mut version) = version.filter(|version| !version.is_delete_marker()) else {
             return Ok(Outcome::NoSuchKey);
         };
-        if expected.is_some_and(|id| id != version.version_id) {
+        if expected.is_some_and(|id| id != version.write_id()) {
             return Ok(Outcome::VersionReplaced);
         }
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
             VersionChange::Tags(tags) => version.tags = (!tags.all.is_empty()).then_some(tags),
+            VersionChange::Metadata(new) => {
+                if !version.is_replaced_by_writes(&bucket) {
+                    return Ok(Outcome::VersionReplaced);
+                }
+                if new.grants != 0 && !bucket.has_acls() {
+                    return Ok(Outcome::AclsDisabled);
+                }
+                engine::reach!("metadata-replaced-in-place");
+                version.modified_ms = modified_ms(self.now_ms, Some(&version));
+                version.rewritten_by = Some(self.command_id);
+                version.headers = new.headers;
+                version.storage_class = new.storage_class;
+                version.tags = new.tags;
+                version.grants = new.grants;
+            }
             _ if bucket.object_lock.is_none() => return Ok(Outcome::NoObjectLock),
             VersionChange::Retention(ChangeRetention {
                 retention,

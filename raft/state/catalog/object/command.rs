@@ -4,9 +4,11 @@ use super::import::Import;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, IMPORT_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::{
+    FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
+};
 use crate::state::kv::Reader;
-use crate::state::record::{BlobRecord, Bytes16, Retention, Tags, VersionRecord};
+use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -23,7 +25,7 @@ pub struct Precondition {
     /// `If-None-Match`: its ETag is none of these.
     #[prost(string, repeated, tag = "4")]
     pub if_none_match: Vec<String>,
-    /// The version id of the key's object when the request or its upload began; all zeros if there was no object. If
+    /// The write id of the key's object when the request or its upload began; all zeros if there was no object. If
     /// set, the key's current object must be unchanged.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
@@ -43,7 +45,7 @@ impl Precondition {
 
     /// Returns the [`Precondition::base_version`] of a key with this current object.
     pub fn base_version_of(object: Option<&VersionRecord>) -> Bytes16 {
-        object.map(|object| object.version_id).unwrap_or_default()
+        object.map(VersionRecord::write_id).unwrap_or_default()
     }
 }
 
@@ -202,9 +204,9 @@ pub struct ChangeVersion {
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
     /// The change.
-    #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9")]
+    #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9, 11")]
     pub change: Option<VersionChange>,
-    /// The id that the selected version must have, because the permission depended on its state.
+    /// The write id that the selected version must have, because the permission or the change depended on its state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
 }
@@ -212,7 +214,9 @@ pub struct ChangeVersion {
 impl CommandSpec for ChangeVersion {
     fn generation(&self) -> u32 {
         let changes_grants = matches!(self.change, Some(VersionChange::Grants(_)));
-        if changes_grants || self.expected.is_some() {
+        if matches!(self.change, Some(VersionChange::Metadata(_))) {
+            SAFEGUARD_GENERATION
+        } else if changes_grants || self.expected.is_some() {
             TENANCY_GENERATION
         } else {
             FIRST_GENERATION
@@ -232,7 +236,7 @@ impl CommandSpec for ChangeVersion {
             Some(VersionChange::LegalHold(_)) => "legal hold",
             Some(VersionChange::Tags(_)) => "tags",
             Some(VersionChange::Grants(_)) => "ACL",
-            None => "metadata",
+            Some(VersionChange::Metadata(_)) | None => "metadata",
         };
         Some(format!(
             "change the {attribute} of {}/{}",
@@ -274,6 +278,26 @@ pub enum VersionChange {
     /// The grants of its ACL.
     #[prost(uint32, tag = "9")]
     Grants(u32),
+    /// All that a copy onto itself replaces. Refused with [`Outcome::VersionReplaced`] if the bucket has to keep the version.
+    #[prost(message, boxed, tag = "11")]
+    Metadata(Box<NewMetadata>),
+}
+
+/// Makes the current version look newly written, with the same bytes. The fields replace those of its [`VersionRecord`].
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct NewMetadata {
+    /// The headers stored with the object.
+    #[prost(message, optional, tag = "1")]
+    pub headers: Option<ObjectHeaders>,
+    /// The storage class, if it is not STANDARD.
+    #[prost(string, optional, tag = "2")]
+    pub storage_class: Option<String>,
+    /// The tags.
+    #[prost(message, optional, tag = "3")]
+    pub tags: Option<Tags>,
+    /// The grants of the ACL.
+    #[prost(uint32, tag = "4")]
+    pub grants: u32,
 }
 
 /// Replaces a version's retention.

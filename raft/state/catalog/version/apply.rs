@@ -403,7 +403,7 @@ impl<R: Reader> Session<'_, R> {
 
 /// Returns the Last-Modified time of a version that follows `newest`. Ordinary clock skew never makes it decrease,
 /// which would hide the change from If-Modified-Since. A larger lead came from a wrong clock, and is not inherited.
-fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
+pub(crate) fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     const ORDINARY_SKEW_MS: u64 = 60_000;
     let lead_ms = newest.map_or(0, |newest| newest.modified_ms.saturating_sub(now_ms));
     engine::reach!(

@@ -2,7 +2,8 @@
 //! null version (`n/` row).
 
 use crate::state::record::{
-    BlobRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags,
+    BlobRecord, BucketRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags,
+    Versioning,
 };
 
 /// Whether a version is an object or a delete marker. Numbers are frozen.
@@ -80,6 +81,9 @@ pub struct VersionRecord {
     /// The grants of its ACL; see [`crate::state::record::BucketRecord::grants`].
     #[prost(uint32, tag = "20")]
     pub grants: u32,
+    /// The id of the last command that copied the version onto itself in place.
+    #[prost(message, optional, tag = "21")]
+    pub rewritten_by: Option<Bytes16>,
 }
 
 impl VersionRecord {
@@ -96,6 +100,16 @@ impl VersionRecord {
     /// The id by which clients know the version, in a bucket that keeps or kept versions.
     pub fn public_id(&self) -> String {
         public_id(self.version_id, self.null_version)
+    }
+
+    /// Identifies the write that the version shows. Concurrent writes compare it to detect a conflict.
+    pub fn write_id(&self) -> Bytes16 {
+        self.rewritten_by.unwrap_or(self.version_id)
+    }
+
+    /// Whether a write to the version's key would replace it, rather than keep it as an older version.
+    pub fn is_replaced_by_writes(&self, bucket: &BucketRecord) -> bool {
+        self.null_version && bucket.versioning() != Versioning::Enabled
     }
 
     /// Whether the version is a delete marker.
