@@ -388,7 +388,7 @@ async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) 
         ));
     }
     shared
-        .track(file.write_at(buf, offset))
+        .track(file.write_synced(buf, offset))
         .await
         .map_err(|error| Error::io("write a log segment", &error))?;
     #[cfg(test)]
@@ -398,10 +398,7 @@ async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) 
             &std::io::Error::other("injected"),
         ));
     }
-    shared
-        .track(file.sync_data())
-        .await
-        .map_err(|error| Error::io("sync a log segment", &error))
+    Ok(())
 }
 
 /// Seals the active segment and opens the next.

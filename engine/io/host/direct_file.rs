@@ -219,10 +219,21 @@ impl<B: Backend> File<B> {
         let write =
             move |file: &Descriptor, buf: &mut [u8]| rustix::io::pwrite(file.writable()?, buf, pos);
         let (count, buf) = call_on::<B, _>(pool, &self.descriptor, buf, write).await?;
-        if count != buf.len() {
-            return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
-        }
+        check_complete(count, &buf)?;
         Ok(buf)
+    }
+
+    /// Like [`File::write_at`] followed by [`File::sync_data`], but wakes a thread and the core only once.
+    pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
+        debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
+        let commit = move |file: &Descriptor, buf: &mut [u8]| {
+            let count = rustix::io::pwrite(file.writable()?, buf, pos)?;
+            rustix::fs::fdatasync(file.writable()?)?;
+            Ok(count)
+        };
+        let (count, buf) =
+            call_on::<B, _>(&self.workers().commits, &self.descriptor, buf, commit).await?;
+        check_complete(count, &buf)
     }
 
     /// Makes everything written durable (data and the size needed to read it back).
@@ -325,6 +336,14 @@ impl<B: Backend> File<B> {
         drop(self);
         Ok(())
     }
+}
+
+/// Fails unless a write of `count` bytes has written all of `buf`.
+fn check_complete(count: usize, buf: &Buf) -> io::Result<()> {
+    if count != buf.len() {
+        return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
+    }
+    Ok(())
 }
 
 /// Converts the length of an operation, in bytes, to the type that io_uring takes.

@@ -210,6 +210,12 @@ impl File {
         Ok(buf)
     }
 
+    /// Calls [`File::write_at`], and then [`File::sync_data`].
+    pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
+        self.write_at(buf, pos).await?;
+        self.sync_data().await
+    }
+
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
         let file = self.file;

@@ -130,9 +130,8 @@ impl Wal {
         let len = buf.len() as u64;
         let start = if is_new_segment { 0 } else { position };
         let disk = &self.0.config.disk;
-        disk.track(IoSource::RaftLog, file.write_at(buf, start))
+        disk.track(IoSource::RaftLog, file.write_synced(buf, start))
             .await?;
-        disk.track(IoSource::RaftLog, file.sync_data()).await?;
         let state = &mut *self.0.state.borrow_mut();
         state.sequence += 1;
         state.position = start + len;
