@@ -17,6 +17,8 @@ use super::{Event, Instant};
 
 /// Longest time between the starts of two batches while records are waiting.
 const INTERVAL_MAX: Duration = Duration::from_millis(6);
+/// On a faster drive, that time is as long as this many commits.
+const COMMITS_PER_INTERVAL: u32 = 12;
 
 /// Counts the writers of one log across all cores.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +50,8 @@ impl Drop for Writer {
 pub struct Pacer {
     writers: Writers,
     last_batch_start: Cell<Option<Instant>>,
+    /// The moving average of the interval that suits the duration of the commits.
+    interval: Cell<Duration>,
     /// The number of records that the pacer waits for; 0 while it is not waiting.
     awaited_records: Cell<usize>,
     target_reached: Event,
@@ -59,6 +63,7 @@ impl Pacer {
         Pacer {
             writers,
             last_batch_start: Cell::default(),
+            interval: Cell::new(INTERVAL_MAX),
             awaited_records: Cell::default(),
             target_reached: Event::new(),
         }
@@ -69,12 +74,14 @@ impl Pacer {
         self.writers.count() * 3 / 4
     }
 
-    /// Returns how long a batch may still wait for more records: until 6 ms after the previous batch started.
+    /// Returns how long a batch may still wait for more records: until at most 6 ms after the previous batch started.
     pub fn time_left(&self) -> Duration {
         self.last_batch_start
             .get()
             .map_or(Duration::ZERO, |last_batch_start| {
-                INTERVAL_MAX.saturating_sub(last_batch_start.elapsed())
+                self.interval
+                    .get()
+                    .saturating_sub(last_batch_start.elapsed())
             })
     }
 
@@ -100,6 +107,13 @@ impl Pacer {
         }
     }
 
+    /// Notes how long a batch took to become durable. Where a sync takes microseconds, no batch is worth milliseconds.
+    pub fn committed(&self, duration: Duration) {
+        let suitable = (duration * COMMITS_PER_INTERVAL).min(INTERVAL_MAX);
+        self.interval
+            .update(|interval| (interval * 7 + suitable) / 8);
+    }
+
     /// Notes that a batch starts now.
     pub fn started(&self) {
         self.last_batch_start.set(Some(super::now()));
@@ -114,6 +128,17 @@ mod tests {
 
     use super::*;
     use crate::io::{begin_request, block_on};
+
+    #[test]
+    fn the_interval_follows_the_duration_of_commits_up_to_its_limit() {
+        let pacer = Pacer::new(Writers::default());
+        for (commit_us, interval_us) in [(50, 600), (10_000, 6000)] {
+            for _ in 0..100 {
+                pacer.committed(Duration::from_micros(commit_us));
+            }
+            assert!(pacer.interval.get().as_micros().abs_diff(interval_us) <= 1);
+        }
+    }
 
     /// Regression: the pacer waited for every request in flight, so next to sixteen stalled downloads a single small
     /// PUT took 6 ms.

@@ -294,7 +294,8 @@ async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut
     let started = io::now();
     match write(shared, active, &mut batch).await {
         Ok(location) => {
-            let took_us = started.elapsed().as_micros() as u64;
+            let took = started.elapsed();
+            shared.pacer.committed(took);
             let records = batch.records();
             let mut state = shared.state.borrow_mut();
             let mut frees_space = false;
@@ -306,7 +307,7 @@ async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut
             shared.counters.borrow_mut().record_batch(
                 records,
                 written_bytes(active, location),
-                took_us,
+                took.as_micros() as u64,
             );
             batch.outcome.set(Ok(location));
             if frees_space {

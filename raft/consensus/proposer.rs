@@ -62,16 +62,18 @@ pub async fn run(
         raft,
         feeds,
         counts,
+        pacer,
         commands_in_flight: Semaphore::new(MAX_IN_FLIGHT),
         entries_in_flight: Semaphore::new(MAX_ENTRIES_IN_FLIGHT),
     });
     let mut gathered = Vec::new();
     loop {
-        gather(&mut gathered, &mut submissions, &pacer).await;
+        gather(&mut gathered, &mut submissions, &proposer.pacer).await;
         if gathered.is_empty() {
             return;
         }
-        pacer.started();
+        proposer.pacer.started();
+        let started = now();
         let rest = gathered.split_off(count_fitting(&gathered));
         let mut batch = std::mem::replace(&mut gathered, rest);
         if let Some(permits) = proposer.acquire_permits(&mut batch).await {
@@ -89,6 +91,7 @@ pub async fn run(
             let proposer = proposer.clone();
             spawn(async move {
                 proposer.propose_until_resolved(entry, result).await;
+                proposer.pacer.committed(started.elapsed());
                 drop(permits);
             });
         }
@@ -100,6 +103,7 @@ struct Proposer {
     raft: RaftHandle,
     feeds: Vec<Sender<Feed>>,
     counts: Rc<Cell<ProposalCounts>>,
+    pacer: Pacer,
     commands_in_flight: Semaphore,
     entries_in_flight: Semaphore,
 }
