@@ -18,7 +18,7 @@ use super::recovery::Report;
 use super::state::StoreState;
 use super::stats::Counters;
 use super::syncs::Syncs;
-use super::{Class, Config};
+use super::{Class, Config, Reservation};
 use crate::buf::Buf;
 use crate::drives::{IoSource, StoreUsage};
 use crate::error::{Error, Result};
@@ -60,6 +60,8 @@ pub(super) struct SharedStore {
     pub(super) report: RefCell<Report>,
     /// The usage that this store last added to its disk's total.
     pub(super) published: Cell<StoreUsage>,
+    /// The pages on which the latest trials have failed.
+    pub(super) trial_pages: RefCell<Vec<Reservation>>,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
@@ -170,6 +172,7 @@ impl SharedStore {
             syncs: Syncs::default(),
             report: RefCell::default(),
             published: Cell::default(),
+            trial_pages: RefCell::default(),
             pins: Cell::new(0),
             ended: Outcome::default(),
             #[cfg(test)]

@@ -6,6 +6,9 @@ use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::io::{self, ALIGNMENT};
 
+/// The number of different pages that consecutive trials use.
+const FAILED_PAGES_MAX: usize = 256;
+
 impl Store {
     /// Writes a page of free extent space, syncs it, and reads it back.
     ///
@@ -14,7 +17,14 @@ impl Store {
     pub async fn try_write(&self) -> Result<()> {
         let reservation = self.reserve(ALIGNMENT as u64).await?;
         let result = self.write_and_compare(reservation).await;
-        self.release(reservation);
+        // A page that fails stays reserved for a while, so that one bad sector does not fail every trial.
+        let mut reserved = self.shared().trial_pages.borrow_mut();
+        reserved.push(reservation);
+        if result.is_ok() || reserved.len() == FAILED_PAGES_MAX {
+            for page in reserved.drain(..) {
+                self.release(page);
+            }
+        }
         result
     }
 

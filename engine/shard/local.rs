@@ -299,7 +299,12 @@ impl LocalDrive {
             if !self.disk().begin_trial() {
                 continue;
             }
-            let result = self.try_writes().await;
+            let mut result = self.try_writes().await;
+            // An overloaded core says nothing about the drive.
+            while matches!(result, Err(Error::Busy(_))) && self.check_present().is_ok() {
+                sleep(TRIAL_CHECK_INTERVAL).await;
+                result = self.try_writes().await;
+            }
             crate::reach!("drive-passed-its-trial", result.is_ok());
             if let Err(error) = &result {
                 tracing::warn!(drive = %self.id(), %error, "the drive failed a test write and will be tested again");

@@ -19,7 +19,7 @@ const HUNG_TICKS: u32 = 6;
 const OVERTAKING_PROBES: u64 = 3;
 /// A disk is failing after this many ticks with errors from one source.
 const FAILING_TICKS: u32 = 3;
-/// Errors are forgotten after this many ticks without one.
+/// Errors are forgotten after this many ticks without one, if real work has succeeded since.
 const ERROR_MEMORY_TICKS: u32 = 10;
 /// Writes count as slow after this many ticks in which every completed write was slow.
 const SLOW_WRITE_TICKS: u32 = 3;
@@ -63,6 +63,8 @@ struct History {
     overtaken: u64,
     failed_ticks: u32,
     ticks_since_error: u32,
+    /// Whether real work has succeeded since the last error.
+    has_worked: bool,
 }
 
 #[derive(Default)]
@@ -178,7 +180,13 @@ impl Detector {
             // A success does not clear the errors of segments: some files may work while others
             // fail.
             let has_recovered = sample.succeeded > 0 && source != IoSource::Segments as usize;
-            if has_recovered || history.ticks_since_error >= ERROR_MEMORY_TICKS {
+            if sample.failed > 0 {
+                history.has_worked = false;
+            } else if sample.succeeded > 0 && !self.is_confirming {
+                history.has_worked = true;
+            }
+            let may_expire = history.has_worked || source != IoSource::Segments as usize;
+            if has_recovered || (may_expire && history.ticks_since_error >= ERROR_MEMORY_TICKS) {
                 history.failed_ticks = 0;
             } else if sample.failed > 0 {
                 history.failed_ticks += 1;
@@ -311,6 +319,12 @@ mod tests {
         let sources = [".e......", "o", ".o"];
         assert_eq!(run(&sources, 8, false), "..ffffff");
         assert_eq!(run(&sources, 8, true), "........");
+    }
+
+    #[test]
+    fn rare_errors_add_up_if_nothing_but_trials_succeeds() {
+        assert!(run(&["mo..................", "o", ".o"], 60, true).contains('f'));
+        assert!(!run(&["eo.o................", "o", ".o"], 60, true).contains('f'));
     }
 
     #[test]
