@@ -49,6 +49,8 @@ pub enum Error {
 
 /// The reasons for [`Error::Busy`] that the simulator's clients recognise.
 pub mod busy {
+    /// A shard could not be written, and too few others remain.
+    pub const DRIVE_FAILED: &str = "a drive failed";
     /// A stalled upload could not read back the bytes that it had spilled to disk.
     pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
     /// Other uploads have reserved all the disk space that unfinished uploads may take.

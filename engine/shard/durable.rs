@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::stragglers::grace_period;
 use super::{BlobRef, ClusterView, Drive, InFlightGuard, Placement, SmallBlob};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, busy};
 use crate::io::{self, JoinHandle, Permit, oneshot};
 use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss, write_quorum};
 use crate::placement::{DriveId, DriveIds, Profile};
@@ -237,7 +237,7 @@ impl Durable {
 pub(crate) fn failure_of_shard(error: Error, shards: usize) -> Error {
     match error {
         Error::Full if shards > 1 => Error::Busy("a drive is full"),
-        Error::Io { .. } if shards > 1 => Error::Busy("a drive failed"),
+        Error::Io { .. } if shards > 1 => Error::Busy(busy::DRIVE_FAILED),
         error => error,
     }
 }

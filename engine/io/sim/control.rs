@@ -378,11 +378,6 @@ pub fn make_read_only(node: NodeId, duration: Duration, writable: Option<&'stati
     });
 }
 
-/// Returns how many operations have failed because the disk of a machine was read-only.
-pub fn refused_writes(node: NodeId) -> u64 {
-    with(|world| world.nodes[node].refused_writes)
-}
-
 /// Shifts the wall clock of a machine by `by_ms` milliseconds.
 pub fn move_clock(node: NodeId, by_ms: i64) {
     with(|world| {

@@ -356,7 +356,6 @@ fn may_fail_to_write(world: &mut World, node: NodeId, path: &Path) -> io::Result
         world.fault(Fault::ReadOnlyDisk, || {
             format!("node {node}: {}", path.display())
         });
-        world.nodes[node].refused_writes += 1;
         return Err(io::Error::from_raw_os_error(EROFS));
     }
     if world.random.chance(world.nodes[node].rates.write_error) {

@@ -90,8 +90,6 @@ pub struct Node {
     pub retry_time: Duration,
     /// The disk is read-only until this time, except for this directory.
     pub read_only: (u64, Option<&'static str>),
-    /// The number of operations that have failed because the disk was read-only.
-    pub refused_writes: u64,
     /// Every read, write and sync of the disk fails.
     pub is_dead: bool,
     /// The tasks that wait for this machine's next message to another machine.
@@ -136,7 +134,6 @@ impl Node {
             hung_until: 0,
             retry_time: Duration::ZERO,
             read_only: (0, None),
-            refused_writes: 0,
             is_dead: false,
             awaits_send: Vec::new(),
             is_off: false,

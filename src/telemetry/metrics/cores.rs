@@ -61,7 +61,7 @@ pub struct CoreStats {
     pub commit_us: Option<Histogram<u64>>,
     /// Group commits whose write or data sync failed.
     pub failed_commits: u64,
-    /// Segments by class (`log`, `extent`, `free`).
+    /// Segments by class (`log`, `extent`, `free`, `damaged`).
     pub segments: Vec<(&'static str, u64)>,
     /// Bytes of records that are still needed.
     pub live_bytes: u64,

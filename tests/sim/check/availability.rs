@@ -43,6 +43,8 @@ pub struct Availability {
     pub wrong_clock_until: Cell<Instant>,
     /// Set while concurrent writers are numerous enough that a command may exceed a simulated node's 1 s timeout.
     pub is_flooded: Cell<bool>,
+    /// The end of each fault of a drive that no probe shows, and that has not failed a request yet.
+    hidden_faults: RefCell<Vec<Instant>>,
     required: Cell<Required>,
 }
 
@@ -51,6 +53,19 @@ impl Availability {
     pub fn excuse(&self, duration: Duration) {
         self.excused_until
             .set(self.excused_until.get().max(now() + duration));
+    }
+
+    /// Notes a fault of a drive that only a real write can reveal. Its recovery time begins when it first fails a request.
+    pub fn hide_drive_fault(&self, duration: Duration) {
+        self.hidden_faults.borrow_mut().push(now() + duration);
+    }
+
+    fn reveal_drive_fault(&self) {
+        let mut ends = self.hidden_faults.borrow_mut();
+        ends.retain(|end| *end > now());
+        if ends.pop().is_some() {
+            self.excuse(RECOVERY);
+        }
     }
 
     /// Whether nothing has excused a failure since this time.
@@ -90,6 +105,12 @@ impl Availability {
         invoked: Instant,
         outcome: &Result<Response, Failed>,
     ) -> Result<(), String> {
+        let message = outcome.as_ref().ok().and_then(server_error);
+        if self.is_steady_since(invoked)
+            && message.is_some_and(|message| RetryCause::parse(&message) == RetryCause::DriveFailed)
+        {
+            self.reveal_drive_fault();
+        }
         let is_copy = request
             .headers
             .iter()

@@ -38,8 +38,9 @@ pub fn check_busy(machine: &Machine) -> Result<(), String> {
         let segments = core
             .segments
             .iter()
-            .find(|(kind, _)| *kind == "log")
-            .map_or(0, |(_, count)| *count);
+            .filter(|(kind, _)| *kind == "log" || (*kind == "damaged" && !had_disk_fault()))
+            .map(|(_, count)| *count)
+            .sum::<u64>();
         let buffers = core.buffers_used_bytes;
         let input = core.input_used_bytes;
         let reserved = core.reserved_bytes;

@@ -9,9 +9,8 @@ use std::time::Duration;
 
 use engine::drives::PROBE_FILE;
 use engine::io::sim::control::PartitionKind;
-use engine::io::sim::{Fault, FaultRates, NetworkRates, NodeId, Random, control};
+use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{JoinHandle, now, sleep, spawn, timeout};
-use futures_lite::future::zip;
 
 use super::mistakes::LogLoss;
 use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, links, mistakes, verbs};
@@ -429,9 +428,7 @@ async fn stop_disk(
         // Only the writes of data fail, so only real work shows the fault.
         let probe = crate::drive::path(drive.id).join(PROBE_FILE);
         control::make_read_only(disk, duration, Some(probe.display().to_string().leak()));
-        let undetectable = excuse_until_first_error(cluster, disk, duration);
-        zip(cluster.impair_drive(drive, duration), undetectable).await;
-        return;
+        cluster.availability.hide_drive_fault(duration);
     } else {
         control::make_read_only(disk, duration, random.one_in(2).then_some(WAL_DIR));
     }
@@ -443,16 +440,6 @@ async fn stop_disk(
         node.excuse_exit_until(now() + duration + DISK_RECOVERY);
     }
     cluster.impair(&[node], duration, DISK_RECOVERY).await;
-}
-
-/// Restarts the recovery time until a read-only disk has refused a write, because no node can know of the fault before.
-async fn excuse_until_first_error(cluster: &Cluster, disk: NodeId, duration: Duration) {
-    let end = now() + duration;
-    let refused_before = control::refused_writes(disk);
-    while now() < end && control::refused_writes(disk) == refused_before {
-        cluster.availability.excuse(RECOVERY);
-        sleep(Duration::from_millis(100)).await;
-    }
 }
 
 /// Makes a disk full or slow, or makes some of its writes or syncs fail.
