@@ -10,10 +10,12 @@ use std::time::Duration;
 
 use engine::drives::DiskSpace;
 use engine::io::{Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
+use engine::limits::BREAKER_BACKOFF;
 use openraft::async_runtime::WatchReceiver;
 
+use super::RaftHandle;
 use super::message::{PeerState, Probe, Voters};
-use super::{RaftHandle, succession};
+use super::succession::{self, Demand};
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::PROBE_INTERVAL;
 
@@ -384,6 +386,21 @@ impl Monitor {
         }
     }
 
+    /// Decides how good a successor must be, for a leader that has led for `tenure` and should hand over.
+    fn demand_on_successor(&self, tenure: Duration) -> Demand {
+        let (_, longest_backoff) = BREAKER_BACKOFF;
+        // Give a new leader time: the stall may have been its predecessor's fault.
+        if tenure > APPLY_TIMEOUT && self.waits_for_a_commit() {
+            Demand::Any
+        } else if self.fault().is_some() {
+            Demand::Working
+        } else if tenure > longest_backoff {
+            Demand::Better
+        } else {
+            Demand::Sound
+        }
+    }
+
     /// If this node leads but should not, transfers leadership to a healthy voter. Returns whether
     /// a transfer was started.
     async fn transfer_leadership_if_faulty(&self, states: &BTreeMap<u64, PeerState>) -> bool {
@@ -408,9 +425,8 @@ impl Monitor {
         {
             return false;
         }
-        // Give a new leader time: the stall may have been its predecessor's fault.
-        let is_stalled = leads_since.elapsed() > APPLY_TIMEOUT && self.waits_for_a_commit();
-        let Some(successor) = succession::successor(*id, is_stalled, &voters, states) else {
+        let demand = self.demand_on_successor(leads_since.elapsed());
+        let Some(successor) = succession::successor(*id, demand, &voters, states) else {
             return false;
         };
         if self.is_stopping.get() {

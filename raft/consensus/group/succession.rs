@@ -51,13 +51,24 @@ fn reported_health(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64)
     }
 }
 
-/// Returns the healthy voter, other than `leader`, that has the best links to a quorum and then the longest log.
-///
-/// Its links must be sound, or at least better than the leader's. That is waived if the leader `is_stalled`, because no voter
-/// can be worse.
+/// How good the links of a successor must be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Demand {
+    /// The leader is new, and leadership must not circle while all links flap.
+    Sound,
+    /// Better than the leader's.
+    Better,
+    /// At least on probation. The leader has a fault of its own.
+    Working,
+    /// Any, because no voter can be worse than a leader that cannot commit.
+    Any,
+}
+
+/// Returns the healthy voter, other than `leader`, that has the best links to a quorum and then the longest log, if it meets
+/// the `demand`.
 pub fn successor(
     leader: u64,
-    is_stalled: bool,
+    demand: Demand,
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> Option<u64> {
@@ -73,9 +84,13 @@ pub fn successor(
         )
     });
     let (health, _, member) = ranked.max()?;
-    let is_better =
-        health == LinkHealth::Sound || health > health_of_quorum(leader, voters, states);
-    (is_better || is_stalled).then_some(member)
+    let is_good_enough = match demand {
+        Demand::Sound => health == LinkHealth::Sound,
+        Demand::Better => health > health_of_quorum(leader, voters, states),
+        Demand::Working => health >= LinkHealth::OnProbation,
+        Demand::Any => true,
+    };
+    is_good_enough.then_some(member)
 }
 
 #[cfg(test)]
@@ -109,7 +124,7 @@ mod tests {
         // A slow node finds all its links equally slow, so only the others blame it.
         let slow_leader = states(&[&[], &[1], &[1]]);
         assert!(!has_sound_quorum(1, &voters, &slow_leader));
-        assert_eq!(successor(1, false, &voters, &slow_leader), Some(3));
+        assert_eq!(successor(1, Demand::Better, &voters, &slow_leader), Some(3));
     }
 
     #[test]
@@ -117,7 +132,10 @@ mod tests {
         let voters = BTreeSet::from([1, 2, 3]);
         let lossy_follower = states(&[&[3], &[], &[1, 2]]);
         assert!(has_sound_quorum(1, &voters, &lossy_follower));
-        assert_eq!(successor(1, false, &voters, &lossy_follower), Some(2));
+        assert_eq!(
+            successor(1, Demand::Sound, &voters, &lossy_follower),
+            Some(2)
+        );
     }
 
     /// Regression: a leader that lost large packets led on until the other voters had forgiven each other's earlier failures.
@@ -125,11 +143,11 @@ mod tests {
     fn a_leader_that_cannot_commit_is_replaced_even_if_all_links_are_faulty() {
         let voters = BTreeSet::from([1, 2, 3]);
         assert_eq!(
-            successor(1, true, &voters, &states(&[&[2, 3], &[3], &[]])),
+            successor(1, Demand::Any, &voters, &states(&[&[2, 3], &[3], &[]])),
             Some(3)
         );
         assert_eq!(
-            successor(1, true, &voters, &states(&[&[3], &[], &[1, 2]])),
+            successor(1, Demand::Any, &voters, &states(&[&[3], &[], &[1, 2]])),
             Some(2),
             "sound links come first"
         );
@@ -141,10 +159,12 @@ mod tests {
         let voters = BTreeSet::from([1, 2, 3]);
         let mut states = states(&[&[2, 3], &[3], &[]]);
         states.get_mut(&2).unwrap().links_on_probation = vec![3];
-        assert_eq!(successor(1, false, &voters, &states), Some(3));
+        assert_eq!(successor(1, Demand::Better, &voters, &states), Some(3));
+        assert_eq!(successor(1, Demand::Sound, &voters, &states), None);
         states.get_mut(&1).unwrap().links_on_probation = vec![2];
+        assert_eq!(successor(1, Demand::Working, &voters, &states), Some(3));
         assert_eq!(
-            successor(1, false, &voters, &states),
+            successor(1, Demand::Better, &voters, &states),
             None,
             "equal links do not depose a leader"
         );
@@ -155,7 +175,7 @@ mod tests {
         assert_eq!(
             successor(
                 1,
-                false,
+                Demand::Better,
                 &BTreeSet::from([1, 2, 3]),
                 &states(&[&[2, 3], &[3], &[]])
             ),
@@ -164,7 +184,7 @@ mod tests {
         assert_eq!(
             successor(
                 1,
-                false,
+                Demand::Better,
                 &BTreeSet::from([1, 2]),
                 &states(&[&[2], &[], &[]])
             ),
