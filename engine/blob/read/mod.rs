@@ -331,6 +331,9 @@ impl BlobReader {
             self.piece = None;
             self.piece = Some(self.load().await?);
         }
+        if self.class == MemoryClass::Large {
+            io::bulk_turn().await;
+        }
         let mut verified = self.verify(block);
         if verified.is_err()
             && let Source::Sharded(sharded) = &self.source

@@ -432,6 +432,12 @@ impl BlobWriter {
             _ => is_full || filling.unhashed.len() >= SLICE_BLOCKS,
         };
         if should_hash {
+            if !self.may_be_small() {
+                // If the wait is cancelled, a full buffer is not flushed.
+                self.handing_off = true;
+                io::bulk_turn().await;
+                self.handing_off = false;
+            }
             self.hash().await;
         }
         if is_full && bytes_left != Some(0) {

@@ -17,7 +17,10 @@ mod net;
 
 // This backend has a single queue of tasks.
 pub use executor::spawn as spawn_urgent;
-pub use executor::{JoinHandle, Sleep, block_on, run_executors, sleep, spawn, yield_if_needed};
+pub use executor::{
+    JoinHandle, Sleep, block_on, run_executors, sleep, spawn, yield_if_needed,
+    yield_if_needed as bulk_turn,
+};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};
 

@@ -5,10 +5,11 @@
 //! doorbell, an eventfd that the ring polls.
 //!
 //! Each round begins with the urgent tasks, so they wait for at most one time slice, however many other tasks are ready.
+//! It ends with a short slice for [bulk work](bulk_turn), so a small request does not queue behind every large transfer.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::pin::{Pin, pin};
@@ -33,6 +34,8 @@ use crate::io::host::watchdog::Heartbeat;
 
 /// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
+/// How long bulk work runs in each round. With [`SLICE`], it gives that work its share of a busy core.
+const BULK_SLICE: Duration = Duration::from_micros(150);
 /// The clock is read once per this many polls of tasks.
 const POLLS_PER_CLOCK_READ: u32 = 16;
 /// Larger futures are boxed before they are spawned, which is cheaper than moving them into the task.
@@ -161,6 +164,9 @@ pub struct Core {
     round_began: Cell<Instant>,
     /// Whether a task has found the time slice over, and yielded.
     was_preempted: Cell<bool>,
+    /// The tasks that wait in [`bulk_turn`].
+    bulk_waiters: RefCell<VecDeque<Waker>>,
+    bulk_slice_end: Cell<Instant>,
     wakers: Cell<Vec<Waker>>,
 }
 
@@ -211,6 +217,8 @@ impl Core {
             batcher: EventBatcher::default(),
             round_began: Cell::new(now()),
             was_preempted: Cell::new(false),
+            bulk_waiters: RefCell::default(),
+            bulk_slice_end: Cell::default(),
             wakers: Cell::default(),
         })
     }
@@ -231,7 +239,10 @@ impl Core {
                 return value;
             }
             self.run_ready();
-            self.poll_io(|| main.woken.load(Ordering::Acquire));
+            self.run_bulk();
+            self.poll_io(|| {
+                main.woken.load(Ordering::Acquire) || !self.bulk_waiters.borrow().is_empty()
+            });
         }
     }
 
@@ -257,6 +268,26 @@ impl Core {
                 return;
             }
         }
+    }
+
+    /// Runs the tasks that wait for a turn of bulk work, until its slice is over.
+    fn run_bulk(&self) {
+        if self.bulk_waiters.borrow().is_empty() {
+            return;
+        }
+        self.bulk_slice_end.set(now() + BULK_SLICE);
+        while now() < self.bulk_slice_end.get() {
+            let Some(waker) = self.bulk_waiters.borrow_mut().pop_front() else {
+                break;
+            };
+            let position = self.ready.borrow().ordinary.len();
+            waker.wake();
+            let woken = self.ready.borrow_mut().ordinary.remove(position);
+            if let Some(runnable) = woken {
+                runnable.run();
+            }
+        }
+        self.bulk_slice_end.take();
     }
 
     fn next_ready(&self) -> Option<Runnable> {
@@ -455,4 +486,19 @@ pub async fn yield_if_needed() {
         with(|core| core.was_preempted.set(true));
         crate::io::yield_now().await;
     }
+}
+
+/// Waits until this core has time for bulk work, which runs after the other tasks of a round. Call it before each step of
+/// a large transfer.
+pub async fn bulk_turn() {
+    let mut has_waited = false;
+    poll_fn(|cx| {
+        if has_waited || now() < with(|core| core.bulk_slice_end.get()) {
+            return Poll::Ready(());
+        }
+        has_waited = true;
+        with(|core| core.bulk_waiters.borrow_mut().push_back(cx.waker().clone()));
+        Poll::Pending
+    })
+    .await;
 }

@@ -21,7 +21,9 @@ mod ring;
 mod sleep;
 mod timer;
 
-pub use executor::{JoinHandle, block_on, run_executors, spawn, spawn_urgent, yield_if_needed};
+pub use executor::{
+    JoinHandle, block_on, bulk_turn, run_executors, spawn, spawn_urgent, yield_if_needed,
+};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};
 pub use sleep::{Sleep, sleep};

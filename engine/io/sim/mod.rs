@@ -24,7 +24,7 @@ pub use executor::spawn as spawn_urgent;
 pub use executor::{
     Executors, JoinHandle, RequestInFlight, begin_request, block_on, close_sockets, end_process,
     is_core_blocked, log_line, preemption_point, requests_in_flight, run_executors, spawn,
-    spawn_thread, spawn_worker, yield_if_needed,
+    spawn_thread, spawn_worker, yield_if_needed, yield_if_needed as bulk_turn,
 };
 pub use faults::{Fault, FaultRates};
 pub use file::{
