@@ -50,6 +50,8 @@ impl Drop for Writer {
 pub struct Pacer {
     writers: Writers,
     last_batch_start: Cell<Option<Instant>>,
+    /// The number of writers at that time. Their clients are expected to write again.
+    last_writers: Cell<usize>,
     /// The moving average of the interval that suits the duration of the commits.
     interval: Cell<Duration>,
     /// The number of records that the pacer waits for; 0 while it is not waiting.
@@ -63,6 +65,7 @@ impl Pacer {
         Pacer {
             writers,
             last_batch_start: Cell::default(),
+            last_writers: Cell::default(),
             interval: Cell::new(INTERVAL_MAX),
             awaited_records: Cell::default(),
             target_reached: Event::new(),
@@ -71,7 +74,7 @@ impl Pacer {
 
     /// Returns the target batch size in records: three quarters of the writers.
     pub fn target_records(&self) -> usize {
-        self.writers.count() * 3 / 4
+        self.writers.count().max(self.last_writers.get()) * 3 / 4
     }
 
     /// Returns how long a batch may still wait for more records: until at most 6 ms after the previous batch started.
@@ -116,6 +119,7 @@ impl Pacer {
 
     /// Notes that a batch starts now.
     pub fn started(&self) {
+        self.last_writers.set(self.writers.count());
         self.last_batch_start.set(Some(super::now()));
     }
 }
