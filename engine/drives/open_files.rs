@@ -3,7 +3,7 @@
 //! A full drive has tens of thousands of segments. With one descriptor for each, a read needs no `open`, and the number of
 //! descriptors does not grow with the number of cores. The lock is never held across a system call.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +25,8 @@ pub struct OpenFiles {
 #[derive(Default)]
 struct Table {
     files: BTreeMap<SegmentKey, Arc<File>>,
+    /// The segments whose files were removed or replaced behind the node's back.
+    vanished: BTreeSet<SegmentKey>,
     /// Files are evicted in turn, so that a hit has nothing to record.
     last_evicted: Option<SegmentKey>,
 }
@@ -85,6 +87,25 @@ impl OpenFiles {
     pub(crate) fn remove(&self, key: SegmentKey) {
         let removed = self.write().files.remove(&key);
         drop(removed);
+    }
+
+    /// Records that the file of a segment in use is gone. Nothing more may be written to that segment.
+    pub(crate) fn set_vanished(&self, key: SegmentKey) {
+        self.write().vanished.insert(key);
+    }
+
+    pub(crate) fn has_vanished(&self, key: SegmentKey) -> bool {
+        self.read().vanished.contains(&key)
+    }
+
+    /// Returns the ids of a store's extent segments that have vanished.
+    pub(crate) fn vanished_extents(&self, store: usize) -> Vec<u32> {
+        let keys = (store, Class::Extent, 0)..=(store, Class::Extent, u32::MAX);
+        self.read()
+            .vanished
+            .range(keys)
+            .map(|(_, _, id)| *id)
+            .collect()
     }
 
     pub(crate) fn clear(&self) {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use super::{Class, Location, segment_path};
 use crate::buf::Buf;
-use crate::drives::{OpenFiles, SegmentKey};
+use crate::drives::{DiskSpace, OpenFiles, SegmentKey};
 use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::io::{self, File};
 use crate::limits::{OPEN_FILES_CHECK_INTERVAL, OPEN_FILES_PER_CHECK};
@@ -21,7 +21,6 @@ use crate::limits::{OPEN_FILES_CHECK_INTERVAL, OPEN_FILES_PER_CHECK};
 pub struct Files {
     data_dir: PathBuf,
     open: Arc<OpenFiles>,
-    last_checked: Cell<Option<SegmentKey>>,
     is_closed: Cell<bool>,
 }
 
@@ -36,7 +35,6 @@ impl Files {
         Files {
             data_dir: data_dir.into(),
             open,
-            last_checked: Cell::new(None),
             is_closed: Cell::new(false),
         }
     }
@@ -54,9 +52,13 @@ impl Files {
             return Ok(file);
         }
         let path = segment_path(&self.data_dir, core, class, segment);
-        let file = File::open(&path)
-            .await
-            .map_err(|error| Error::io_during(IoOperation::OpenSegment, &error))?;
+        let file = File::open(&path).await.map_err(|error| {
+            // Unlike a log segment, an extent segment is never retired.
+            if class == Class::Extent && error.kind() == std::io::ErrorKind::NotFound {
+                self.open.set_vanished(key);
+            }
+            Error::io_during(IoOperation::OpenSegment, &error)
+        })?;
         let file = Arc::new(file);
         self.insert(key, file.clone());
         Ok(file)
@@ -74,29 +76,49 @@ impl Files {
         self.open.clear();
     }
 
-    /// Checks the next few open files, and forgets those that are no longer at their paths.
-    async fn forget_vanished(&self) {
-        for _ in 0..self.open.count().min(OPEN_FILES_PER_CHECK) {
-            let Some((key, file)) = self.open.after(self.last_checked.get()) else {
-                return;
-            };
-            self.last_checked.set(Some(key));
+    /// Checks up to `count` open files that follow `previous`, and closes those that are no longer at their paths. An
+    /// inventory of `disk` then finds the shards that were lost with them. Returns the last file that was checked.
+    async fn check(
+        &self,
+        disk: &DiskSpace,
+        mut previous: Option<SegmentKey>,
+        count: usize,
+    ) -> Option<SegmentKey> {
+        for _ in 0..self.open.count().min(count) {
+            let (key, file) = self.open.after(previous)?;
+            previous = Some(key);
             let (core, class, segment) = key;
             let path = segment_path(&self.data_dir, core, class, segment);
-            // After an error, the next read opens the file again and reports what is wrong.
-            let is_in_place = file.is_at(&path).await.unwrap_or(false);
-            if !is_in_place {
-                self.open.remove(key);
+            match file.is_at(&path).await {
+                Ok(true) => continue,
+                // A segment that was retired meanwhile has left the table.
+                Ok(false) if self.open.get(key).is_none() => {}
+                Ok(false) => {
+                    tracing::warn!(path = %path.display(), "an open segment file is gone; checking the drive for lost shards");
+                    self.open.set_vanished(key);
+                    disk.note_orphans();
+                }
+                Err(error) => {
+                    tracing::warn!(path = %path.display(), %error, "cannot check that a segment file exists")
+                }
             }
+            self.open.remove(key);
         }
+        previous
+    }
+
+    /// Looks for vanished files among all that are open.
+    pub async fn check_all(&self, disk: &DiskSpace) {
+        self.check(disk, None, usize::MAX).await;
     }
 
     /// Looks for vanished files periodically, for as long as `files` lives. One core per drive runs this.
-    pub async fn keep_checking(files: Weak<Files>) {
+    pub async fn keep_checking(files: Weak<Files>, disk: Arc<DiskSpace>) {
+        let mut last_checked = None;
         loop {
             io::sleep(OPEN_FILES_CHECK_INTERVAL).await;
             let Some(files) = files.upgrade() else { return };
-            files.forget_vanished().await;
+            last_checked = files.check(&disk, last_checked, OPEN_FILES_PER_CHECK).await;
         }
     }
 
@@ -171,7 +193,9 @@ mod tests {
             }
             io::remove_file(&path(0)).await.unwrap();
             io::rename(&path(9), &path(2)).await.unwrap();
-            files.forget_vanished().await;
+            let disk = DiskSpace::new(data);
+            files.check_all(&disk).await;
+            assert_eq!(disk.orphan_events(), 2);
             assert_eq!(files.open.count(), 1);
             assert!(files.open.get((1, Class::Log, 1)).is_some());
         });

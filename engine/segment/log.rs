@@ -345,7 +345,16 @@ async fn write(
     active: &mut Option<ActiveSegment>,
     batch: &mut Batch,
 ) -> Result<BatchLocation> {
-    if !active.as_ref().is_some_and(|active| active.fits(batch)) {
+    let config = &shared.config;
+    let has_vanished = |active: &ActiveSegment| {
+        config
+            .open_files
+            .has_vanished((config.core, Class::Log, active.id))
+    };
+    if active
+        .as_ref()
+        .is_none_or(|active| !active.fits(batch) || has_vanished(active))
+    {
         rotate(shared, active).await?;
     }
     let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {

@@ -102,7 +102,15 @@ impl SharedStore {
     /// Takes the next segment, preparing it now if it is not ready.
     pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;
-        let ready = self.pool.ready.borrow_mut().take();
+        let mut ready = self.pool.ready.borrow_mut().take();
+        // It may have waited for days, and the periodic check does not cover it.
+        if let Some(prepared) = &ready {
+            let path = self.dir.join(file_name(Role::Log, prepared.id));
+            if matches!(prepared.file.is_at(&path).await, Ok(false)) {
+                tracing::warn!(path = %path.display(), "an empty log segment is gone; preparing another");
+                ready = None;
+            }
+        }
         match ready {
             Some(prepared) => Ok(prepared),
             None => {

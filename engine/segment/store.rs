@@ -120,6 +120,16 @@ impl Store {
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
             return Err(Error::Invalid("the extent length is zero or too large"));
         }
+        for id in shared
+            .config
+            .open_files
+            .vanished_extents(shared.config.core)
+        {
+            let extents = &mut shared.state.borrow_mut().extents;
+            if !extents.is_sealed(id) {
+                extents.seal(id);
+            }
+        }
         let mut growing = None;
         loop {
             if shared.queue.is_closed() {
@@ -485,15 +495,21 @@ impl Store {
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared.state.borrow_mut();
         let is_complete = state.index.mark(data_id);
+        let config = &self.shared.config;
         is_complete
-            && state
-                .index
-                .slots_of(data_id)
-                .filter(|slot| slot.in_extent)
-                .all(|slot| {
-                    let end = slot_offset(slot) + u64::from(slot.length);
-                    state.extents.in_file(slot.segment, end)
-                })
+            && state.index.slots_of(data_id).all(|slot| {
+                let class = if slot.in_extent {
+                    Class::Extent
+                } else {
+                    Class::Log
+                };
+                let end = slot_offset(slot) + u64::from(slot.length);
+                let is_within_file = !slot.in_extent || state.extents.in_file(slot.segment, end);
+                is_within_file
+                    && !config
+                        .open_files
+                        .has_vanished((config.core, class, slot.segment))
+            })
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.

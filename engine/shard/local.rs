@@ -292,6 +292,15 @@ impl LocalDrive {
         Ok(withholds)
     }
 
+    /// Closes the segment files that were removed while they were open, so that later reads notice their loss.
+    ///
+    /// # Errors
+    /// The drive is missing, or does not answer.
+    pub async fn check_open_files(&self) -> Result<()> {
+        self.wait_for_read(pin!(self.files().check_all(self.disk())))
+            .await
+    }
+
     /// Runs the trials that the drive's monitor asks for, until the drive is missing. Call it on one core.
     pub async fn run_trials(self) {
         while self.check_present().is_ok() {

@@ -375,6 +375,9 @@ impl DriveReader {
     ) -> Result<StepProgress, JobError> {
         let began = now();
         let fault = self.drive.disk().fault();
+        if step.cursor.is_empty() && fault.is_none() {
+            self.drive.check_open_files().await?;
+        }
         let start = step.cursor.clone().max(key::index_of_partition(0));
         let (entries, next) = self
             .context
