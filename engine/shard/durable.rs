@@ -11,7 +11,7 @@ use smallvec::SmallVec;
 use super::stragglers::grace_period;
 use super::{BlobRef, ClusterView, Drive, InFlightGuard, Placement, SmallBlob};
 use crate::error::{Error, Result, busy};
-use crate::io::{self, JoinHandle, Permit, oneshot};
+use crate::io::{self, Instant, JoinHandle, Permit, oneshot};
 use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss, write_quorum};
 use crate::placement::{DriveId, DriveIds, Profile};
 
@@ -278,6 +278,71 @@ fn note_failures(placement: &Placement, results: &ShardResults) {
 /// For each shard, whether it is durable.
 type ShardResults = SmallVec<[Result<()>; 4]>;
 
+/// Whether a blob on `drives` may be committed without the `missing` shards: bit i is shard i.
+fn can_do_without(
+    cluster: &ClusterView,
+    profile: Profile,
+    drives: &[DriveId],
+    missing: u64,
+) -> bool {
+    let stored = drives
+        .iter()
+        .enumerate()
+        .filter(|(shard, _)| missing & (1 << shard) == 0);
+    let stored: DriveIds = stored.map(|(_, drive)| *drive).collect();
+    stored.len() >= write_quorum(profile)
+        && survives_node_loss(profile, drives, missing)
+        && cluster
+            .layout()
+            .survives_single_failures(profile, &stored, drives)
+}
+
+/// How far the upload of a large blob has come.
+#[derive(Clone, Copy)]
+pub(crate) struct UploadProgress {
+    pub(crate) began: Instant,
+    /// The blob's size; the bytes received so far, if that is not known.
+    pub(crate) size: u64,
+    /// Bit i is shard i.
+    pub(crate) failed_shards: u64,
+}
+
+impl Placement {
+    /// Waits for one step of a shard of an upload, unless that shard turns out to be a [straggler](super::stragglers).
+    ///
+    /// # Errors
+    /// The error of `step`; [`Error::Busy`] if the upload should go on without the shard.
+    pub(crate) async fn wait_for_shard(
+        &self,
+        upload: UploadProgress,
+        shard: usize,
+        mut step: Pin<&mut impl Future<Output = Result<()>>>,
+    ) -> Result<()> {
+        let profile = self.profile();
+        if let Some(cluster) = self.cluster()
+            && profile.shards() > write_quorum(profile)
+        {
+            let grace = grace_period(upload.began.elapsed(), upload.size);
+            if let Ok(result) = io::timeout(grace, step.as_mut()).await {
+                return result;
+            }
+            let missing = upload.failed_shards | (1 << shard);
+            if can_do_without(cluster, profile, &self.drive_ids(profile), missing)
+                && cluster.stragglers().try_spend(1, upload.size).is_some()
+            {
+                crate::reach!("upload-leaves-a-straggler");
+                log_straggler(self.drives()[shard].id());
+                return Err(Error::Busy("a drive is too slow"));
+            }
+        }
+        step.await
+    }
+}
+
+fn log_straggler(drive: DriveId) {
+    tracing::warn!(%drive, "a write did not wait for a slow drive or its node; repair adds the missing shard");
+}
+
 /// The writes of a blob's shards, in order.
 struct ShardWrites {
     tasks: SmallVec<[JoinHandle<Result<()>>; 1]>,
@@ -339,19 +404,8 @@ impl ShardWrites {
     /// Whether the blob may be committed with the shards that are durable now. After a failure it may not, because the
     /// caller has to handle that.
     fn suffice(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
-        let mut durable = DriveIds::new();
-        for (drive, result) in drives.iter().zip(&self.results) {
-            match result {
-                Some(Ok(())) => durable.push(*drive),
-                Some(Err(_)) => return false,
-                None => {}
-            }
-        }
-        durable.len() >= write_quorum(profile)
-            && survives_node_loss(profile, drives, self.missing())
-            && cluster
-                .layout()
-                .survives_single_failures(profile, &durable, drives)
+        let has_failure = self.results.iter().flatten().any(Result::is_err);
+        !has_failure && can_do_without(cluster, profile, drives, self.missing())
     }
 
     /// Waits for enough shards, and then for the grace period. Returns a permit if the remaining shards may be left behind.
@@ -380,6 +434,7 @@ impl ShardWrites {
         note_failures(&placement, &self.into_results());
         for (shard, drive) in placement.drives().iter().enumerate() {
             if stragglers & (1 << shard) != 0 {
+                log_straggler(drive.id());
                 delete_from(drive, blob).await;
             }
         }

@@ -39,7 +39,7 @@ pub use cluster_view::ClusterView;
 pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::{Claim, Durable};
-pub(crate) use durable::{enough_durable, failure_of_shard, log_failed_shard};
+pub(crate) use durable::{UploadProgress, enough_durable, failure_of_shard, log_failed_shard};
 pub use home::Home;
 pub use in_flight::InFlightGuard;
 pub(crate) use in_flight::InFlightWrites;

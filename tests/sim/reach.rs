@@ -12,6 +12,7 @@ pub const SEEDS_MIN: u64 = 2000;
 pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
+    "upload-leaves-a-straggler",
     "metadata-replaced-in-place",
     "gap-split",
     "scan-skips-a-gap",

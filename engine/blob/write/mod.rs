@@ -22,6 +22,7 @@ mod stripes;
 
 use std::mem::take;
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 
 use futures_lite::future::zip;
@@ -38,7 +39,7 @@ use crate::format::BlobHeader;
 use crate::frame::{BlockId, block_len, close_block, framed_len};
 use crate::hash::{BodyHash, Digests, Plan, Ranges, Urgency};
 use crate::ids::DataId;
-use crate::io::{self, ALIGNMENT, oneshot};
+use crate::io::{self, ALIGNMENT, Instant, oneshot};
 use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, MAX_CHUNK_ENDS, MAX_EXTENTS, PIECE_BLOCKS,
     SLICE_BLOCKS, SMALL_BLOB_BYTES,
@@ -47,7 +48,7 @@ use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
     BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob,
-    enough_durable, failure_of_shard, log_failed_shard,
+    UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
 };
 
 /// Writes one blob as its bytes arrive.
@@ -57,6 +58,7 @@ pub struct BlobWriter {
     blob: BlobHeader,
     /// The exact payload size, if it was announced.
     size: Option<u64>,
+    began: Instant,
     received: u64,
     closed_blocks: u64,
     filling: Option<Filling>,
@@ -232,6 +234,7 @@ impl BlobWriter {
             holder: holder.clone(),
             blob,
             size,
+            began: io::now(),
             received: 0,
             closed_blocks: 0,
             filling: None,
@@ -297,14 +300,35 @@ impl BlobWriter {
         self.size.unwrap_or(self.received) <= SMALL_BLOB_BYTES as u64
     }
 
+    /// Waits until each shard can take another write.
+    async fn make_room(&mut self) -> Result<()> {
+        for index in 0..self.shards.len() {
+            if self.has_failed(index) {
+                continue;
+            }
+            let progress = self.progress();
+            let step = self.shards[index].make_room();
+            let result = self
+                .placement
+                .wait_for_shard(progress, index, pin!(step))
+                .await;
+            result.or_else(|error| self.skip_shard(index, error))?;
+        }
+        Ok(())
+    }
+
+    fn progress(&self) -> UploadProgress {
+        UploadProgress {
+            began: self.began,
+            size: self.size.unwrap_or(self.received),
+            failed_shards: self.failed_shards,
+        }
+    }
+
     /// Allocates a buffer for at most `bytes_left` bytes plus the parked bytes.
     async fn open_buffer(&mut self, bytes_left: u64) -> Result<()> {
-        for index in 0..self.shards.len() {
-            if !self.has_failed(index)
-                && let Err(error) = self.shards[index].make_room().await
-            {
-                self.skip_shard(index, error)?;
-            }
+        if self.closed_blocks > 0 {
+            Box::pin(self.make_room()).await?;
         }
         let (start, fill) = self
             .filling
@@ -538,8 +562,11 @@ impl BlobWriter {
                 held: Some(held.split(bytes_per_shard)),
                 unhashed: Ranges::new(),
             };
-            let appended = self.shards[index]
-                .append(&self.holder, extent_bytes, blocks, len)
+            let progress = self.progress();
+            let step = self.shards[index].append(&self.holder, extent_bytes, blocks, len);
+            let appended = self
+                .placement
+                .wait_for_shard(progress, index, pin!(step))
                 .await;
             if let Err(error) = appended {
                 self.skip_shard(index, error)?;
@@ -702,22 +729,11 @@ impl BlobWriter {
         }
         self.flush().await?;
         let blob_ref = self.blob_ref();
-        let mut written = SmallVec::<[Result<ShardWriter>; 1]>::new();
-        let mut unhashed = None;
-        for (index, mut shard) in take(&mut self.shards).into_iter().enumerate() {
-            let result = if self.has_failed(index) {
-                Err(Error::Unreachable)
-            } else {
-                shard.flush().await
-            };
-            match result {
-                Ok(last) => {
-                    unhashed = last;
-                    written.push(Ok(shard));
-                }
-                Err(error) => written.push(Err(error)),
-            }
-        }
+        let mut shards = take(&mut self.shards);
+        let unhashed = match &mut shards[..] {
+            [only] => only.flush().await.inspect_err(log_failed_shard)?,
+            _ => None,
+        };
         let hash = self.hash.take();
         let flush_handle = hash.as_ref().map(BodyHash::flush_handle);
         let hashed = async {
@@ -738,10 +754,17 @@ impl BlobWriter {
         let published = async {
             // Finish the shards concurrently, because each needs a sync.
             let blob = self.blob;
-            let tasks = written
-                .into_iter()
-                .map(|shard| io::spawn(async move { shard?.finish(blob).await }))
-                .collect();
+            let mut tasks = SmallVec::new();
+            for (index, mut shard) in shards.into_iter().enumerate() {
+                let has_failed = self.has_failed(index);
+                tasks.push(io::spawn(async move {
+                    if has_failed {
+                        return Err(Error::Unreachable);
+                    }
+                    shard.flush().await?;
+                    shard.finish(blob).await
+                }));
+            }
             let durable = enough_durable(&self.placement, blob_ref, tasks).await;
             // The sync is over, so the last blocks must not wait for other streams any longer.
             if let Some(flush_handle) = flush_handle {
