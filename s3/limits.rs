@@ -87,6 +87,8 @@ pub const DELETE_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 128 };
 /// The number of requests of one class that a core works on at the same time. Fewer requests
 /// already saturate the disks and the group commits, so requests queue only under overload.
 pub const WORKING_REQUESTS: usize = if cfg!(sim) { 16 } else { 256 };
+/// A request may wait another [`QUEUE_DELAY_MAX`] for each this many bytes that its refusal would waste.
+pub const BODY_BYTES_PER_QUEUE_DELAY: u64 = 64 << 10;
 /// A request that has waited this long for admission is refused.
 pub const QUEUE_DELAY_MAX: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 1000 });
 /// A request that has waited this long for its first turn on the core is refused.

@@ -466,8 +466,13 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return op::dispatch(ex).await;
     }
     let admission = &ex.service.admission;
+    let body_bytes = if ex.head.expect_continue() {
+        0
+    } else {
+        ex.head.content_length().unwrap_or(0)
+    };
     let admitted = admission
-        .admit(&ex.access.principal, operation.row().class)
+        .admit_with_body(&ex.access.principal, operation.row().class, body_bytes)
         .await;
     ex.access.stopwatch.lap(Stage::Queue);
     let mut admitted = admitted?;

@@ -6,7 +6,7 @@
 //! also slows down a client that retries at once, so refusals take little of the core's time.
 //!
 //! A request does not count while it waits for its client or sends its reply, so slow clients take
-//! no room. The size of an object and its service time do not matter either: only a queue that does
+//! no room. The service time of a request does not matter either: only a queue that does
 //! not move causes a refusal.
 //!
 //! Separate `FairSemaphore`s limit the requests, commands, scans, XML documents and copies in
@@ -27,8 +27,9 @@ use super::scheduler::{Scheduler, Turns};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
-    COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT, DOCUMENT_BYTES_IN_FLIGHT,
-    QUEUE_DELAY_MAX, SCANS_IN_FLIGHT, TURN_DELAY_MAX, WORKING_REQUESTS,
+    BODY_BYTES_PER_QUEUE_DELAY, COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT,
+    DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT, TURN_DELAY_MAX,
+    WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -115,9 +116,22 @@ impl Admission {
     /// # Errors
     /// `SlowDown` after [`QUEUE_DELAY_MAX`].
     pub(crate) async fn admit(&self, caller: &Principal, class: Class) -> S3Result<Admitted<'_>> {
+        self.admit_with_body(caller, class, 0).await
+    }
+
+    /// Like [`Admission::admit`], for a request whose client is already sending `body_bytes`. A refusal has to read them too,
+    /// and the retry sends them again, so such a request may queue longer.
+    pub(crate) async fn admit_with_body(
+        &self,
+        caller: &Principal,
+        class: Class,
+        body_bytes: u64,
+    ) -> S3Result<Admitted<'_>> {
+        let delay_max = QUEUE_DELAY_MAX
+            * (1 + body_bytes.min(DISCARD_BYTES) / BODY_BYTES_PER_QUEUE_DELAY) as u32;
         let places = &self.places[class as usize];
         let share = Share::of(caller);
-        match places.acquire_within(share, 1, QUEUE_DELAY_MAX).await {
+        match places.acquire_within(share, 1, delay_max).await {
             None => Err(self.shed(caller, class)),
             permit => Ok(Admitted {
                 places,
