@@ -26,3 +26,5 @@ pub const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } el
 pub const HEALTH_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 250 });
 /// A page of `hamster damaged` ends once it has this many blobs.
 pub const DAMAGED_PAGE_BLOBS: usize = if cfg!(sim) { 5 } else { 512 };
+/// The most stores of a new drive. Each has a log of its own, so more would only divide the group commits.
+pub const STORES_PER_DRIVE_MAX: u32 = 4;

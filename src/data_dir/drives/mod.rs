@@ -497,8 +497,9 @@ impl DataDir {
             })
             .map_err(Error::refused)?;
             let existing = stores.last().map(|last| *last as u32 + 1);
+            let cores_per_drive = u32::from(options.cores).div_ceil(active_drives as u32);
             entry.stores =
-                existing.unwrap_or(u32::from(options.cores).div_ceil(active_drives as u32));
+                existing.unwrap_or(cores_per_drive.min(crate::limits::STORES_PER_DRIVE_MAX));
         }
         let mut lock = None;
         let measured = match &matching.presence[index] {
