@@ -24,6 +24,8 @@ mod time;
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
 use glommio as machine;
+#[cfg(fuzzing)]
+pub use host::tls;
 pub use machine::{
     Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep,
     Spool, Stream, begin_request, block_on, bulk_turn, busy_share, close_sockets, create_dir_all,

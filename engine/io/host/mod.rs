@@ -23,7 +23,7 @@ mod spool;
 pub mod stream;
 pub mod tcp;
 pub mod thread_pool;
-mod tls;
+pub mod tls;
 pub mod watchdog;
 
 pub use cores::Executors;

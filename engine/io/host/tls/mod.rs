@@ -251,6 +251,18 @@ impl Session {
         Poll::Ready(Ok(written))
     }
 
+    /// Buffers an authentic record of any content type, as a hostile peer can.
+    #[cfg(fuzzing)]
+    pub fn push_record(&mut self, kind: u8, content: &[u8]) -> io::Result<()> {
+        self.outgoing.push(kind, content)
+    }
+
+    /// Makes the next write begin with a key update.
+    #[cfg(fuzzing)]
+    pub fn update_key(&mut self) {
+        self.outgoing.owes_update = true;
+    }
+
     /// Writes the send buffer to the socket.
     pub fn poll_flush(
         &mut self,
