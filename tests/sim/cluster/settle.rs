@@ -74,6 +74,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     check_statuses(cluster, random).await?;
     check_reads(cluster).await?;
     check_new_blobs(cluster).await?;
+    wait_for_redundancy(cluster).await?;
     if lost.is_none() && random.one_in(4) {
         loss::check_statement(cluster, random).await?;
         cluster.eventually(|| check_drives_used(cluster)).await?;
@@ -81,6 +82,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         cluster.availability.wait_until_steady().await;
     }
     apply_load(cluster, random).await?;
+    wait_for_redundancy(cluster).await?;
     let all_idle = || {
         cluster
             .nodes()
@@ -388,10 +390,17 @@ async fn check_reads(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that new blobs are fully redundant immediately, and spread over the failure domains.
+/// Checks that new blobs are fully redundant immediately, and spread over the failure domains. One blob may lack shards for each
+/// write that has left a slow shard behind.
 async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
     let before = placement::blobs(&cluster.rows());
+    let early_commits = || {
+        control::reach_count("committed-without-a-straggler")
+            + control::reach_count("upload-leaves-a-straggler")
+    };
+    let early_before = early_commits();
     cluster.probes.write_some(5).await;
+    let mut excused = early_commits() - early_before;
     let rows = cluster.rows();
     let live = live_drives(cluster);
     let topology = Topology::of(&rows);
@@ -399,6 +408,11 @@ async fn check_new_blobs(cluster: &Cluster) -> Result<(), String> {
         .iter()
         .filter(|(id, _)| !before.contains_key(*id))
     {
+        let lacks_shards = blob.shards().any(|shard| shard.drive == DriveId::NONE);
+        if excused > 0 && lacks_shards && placement::shards_on(blob, &live) > blob.k {
+            excused -= 1;
+            continue;
+        }
         topology
             .check_settled(blob, &live, Profiles::Current)
             .map_err(|what| format!("when it is new, {what}"))?;
