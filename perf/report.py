@@ -11,9 +11,14 @@ COLOURS = {"Hamster": "#e07b00", "MinIO": "#4e79a7", "SeaweedFS": "#59a14f", "Ga
 
 def medians(results):
     """Returns one result for each scenario and server, in the order of the tables. Errors are summed, and memory is the maximum."""
-    groups, sizes = {}, list(dict.fromkeys(result["size"] for result in results))
-    for result in sorted(results, key=lambda it: (it["nodes"], it["operation"] != "put", sizes.index(it["size"]), it["server"] == "floor")):
-        groups.setdefault((result["nodes"], scenario(result), result["server"]), []).append(result)
+    scenarios = list(dict.fromkeys(map(table_and_scenario, results)))
+
+    def position(result):
+        return table(result), result.get("operation") != "put", scenarios.index(table_and_scenario(result)), result["server"] == "floor"
+
+    groups = {}
+    for result in sorted(results, key=position):
+        groups.setdefault((table_and_scenario(result), result["server"]), []).append(result)
 
     def merge(group, key):
         values = [result[key] for result in group]
@@ -22,12 +27,25 @@ def medians(results):
     return [{key: merge(group, key) for key in group[0]} for group in groups.values()]
 
 
+def table(result):
+    """Returns whether a result is from the filled store, and its number of nodes."""
+    return "workload" in result, result["nodes"]
+
+
+def table_and_scenario(result):
+    return table(result), scenario(result)
+
+
+def is_small(result):
+    return not result["is_large"] if "workload" in result else result["size"].endswith("KiB")
+
+
 def scenario(result):
-    return f"{result['operation'].upper()} {result['size'][:-3]} {result['size'][-3:]}"
+    return result.get("workload") or f"{result['operation'].upper()} {result['size'][:-3]} {result['size'][-3:]}"
 
 
 def cpu(result):
-    return f"{result['cpu_s_per_1000'] * 1000:,.0f} µs" if result["size"].endswith("KiB") else f"{result['cpu_s_per_gb']:.2f} s/GB"
+    return f"{result['cpu_s_per_1000'] * 1000:,.0f} µs" if is_small(result) else f"{result['cpu_s_per_gb']:.2f} s/GB"
 
 
 def row(result, ours=None):
@@ -38,16 +56,17 @@ def row(result, ours=None):
 
     cells = [scenario(result), result["server"], cell(cpu(result), "cpu_s_per_1000"), "", "", ""]
     if "req_per_s" in result:
-        speed = f"{result['req_per_s']:,.0f} /s" if result["size"].endswith("KiB") else f"{result['gb_per_s'] * 1000:,.0f} MB/s"
+        speed = f"{result['req_per_s']:,.0f} /s" if is_small(result) else f"{result['gb_per_s'] * 1000:,.0f} MB/s"
         speed += f" ({result['errors']} failed)" if result["errors"] else ""
-        cells[3:] = cell(speed, "req_per_s", -1), cell(f"{result['p99_ms']:,.0f}", "p99_ms"), cell(f"{result['peak_mib']:,.0f}", "peak_mib")
+        cells[3:] = cell(speed, "req_per_s", -1), cell(f"{result['p99_ms']:,.1f}", "p99_ms"), cell(f"{result['peak_mib']:,.0f}", "peak_mib")
     return "| " + " | ".join(cells) + " |"
 
 
 def tables(results):
     lines = []
-    for nodes, rows in itertools.groupby(medians(results), lambda result: result["nodes"]):
-        lines += [f"### {'One node' if nodes == 1 else 'Four nodes'}", "", "| scenario | server | CPU | throughput | p99, ms | peak MiB |",
+    for (is_filled, nodes), rows in itertools.groupby(medians(results), table):
+        title = ("One node" if nodes == 1 else "Four nodes") + (": filled, HTTPS, restricted key" if is_filled else "")
+        lines += [f"### {title}", "", "| scenario | server | CPU | throughput | p99, ms | peak MiB |",
                   "|---|---|--:|--:|--:|--:|"]
         for _, (ours, *others) in itertools.groupby(rows, scenario):
             lines += [row(ours), *("| |" + row(other, ours).split("|", 2)[2] for other in others)]
@@ -60,7 +79,7 @@ def chart(results):
     def text(x, y, words, more=""):
         return f'<text x="{x:.0f}" y="{y:.0f}" {more}>{words}</text>'
 
-    shown = [result for result in medians(results) if result["server"] in COLOURS]
+    shown = [result for result in medians(results) if result["server"] in COLOURS and "workload" not in result]
     parts = [text(16, 26, "Server CPU per request or per GB, under warp (shorter is better)", 'font-size="15" font-weight="bold"')]
     for at, name in enumerate(dict.fromkeys(result["server"] for result in shown)):
         parts += [f'<rect x="{16 + 110 * at}" y="38" width="10" height="10" fill="{COLOURS[name]}"/>', text(31 + 110 * at, 47, name)]

@@ -1,6 +1,7 @@
 """Starts the servers that perf/benchmark compares, each on empty directories, with its default settings unless a comment says why."""
 
 import contextlib
+import json
 import os
 import shutil
 import socket
@@ -12,6 +13,21 @@ from warp_client import Endpoint
 
 # An address of the benchmark's network namespace. The nodes of a MinIO cluster refuse loopback addresses in a container.
 ADDRESS = "10.99.0.1"
+BUCKET = "bench"
+# The credentials and the policy of the restricted key.
+USER = ("BENCHMARKUSERAAAAAAA", "benchmark-user-secret-0123456789abcdefgh")
+POLICY = {"Version": "2012-10-17",
+          "Statement": [{"Effect": "Allow", "Action": ["s3:*"], "Resource": [f"arn:aws:s3:::{BUCKET}-*", f"arn:aws:s3:::{BUCKET}-*/*"]}]}
+
+
+def make_certificate(directory, *addresses):
+    """Writes a self-signed certificate for loopback and `addresses`. Returns its path and that of its key."""
+    certificate = directory / "public.crt"
+    key = directory / "private.key"
+    names = ",".join(f"IP:{address}" for address in ("127.0.0.1", *addresses))
+    subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=perf", "-keyout", key, "-out", certificate,
+                    "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:FALSE"], check=True, capture_output=True)
+    return certificate, key
 
 
 def eventually(what, check, seconds=120):
@@ -63,6 +79,20 @@ def hamster(program, count, *flags):
 
 
 @contextlib.contextmanager
+def secured_hamster(program, count):
+    """Like `hamster`, with HTTPS. Yields the endpoint of the restricted key, and the certificate."""
+    directory = temp_dir("keys")
+    certificate, key = make_certificate(directory)
+    access_key, secret_key = USER
+    (directory / "secret").write_text(secret_key)
+    (directory / "policy").write_text(json.dumps(POLICY))
+    with hamster_nodes(count, program=program, serve_args=["--tls-cert", certificate, "--tls-key", key]) as nodes:
+        nodes[0].cli("key", "import", "user", "--access-key-id", access_key, "--secret-file", directory / "secret",
+                     "--policy", directory / "policy", "--data-dir", nodes[0].data_dir)
+        yield endpoint(nodes[-1].s3_port, nodes, *USER), certificate
+
+
+@contextlib.contextmanager
 def running(directory, commands, **environment):
     """Runs commands, and removes their directory afterwards."""
     with open(directory / "log", "wb") as log:
@@ -88,16 +118,42 @@ def status_of(port, path):
 
 
 @contextlib.contextmanager
-def minio(program, count):
-    directory, ports = temp_dir("minio"), [free_port() for _ in range(count)]
-    drives = [f"http://{ADDRESS}:{port}{directory}/{port}" for port in ports] if count > 1 else [directory / "data"]
-    commands = [[program, "server", "--quiet", "--address", f":{port}", *drives] for port in ports]
+def minio_nodes(program, count, scheme, *flags):
+    """Starts MinIO. Yields the ports and the processes."""
+    directory = temp_dir("minio")
+    ports = [free_port() for _ in range(count)]
+    drives = [f"{scheme}://{ADDRESS}:{port}{directory}/{port}" for port in ports] if count > 1 else [directory / "data"]
+    commands = [[program, "server", "--quiet", "--address", f":{port}", *flags, *drives] for port in ports]
     # MINIO_CI_CD allows drives on the root file system. EC:1 tolerates one failure, as Hamster's 2+1 does.
     parity = {"MINIO_STORAGE_CLASS_STANDARD": "EC:1"} if count > 1 else {}
     with running(directory, commands, MINIO_ROOT_USER=ACCESS_KEY, MINIO_ROOT_PASSWORD=SECRET_KEY, MINIO_CI_CD="on", MINIO_BROWSER="off",
                  MINIO_UPDATE="off", **parity) as processes:
+        yield ports, processes
+
+
+@contextlib.contextmanager
+def minio(program, count):
+    with minio_nodes(program, count, "http") as (ports, processes):
         eventually("starting MinIO", lambda: all(status_of(port, "/minio/health/cluster") == 200 for port in ports))
         yield endpoint(ports[-1], processes)
+
+
+@contextlib.contextmanager
+def secured_minio(program, count):
+    """Like `secured_hamster`. Needs `mc` beside the program."""
+    directory = temp_dir("keys")
+    certificate, _ = make_certificate(directory, ADDRESS)
+    (directory / "policy").write_text(json.dumps(POLICY))
+    with minio_nodes(program, count, "https", "--certs-dir", directory) as (ports, processes):
+        def administer(*words):
+            command = [os.path.join(os.path.dirname(program), "mc"), "--insecure", "--config-dir", directory / "mc", "admin", *words]
+            environment = clean_env(MC_HOST_it=f"https://{ACCESS_KEY}:{SECRET_KEY}@127.0.0.1:{ports[-1]}")
+            eventually(f"mc admin {words[0]} {words[1]}", lambda: subprocess.run(command, env=environment, capture_output=True).returncode == 0)
+
+        administer("user", "add", "it", *USER)
+        administer("policy", "create", "it", "user", directory / "policy")
+        administer("policy", "attach", "it", "user", "--user", USER[0])
+        yield endpoint(ports[-1], processes, *USER), certificate
 
 
 @contextlib.contextmanager
