@@ -3,14 +3,14 @@
 //! A full drive has tens of thousands of segments. With one descriptor for each, a read needs no `open`, and the number of
 //! descriptors does not grow with the number of cores. The lock is never held across a system call.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::format::Class;
-use crate::io::File;
+use crate::io::{File, Instant, now};
 use crate::limits::DEFAULT_OPEN_FILES;
 
 /// Names a segment of a drive: its store, its class and its id.
@@ -25,8 +25,8 @@ pub struct OpenFiles {
 #[derive(Default)]
 struct Table {
     files: BTreeMap<SegmentKey, Arc<File>>,
-    /// The segments whose files were removed or replaced behind the node's back.
-    vanished: BTreeSet<SegmentKey>,
+    /// The segments whose files were removed or replaced behind the node's back, and when that was noticed.
+    vanished: BTreeMap<SegmentKey, Instant>,
     /// Files are evicted in turn, so that a hit has nothing to record.
     last_evicted: Option<SegmentKey>,
 }
@@ -89,22 +89,27 @@ impl OpenFiles {
         drop(removed);
     }
 
-    /// Records that the file of a segment in use is gone. Nothing more may be written to that segment.
+    /// Records that the file of a segment is gone, for its store to deal with.
     pub(crate) fn set_vanished(&self, key: SegmentKey) {
-        self.write().vanished.insert(key);
+        self.write().vanished.entry(key).or_insert_with(now);
+    }
+
+    pub(crate) fn clear_vanished(&self, key: SegmentKey) {
+        self.write().vanished.remove(&key);
     }
 
     pub(crate) fn has_vanished(&self, key: SegmentKey) -> bool {
-        self.read().vanished.contains(&key)
+        self.read().vanished.contains_key(&key)
     }
 
-    /// Returns the ids of a store's extent segments that have vanished.
-    pub(crate) fn vanished_extents(&self, store: usize) -> Vec<u32> {
-        let keys = (store, Class::Extent, 0)..=(store, Class::Extent, u32::MAX);
-        self.read()
+    /// Returns the ids of a store's segments that have vanished, and when that was noticed.
+    pub(crate) fn vanished(&self, store: usize, class: Class) -> Vec<(u32, Instant)> {
+        let table = self.read();
+        let segments = table
             .vanished
-            .range(keys)
-            .map(|(_, _, id)| *id)
+            .range((store, class, 0)..=(store, class, u32::MAX));
+        segments
+            .map(|((_, _, id), noticed)| (*id, *noticed))
             .collect()
     }
 

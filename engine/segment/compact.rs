@@ -35,6 +35,8 @@ impl SharedStore {
     /// Runs one reclaim pass, compacting at most one segment. Returns whether it reclaimed anything.
     pub(super) async fn reclaim_once(self: &Rc<Self>) -> Result<bool> {
         let _reclaiming = self.reclaiming.acquire(1).await;
+        // A rescue may need the space that the rest of the pass frees.
+        let rescued = self.rescue_vanished_logs().await;
         let low_space = self.low_on_space();
         let mut has_reclaimed = self.retire_dead_logs().await?;
         if let Some(victim) = self.choose_victim(low_space) {
@@ -58,6 +60,7 @@ impl SharedStore {
                 Err(error) => tracing::warn!(%error, "cannot prepare the next log segment"),
             }
         }
+        rescued?;
         Ok(has_reclaimed)
     }
 
@@ -184,7 +187,7 @@ impl SharedStore {
     }
 
     /// Compacts a log segment. On failure it stays as it was.
-    async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
+    pub(super) async fn compact(self: &Rc<Self>, id: u32) -> Result<()> {
         let Some(&LogSegment {
             stage,
             generation,
@@ -238,7 +241,20 @@ impl SharedStore {
         if self.state.borrow().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
-        let file = self.segment_file(Class::Log, id).await?;
+        let file = match self.segment_file(Class::Log, id).await {
+            // Treated as damage, or this segment would be chosen again and again.
+            Err(Error::Io {
+                kind: std::io::ErrorKind::NotFound,
+                ..
+            }) => {
+                self.config
+                    .open_files
+                    .set_vanished((self.config.core, Class::Log, id));
+                self.config.disk.note_orphans();
+                return Err(Corrupt::Short.into());
+            }
+            opened => opened?,
+        };
         let loaded = open::load_batches(&file, salt, length).await?;
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();

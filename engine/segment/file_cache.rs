@@ -76,9 +76,10 @@ impl Files {
         self.open.clear();
     }
 
-    /// Checks up to `count` open files that follow `previous`, and closes those that are no longer at their paths. An
-    /// inventory of `disk` then finds the shards that were lost with them. Returns the last file that was checked.
-    async fn check(
+    /// Checks up to `count` open files that follow `previous`, and records those that are no longer at their paths. A
+    /// log stays open, so that its store can rescue the records. An extent segment is closed, and an inventory of `disk` finds
+    /// the shards that were lost with it. Returns the last file that was checked.
+    pub(crate) async fn check(
         &self,
         disk: &DiskSpace,
         mut previous: Option<SegmentKey>,
@@ -90,26 +91,20 @@ impl Files {
             let (core, class, segment) = key;
             let path = segment_path(&self.data_dir, core, class, segment);
             match file.is_at(&path).await {
-                Ok(true) => continue,
-                // A segment that was retired meanwhile has left the table.
-                Ok(false) if self.open.get(key).is_none() => {}
+                Ok(true) => {}
+                Ok(false) if class == Class::Log => self.open.set_vanished(key),
                 Ok(false) => {
                     tracing::warn!(path = %path.display(), "an open segment file is gone; checking the drive for lost shards");
                     self.open.set_vanished(key);
+                    self.open.remove(key);
                     disk.note_orphans();
                 }
                 Err(error) => {
                     tracing::warn!(path = %path.display(), %error, "cannot check that a segment file exists")
                 }
             }
-            self.open.remove(key);
         }
         previous
-    }
-
-    /// Looks for vanished files among all that are open.
-    pub async fn check_all(&self, disk: &DiskSpace) {
-        self.check(disk, None, usize::MAX).await;
     }
 
     /// Looks for vanished files periodically, for as long as `files` lives. One core per drive runs this.
@@ -184,7 +179,7 @@ mod tests {
 
     /// Regression: handles stayed open on files that were removed, so their space was not freed.
     #[test]
-    fn only_files_that_were_removed_or_replaced_are_closed() {
+    fn only_files_that_were_removed_or_replaced_have_vanished() {
         with_segments(async |data| {
             let path = |segment| segment_path(data, 1, Class::Log, segment);
             let files = Files::new(data);
@@ -194,10 +189,9 @@ mod tests {
             io::remove_file(&path(0)).await.unwrap();
             io::rename(&path(9), &path(2)).await.unwrap();
             let disk = DiskSpace::new(data);
-            files.check_all(&disk).await;
-            assert_eq!(disk.orphan_events(), 2);
-            assert_eq!(files.open.count(), 1);
-            assert!(files.open.get((1, Class::Log, 1)).is_some());
+            files.check(&disk, None, 10).await;
+            let have_vanished = [0, 1, 2].map(|id| files.open.has_vanished((1, Class::Log, id)));
+            assert_eq!(have_vanished, [true, false, true]);
         });
     }
 

@@ -62,6 +62,8 @@ pub(super) struct SharedStore {
     pub(super) published: Cell<StoreUsage>,
     /// The pages on which the latest trials have failed.
     pub(super) trial_pages: RefCell<Vec<Reservation>>,
+    /// Asks the writer to leave this segment, whose file is gone.
+    pub(super) vanished_log: Cell<Option<u32>>,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
@@ -173,6 +175,7 @@ impl SharedStore {
             report: RefCell::default(),
             published: Cell::default(),
             trial_pages: RefCell::default(),
+            vanished_log: Cell::default(),
             pins: Cell::new(0),
             ended: Outcome::default(),
             #[cfg(test)]
@@ -277,6 +280,14 @@ impl SharedStore {
 /// Runs until the queue is closed and empty.
 pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegment>) {
     loop {
+        if let Some(left) = active.take_if(|active| shared.vanished_log.get() == Some(active.id)) {
+            shared
+                .state
+                .borrow_mut()
+                .logs
+                .set_stage(left.id, Stage::Unsealed);
+            shared.reclaim.notify();
+        }
         let queued = shared.queue.records();
         if queued > 0 {
             shared.pacer.wait(queued).await;
@@ -345,16 +356,7 @@ async fn write(
     active: &mut Option<ActiveSegment>,
     batch: &mut Batch,
 ) -> Result<BatchLocation> {
-    let config = &shared.config;
-    let has_vanished = |active: &ActiveSegment| {
-        config
-            .open_files
-            .has_vanished((config.core, Class::Log, active.id))
-    };
-    if active
-        .as_ref()
-        .is_none_or(|active| !active.fits(batch) || has_vanished(active))
-    {
+    if !active.as_ref().is_some_and(|active| active.fits(batch)) {
         rotate(shared, active).await?;
     }
     let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {

@@ -31,6 +31,7 @@ mod stats;
 mod store;
 mod syncs;
 mod trial;
+mod vanished;
 
 use std::path::PathBuf;
 use std::sync::Arc;

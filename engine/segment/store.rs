@@ -120,16 +120,7 @@ impl Store {
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
             return Err(Error::Invalid("the extent length is zero or too large"));
         }
-        for id in shared
-            .config
-            .open_files
-            .vanished_extents(shared.config.core)
-        {
-            let extents = &mut shared.state.borrow_mut().extents;
-            if !extents.is_sealed(id) {
-                extents.seal(id);
-            }
-        }
+        shared.seal_vanished_extents();
         let mut growing = None;
         loop {
             if shared.queue.is_closed() {

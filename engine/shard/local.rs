@@ -292,13 +292,17 @@ impl LocalDrive {
         Ok(withholds)
     }
 
-    /// Closes the segment files that were removed while they were open, so that later reads notice their loss.
+    /// Looks for segment files that were removed while they were open, which reads would not notice.
     ///
     /// # Errors
     /// The drive is missing, or does not answer.
     pub async fn check_open_files(&self) -> Result<()> {
-        self.wait_for_read(pin!(self.files().check_all(self.disk())))
-            .await
+        let mut previous = None;
+        for _ in 0..self.shared().open_files.count() {
+            let check_next = pin!(self.files().check(self.disk(), previous, 1));
+            previous = self.wait_for_read(check_next).await?;
+        }
+        Ok(())
     }
 
     /// Runs the trials that the drive's monitor asks for, until the drive is missing. Call it on one core.

@@ -5,19 +5,29 @@ import pytest
 from support.lab import MIB
 
 
-@pytest.mark.parametrize("pattern, size", [("*/extent-*", MIB), ("*/log-*", 4096)])
 @pytest.mark.parametrize("is_scrubbed", [True, False])
-def test_the_shards_of_a_removed_file_are_reported_and_rebuilt(lab, pattern, size, is_scrubbed):
+def test_the_shards_of_a_removed_file_are_reported_and_rebuilt(lab, is_scrubbed):
     """Regression: the scrub read the open file and found no damage. The node then closed the file, and said nothing."""
     first, second, third = lab.cluster(3, cores=1, drives=1)
-    objects = first.fill("object", 20, size)
-    for path in third.stored(pattern):
+    objects = first.fill("object", 20, MIB)
+    for path in third.stored("*/extent-*"):
         path.unlink()
     if is_scrubbed:
-        assert "no damage" not in first.verb("scrub").stdout
+        assert "damaged" in first.refuses("scrub")
     else:
         third.shows(lambda _: "a drive lacks shards" in third.log(), seconds=120)
     lab.healed()
     third.restart()
     second.kill()
     first.check(objects)
+
+
+def test_the_records_of_a_removed_log_are_copied(lab):
+    """Regression: large objects stayed readable and passed the scrub, but were gone after the next start."""
+    node = lab.add(cores=1, drives=1)
+    objects = node.fill("small", 20, 4096) | node.fill("large", 5, MIB)
+    for path in node.stored("*/log-*"):
+        path.unlink()
+    node.shows(lambda _: "copying its records" in node.log() and node.metric("hamster_compactions_total") > 0)
+    node.restart()
+    node.check(objects)
