@@ -233,7 +233,8 @@ def test_repair_needs_no_keys_and_copies_no_corruption(lab, tmp_path):
 
     third = join_without_key()
     first.does("optimize")
-    assert lab.healed()["other_profile"]["blobs"] == 0 and "repair finished" in third.log()
+    assert lab.healed()["other_profile"]["blobs"] == 0
+    third.wait_logged("repair finished")
     second.kill()
     first.wait_down(second)
     lab.leader()
