@@ -11,7 +11,7 @@ declare -A PACKAGE_OF=(
     [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [nft]=nftables [faketime]=faketime
     [java]=openjdk-17-jdk-headless [javac]=openjdk-17-jdk-headless [mvn]=maven
     [dpkg-deb]=dpkg [readelf]=binutils [lintian]=lintian [systemd-nspawn]=systemd-container [adduser]=adduser [curl]=curl
-    [buildah]=buildah [crun]=crun [runc]=runc [git]=git [shellcheck]=shellcheck
+    [buildah]=buildah [crun]=crun [runc]=runc [git]=git [shellcheck]=shellcheck [perf]=linux-perf [valgrind]=valgrind
     [aarch64-linux-gnu-gcc]="gcc-aarch64-linux-gnu libc6-dev-arm64-cross" [qemu-aarch64]=qemu-user
 )
 
