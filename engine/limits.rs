@@ -199,10 +199,8 @@ pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 8 };
 pub const DRIVE_SLOTS: usize = if cfg!(sim) { 16 } else { 512 };
 /// The number of segment files that a node keeps open, unless it derives one from its limit of descriptors.
 pub const DEFAULT_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
-/// How often a drive checks that some of its open files still exist.
-pub const OPEN_FILES_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of files that one such check covers. A drive with 15,000 segments is covered in ten minutes.
-pub const OPEN_FILES_PER_CHECK: usize = 256;
+/// How often a store compares its segments with its directory.
+pub const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of damaged locations that a report lists; all of them are counted.
 pub const MAX_REPORTED_DAMAGE: usize = 1000;
 

@@ -18,7 +18,7 @@ mod recent_errors;
 mod space;
 mod status;
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 pub(crate) use block_cache::BlockCache;
@@ -73,7 +73,8 @@ pub struct NodeDrive {
     pub open_files: Arc<OpenFiles>,
     /// The total number of stores of the drives in earlier slots.
     first_store: usize,
-    is_verified: AtomicBool,
+    /// The disk's count of lost files when the last complete inventory began; `u64::MAX` before the first.
+    verified_losses: AtomicU64,
     /// Whether a look-up by the drive's id finds this slot.
     is_current: AtomicBool,
     /// Whether the drive's stores are closed, or being closed.
@@ -103,8 +104,14 @@ impl NodeDrive {
     }
 
     /// Records that the drive has compared its contents with the placement index, and reported what it lacks.
-    pub fn set_verified(&self) {
-        self.is_verified.store(true, Ordering::Relaxed);
+    /// `lost_files` is the value of [`DiskSpace::lost_files`] from before the comparison.
+    pub fn set_verified(&self, lost_files: u64) {
+        self.verified_losses.store(lost_files, Ordering::Relaxed);
+    }
+
+    /// Whether the drive has not been verified since it was opened, or since it last lost a file.
+    pub fn needs_inventory(&self) -> bool {
+        self.verified_losses.load(Ordering::Relaxed) != self.disk.lost_files()
     }
 }
 
@@ -176,7 +183,7 @@ impl NodeDrives {
             stores: usize::from(config.stores.max(1)),
             open_files: Arc::default(),
             first_store,
-            is_verified: AtomicBool::new(false),
+            verified_losses: AtomicU64::new(u64::MAX),
             is_current: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
         });
@@ -313,7 +320,7 @@ impl NodeDrives {
             has_repair_room: disk.room_bytes() >= LEAST_ROOM_BYTES,
             room_bytes: Some(room),
             repair_room_bytes: Some(disk.room_bytes()),
-            is_verified: drive.is_verified.load(Ordering::Relaxed),
+            is_verified: !disk.is_rescuing() && !drive.needs_inventory(),
             is_slow: disk.is_slow(),
             is_unstable: disk.is_unstable(),
             is_corrupting: disk.is_corrupting(),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use crate::format::Class;
-use crate::io::{File, Instant, now};
+use crate::io::File;
 use crate::limits::DEFAULT_OPEN_FILES;
 
 /// Names a segment of a drive: its store, its class and its id.
@@ -25,19 +25,17 @@ pub struct OpenFiles {
 #[derive(Default)]
 struct Table {
     files: BTreeMap<SegmentKey, Arc<File>>,
-    /// The segments whose files were removed or replaced behind the node's back, and when that was noticed.
-    vanished: BTreeMap<SegmentKey, Instant>,
     /// Files are evicted in turn, so that a hit has nothing to record.
     last_evicted: Option<SegmentKey>,
 }
 
 impl Table {
     /// Returns the file that follows `previous`. The first file follows the last one.
-    fn after(&self, previous: Option<SegmentKey>) -> Option<(SegmentKey, Arc<File>)> {
+    fn after(&self, previous: Option<SegmentKey>) -> Option<SegmentKey> {
         let start = previous.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.files.range((start, Bound::Unbounded)).next();
-        let (key, file) = next.or(self.files.first_key_value())?;
-        Some((*key, file.clone()))
+        let (key, _) = next.or(self.files.first_key_value())?;
+        Some(*key)
     }
 }
 
@@ -72,11 +70,6 @@ impl OpenFiles {
         self.read().files.get(&key).cloned()
     }
 
-    /// Returns the file that follows `previous`. The first file follows the last one.
-    pub(crate) fn after(&self, previous: Option<SegmentKey>) -> Option<(SegmentKey, Arc<File>)> {
-        self.read().after(previous)
-    }
-
     pub(crate) fn insert(&self, key: SegmentKey, file: Arc<File>) {
         let replaced = self.write().files.insert(key, file);
         drop(replaced);
@@ -87,30 +80,6 @@ impl OpenFiles {
     pub(crate) fn remove(&self, key: SegmentKey) {
         let removed = self.write().files.remove(&key);
         drop(removed);
-    }
-
-    /// Records that the file of a segment is gone, for its store to deal with.
-    pub(crate) fn set_vanished(&self, key: SegmentKey) {
-        self.write().vanished.entry(key).or_insert_with(now);
-    }
-
-    pub(crate) fn clear_vanished(&self, key: SegmentKey) {
-        self.write().vanished.remove(&key);
-    }
-
-    pub(crate) fn has_vanished(&self, key: SegmentKey) -> bool {
-        self.read().vanished.contains_key(&key)
-    }
-
-    /// Returns the ids of a store's segments that have vanished, and when that was noticed.
-    pub(crate) fn vanished(&self, store: usize, class: Class) -> Vec<(u32, Instant)> {
-        let table = self.read();
-        let segments = table
-            .vanished
-            .range((store, class, 0)..=(store, class, u32::MAX));
-        segments
-            .map(|((_, _, id), noticed)| (*id, *noticed))
-            .collect()
     }
 
     pub(crate) fn clear(&self) {
@@ -131,7 +100,7 @@ impl OpenFiles {
         if table.files.len() <= self.limit.load(Ordering::Relaxed) {
             return None;
         }
-        let (key, _) = table.after(table.last_evicted)?;
+        let key = table.after(table.last_evicted)?;
         table.last_evicted = Some(key);
         table.files.remove(&key)
     }

@@ -37,6 +37,10 @@ pub struct DiskSpace {
     reusable: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
+    /// How often a store has given up a segment file that was removed or replaced.
+    lost_files: AtomicU64,
+    /// The number of removed logs whose records are not copied yet.
+    rescues: AtomicU64,
     pub(super) health: DiskHealth,
     _threads: Isolation,
 }
@@ -62,6 +66,8 @@ impl DiskSpace {
             live: AtomicU64::new(0),
             reusable: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
+            lost_files: AtomicU64::new(0),
+            rescues: AtomicU64::new(0),
             health: DiskHealth::default(),
         })
     }
@@ -161,6 +167,32 @@ impl DiskSpace {
     /// Records that the disk may hold an orphan: a shard that no record will ever reference.
     pub fn note_orphans(&self) {
         self.orphan_events.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that shards may have been lost with a segment file. The drive is unverified until its next inventory.
+    pub(crate) fn note_lost_file(&self) {
+        // This makes the inventory also follow the shards whose writes are not committed yet.
+        self.note_orphans();
+        self.lost_files.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// How often a segment file was given up, because it was removed or replaced.
+    pub fn lost_files(&self) -> u64 {
+        self.lost_files.load(Ordering::Acquire)
+    }
+
+    /// Records that a restart would lose the records of a log, until [`DiskSpace::end_rescue`].
+    pub(crate) fn begin_rescue(&self) {
+        self.rescues.fetch_add(1, Ordering::AcqRel);
+    }
+
+    pub(crate) fn end_rescue(&self) {
+        self.rescues.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Whether some records exist only in a log that was removed, and is still open.
+    pub fn is_rescuing(&self) -> bool {
+        self.rescues.load(Ordering::Acquire) > 0
     }
 
     /// How often [`DiskSpace::note_orphans`] was called.

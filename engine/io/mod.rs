@@ -30,9 +30,9 @@ pub use machine::{
     Accepted, Executors, File, Isolation, JoinHandle, Listener, Parked, RequestInFlight, Sleep,
     Spool, Stream, begin_request, block_on, bulk_turn, busy_share, close_sockets, create_dir_all,
     end_process, file_exists, file_identity, fill_random, free_bytes, is_core_blocked, isolate,
-    list_or_create_dir, log_line, measure_file_system, now, preemption_point, read_dir,
-    read_small_file, remove_file, rename, requests_in_flight, resolve, run_executors, sleep, spawn,
-    spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, yield_if_needed,
+    list_inodes, list_or_create_dir, log_line, measure_file_system, now, preemption_point,
+    read_dir, read_small_file, remove_file, rename, requests_in_flight, resolve, run_executors,
+    sleep, spawn, spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 #[cfg(all(not(sim), not(feature = "glommio")))]

@@ -5,6 +5,7 @@
 //! of new tombstones ([`super::log_usage`]).
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::extent::Reservation;
@@ -12,12 +13,13 @@ use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
 use super::open::ReadRange;
 use super::recovery::Damage;
-use super::state::{blob_slot, key_of};
+use super::state::{blob_slot, key_of, slot_offset};
+use super::store::entry_of;
 use super::{Class, open};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
-    EntryKind, HEADER_BYTES, PAGE_BYTES, RecordHeader, RecordKind, Salt, SegmentEntry, Tombstone,
-    encode_tombstones, record_bytes,
+    BlobHeader, EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt,
+    SegmentEntry, Tombstone, encode_tombstones, record_bytes,
 };
 use crate::io::{self, Fallback, File};
 use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
@@ -94,6 +96,7 @@ impl SharedStore {
             match retired {
                 Ok(()) => {
                     self.state.borrow_mut().logs.remove(id);
+                    self.watch.forget(id);
                 }
                 Err(error) => result = result.and(Err(error)),
             }
@@ -236,25 +239,85 @@ impl SharedStore {
         }
     }
 
+    /// Copies the live records that a damaged log segment still yields. The segment stays.
+    pub(super) async fn copy_intact_records(&self, id: u32) -> Result<()> {
+        let Some(&LogSegment {
+            generation, length, ..
+        }) = self.state.borrow().logs.get(id)
+        else {
+            return Ok(());
+        };
+        self.state.borrow_mut().logs.shadow(id);
+        let salt = Salt {
+            segment: id,
+            generation,
+        };
+        match self.rewrite(id, salt, length).await {
+            // The damage is already reported.
+            Err(Error::Corrupt(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Writes the live publish records of a shadowed log segment again, without reading it. Their headers have only the fields that
+    /// recovery uses.
+    pub(super) async fn republish_extents(&self, id: u32) -> Result<()> {
+        let segments: Vec<u32> = self.state.borrow().extents.ids().collect();
+        let mut outcomes = Vec::new();
+        for segment in segments {
+            let keys = self.state.borrow().extents.published_in(segment, id);
+            for key in keys {
+                let Some(slot) = self.state.borrow().index.get(&key) else {
+                    continue;
+                };
+                let extent = Publish {
+                    segment,
+                    offset: slot_offset(slot),
+                    length: slot.length,
+                };
+                let blob = BlobHeader {
+                    data_id: key.data_id,
+                    shard: key.shard,
+                    extent: key.extent,
+                    last: slot.last,
+                    ..BlobHeader::default()
+                };
+                let record = NewRecord {
+                    kind: RecordKind::Publish,
+                    blob,
+                    body: &[&extent.encode()],
+                };
+                let entry = entry_of(&blob, EntryKind::Publish(extent));
+                outcomes.extend(self.queue_copy(&record, &entry, id).await?);
+            }
+            io::yield_if_needed().await;
+        }
+        for outcome in outcomes {
+            outcome.get().await?;
+        }
+        Ok(())
+    }
+
+    async fn file_to_rewrite(&self, id: u32) -> Result<Arc<File>> {
+        if let Some(file) = self.watch.unsaved_file(id) {
+            return Ok(file);
+        }
+        match self.segment_file(Class::Log, id).await {
+            // Treated as damage, or this segment would be chosen again and again.
+            Err(Error::Io {
+                kind: std::io::ErrorKind::NotFound,
+                ..
+            }) => Err(Corrupt::Short.into()),
+            opened => opened,
+        }
+    }
+
     /// Copies the live records of a log segment to the log, and waits until the copies are durable.
     async fn rewrite(&self, id: u32, salt: Salt, length: u64) -> Result<()> {
         if self.state.borrow().logs.needed_bytes(id) == 0 {
             return Ok(());
         }
-        let file = match self.segment_file(Class::Log, id).await {
-            // Treated as damage, or this segment would be chosen again and again.
-            Err(Error::Io {
-                kind: std::io::ErrorKind::NotFound,
-                ..
-            }) => {
-                self.config
-                    .open_files
-                    .set_vanished((self.config.core, Class::Log, id));
-                self.config.disk.note_orphans();
-                return Err(Corrupt::Short.into());
-            }
-            opened => opened?,
-        };
+        let file = self.file_to_rewrite(id).await?;
         let loaded = open::load_batches(&file, salt, length).await?;
         let mut outcomes: Vec<Rc<Outcome>> = Vec::new();
         let mut tombstones = Vec::new();
@@ -353,7 +416,7 @@ impl SharedStore {
     ) -> Result<Option<Rc<Outcome>>> {
         let body_bytes = match entry.kind {
             EntryKind::Blob { length } => length as usize,
-            _ => crate::format::Publish::BYTES,
+            _ => Publish::BYTES,
         };
         let bytes = window
             .read(file, entry.record, record_bytes(body_bytes))
@@ -368,13 +431,23 @@ impl SharedStore {
             blob: header.blob,
             body: &[body],
         };
-        let room = self.permit(&record).await;
+        self.queue_copy(&record, entry, salt.segment).await
+    }
+
+    /// Queues `record` in place of `entry` in log segment `id`, unless that has died.
+    async fn queue_copy(
+        &self,
+        record: &NewRecord<'_>,
+        entry: &SegmentEntry,
+        id: u32,
+    ) -> Result<Option<Rc<Outcome>>> {
+        let room = self.permit(record).await;
         // Check again after the wait: a copy that followed its blob's tombstone would undo the delete.
-        let Some(moved) = self.live_original(entry, salt.segment) else {
+        let Some(moved) = self.live_original(entry, id) else {
             crate::reach!("record-died-before-its-copy");
             return Ok(None);
         };
-        let ticket = self.push(&record, room, |offset, pending| {
+        let ticket = self.push(record, room, |offset, pending| {
             pending.push(PendingEntry {
                 entry: SegmentEntry {
                     record: offset,

@@ -62,7 +62,7 @@ struct FreeSpace {
 struct Segment {
     /// Length of the file.
     file_bytes: u64,
-    /// The file is missing: nothing is reserved in it.
+    /// The file is missing or was replaced: nothing is reserved in it.
     missing: bool,
     /// A data sync of the file failed: nothing more is reserved or published in it until the next start.
     sealed: bool,
@@ -302,6 +302,36 @@ impl Extents {
         crate::reach!("extent-segment-sealed");
         self.change(id, |segment| segment.sealed = true);
         self.sealed.insert(id);
+    }
+
+    /// Gives up a segment whose file was removed or replaced. Its extents stay, but count as outside their file.
+    pub(super) fn set_missing(&mut self, id: u32) {
+        self.change(id, |segment| {
+            segment.missing = true;
+            segment.sealed = true;
+        });
+    }
+
+    pub(super) fn is_missing(&self, id: u32) -> bool {
+        self.segments
+            .get(&id)
+            .is_some_and(|segment| segment.missing)
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = u32> {
+        self.segments.keys().copied()
+    }
+
+    /// Returns the keys of the extents in segment `id` whose publish records lie in the log segment `holder`.
+    pub(super) fn published_in(&self, id: u32, holder: u32) -> Vec<Key> {
+        let Some(segment) = self.segments.get(&id) else {
+            return Vec::new();
+        };
+        let key_of = |range: &TakenRange| match range.state {
+            RangeState::Published { key, log } if log == holder => Some(key),
+            _ => None,
+        };
+        segment.taken.values().filter_map(key_of).collect()
     }
 
     pub(super) fn is_sealed(&self, id: u32) -> bool {

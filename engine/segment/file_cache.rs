@@ -1,20 +1,18 @@
 //! One core's access to the segment files of a drive, including those of other cores.
 //!
 //! Files stay open in the drive's [`OpenFiles`]. An open file would outlive its name, which keeps its space allocated and
-//! hides its loss from the scrub. So the owner of a segment forgets its file when it retires the segment, and a periodic check
-//! finds the files that disappeared in any other way.
+//! hides its loss from the scrub. So the owner of a segment forgets its file when it retires the segment, and finds the files
+//! that disappeared in any other way ([`super::vanished`]).
 
 use std::cell::Cell;
 use std::path::PathBuf;
-use std::rc::Weak;
 use std::sync::Arc;
 
 use super::{Class, Location, segment_path};
 use crate::buf::Buf;
-use crate::drives::{DiskSpace, OpenFiles, SegmentKey};
+use crate::drives::{OpenFiles, SegmentKey};
 use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::io::{self, File};
-use crate::limits::{OPEN_FILES_CHECK_INTERVAL, OPEN_FILES_PER_CHECK};
 
 /// Opens the segment files of a drive. Ids are never reused, so a handle never shows another segment's bytes to a reader
 /// that holds a pin.
@@ -52,13 +50,9 @@ impl Files {
             return Ok(file);
         }
         let path = segment_path(&self.data_dir, core, class, segment);
-        let file = File::open(&path).await.map_err(|error| {
-            // Unlike a log segment, an extent segment is never retired.
-            if class == Class::Extent && error.kind() == std::io::ErrorKind::NotFound {
-                self.open.set_vanished(key);
-            }
-            Error::io_during(IoOperation::OpenSegment, &error)
-        })?;
+        let file = File::open(&path)
+            .await
+            .map_err(|error| Error::io_during(IoOperation::OpenSegment, &error))?;
         let file = Arc::new(file);
         self.insert(key, file.clone());
         Ok(file)
@@ -74,47 +68,6 @@ impl Files {
     pub fn close(&self) {
         self.is_closed.set(true);
         self.open.clear();
-    }
-
-    /// Checks up to `count` open files that follow `previous`, and records those that are no longer at their paths. A
-    /// log stays open, so that its store can rescue the records. An extent segment is closed, and an inventory of `disk` finds
-    /// the shards that were lost with it. Returns the last file that was checked.
-    pub(crate) async fn check(
-        &self,
-        disk: &DiskSpace,
-        mut previous: Option<SegmentKey>,
-        count: usize,
-    ) -> Option<SegmentKey> {
-        for _ in 0..self.open.count().min(count) {
-            let (key, file) = self.open.after(previous)?;
-            previous = Some(key);
-            let (core, class, segment) = key;
-            let path = segment_path(&self.data_dir, core, class, segment);
-            match file.is_at(&path).await {
-                Ok(true) => {}
-                Ok(false) if class == Class::Log => self.open.set_vanished(key),
-                Ok(false) => {
-                    tracing::warn!(path = %path.display(), "an open segment file is gone; checking the drive for lost shards");
-                    self.open.set_vanished(key);
-                    self.open.remove(key);
-                    disk.note_orphans();
-                }
-                Err(error) => {
-                    tracing::warn!(path = %path.display(), %error, "cannot check that a segment file exists")
-                }
-            }
-        }
-        previous
-    }
-
-    /// Looks for vanished files periodically, for as long as `files` lives. One core per drive runs this.
-    pub async fn keep_checking(files: Weak<Files>, disk: Arc<DiskSpace>) {
-        let mut last_checked = None;
-        loop {
-            io::sleep(OPEN_FILES_CHECK_INTERVAL).await;
-            let Some(files) = files.upgrade() else { return };
-            last_checked = files.check(&disk, last_checked, OPEN_FILES_PER_CHECK).await;
-        }
     }
 
     /// Drops a handle. The file closes when its last user drops it.
@@ -175,24 +128,6 @@ mod tests {
             std::fs::write(segment_path(data, 1, Class::Log, segment), b"").unwrap();
         }
         io::block_on(test(data)).unwrap();
-    }
-
-    /// Regression: handles stayed open on files that were removed, so their space was not freed.
-    #[test]
-    fn only_files_that_were_removed_or_replaced_have_vanished() {
-        with_segments(async |data| {
-            let path = |segment| segment_path(data, 1, Class::Log, segment);
-            let files = Files::new(data);
-            for segment in 0..3 {
-                files.get(1, Class::Log, segment).await.unwrap();
-            }
-            io::remove_file(&path(0)).await.unwrap();
-            io::rename(&path(9), &path(2)).await.unwrap();
-            let disk = DiskSpace::new(data);
-            files.check(&disk, None, 10).await;
-            let have_vanished = [0, 1, 2].map(|id| files.open.has_vanished((1, Class::Log, id)));
-            assert_eq!(have_vanished, [true, false, true]);
-        });
     }
 
     #[test]

@@ -18,6 +18,7 @@ use super::recovery::Report;
 use super::state::StoreState;
 use super::stats::Counters;
 use super::syncs::Syncs;
+use super::vanished::FileWatch;
 use super::{Class, Config, Reservation};
 use crate::buf::Buf;
 use crate::drives::{IoSource, StoreUsage};
@@ -62,8 +63,7 @@ pub(super) struct SharedStore {
     pub(super) published: Cell<StoreUsage>,
     /// The pages on which the latest trials have failed.
     pub(super) trial_pages: RefCell<Vec<Reservation>>,
-    /// Asks the writer to leave this segment, whose file is gone.
-    pub(super) vanished_log: Cell<Option<u32>>,
+    pub(super) watch: FileWatch,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
@@ -175,7 +175,7 @@ impl SharedStore {
             report: RefCell::default(),
             published: Cell::default(),
             trial_pages: RefCell::default(),
-            vanished_log: Cell::default(),
+            watch: FileWatch::new(),
             pins: Cell::new(0),
             ended: Outcome::default(),
             #[cfg(test)]
@@ -280,7 +280,7 @@ impl SharedStore {
 /// Runs until the queue is closed and empty.
 pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegment>) {
     loop {
-        if let Some(left) = active.take_if(|active| shared.vanished_log.get() == Some(active.id)) {
+        if let Some(left) = active.take_if(|active| shared.watch.has_vanished(active.id)) {
             shared
                 .state
                 .borrow_mut()
@@ -438,7 +438,8 @@ async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) ->
         (shared.config.core, Class::Log, prepared.id),
         prepared.file.clone(),
     );
-    *active = Some(ActiveSegment::new(prepared));
+    let next = active.insert(ActiveSegment::new(prepared));
+    shared.watch.set_active(next);
     prepare_in_background(shared).await;
     Ok(())
 }

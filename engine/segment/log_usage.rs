@@ -108,7 +108,6 @@ impl Logs {
         self.segments.get(&id)
     }
 
-    #[cfg(test)]
     pub(super) fn iter(&self) -> impl Iterator<Item = (u32, &LogSegment)> {
         self.segments.iter().map(|(id, segment)| (*id, segment))
     }

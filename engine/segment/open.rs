@@ -161,6 +161,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         adopt_free(&shared, id).await?;
     }
     let active = resume(&shared, unsealed, newest).await?;
+    shared.begin_watching().await?;
     config.disk.measure().await;
     Ok((shared, active))
 }
@@ -363,6 +364,7 @@ async fn resume(
             shared
                 .files
                 .insert((shared.config.core, Class::Log, id), segment.file.clone());
+            shared.watch.set_active(&segment);
             active = Some(segment);
         } else if segment.batch > 0 {
             crate::reach!("log-sealed-at-open");

@@ -16,6 +16,11 @@ use crate::format::{PAGE_BYTES, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
+/// Deletes need log segments, so these leave only half of the reserve free.
+const RESERVE_DIVISOR: u64 = 2;
+/// A segment for the records of a removed log leaves an eighth.
+const RESCUE_RESERVE_DIVISOR: u64 = 8;
+
 /// An empty log segment with its header.
 pub(super) struct PreparedSegment {
     pub(super) id: u32,
@@ -115,7 +120,15 @@ impl SharedStore {
             Some(prepared) => Ok(prepared),
             None => {
                 crate::reach!("log-segment-not-ready");
-                self.prepare().await.inspect_err(|_| self.reclaim.notify())
+                // The space of a removed log comes back once its records are copied.
+                let share = if self.watch.has_unsaved_logs() {
+                    RESCUE_RESERVE_DIVISOR
+                } else {
+                    RESERVE_DIVISOR
+                };
+                self.prepare(self.config.reserve_bytes / share)
+                    .await
+                    .inspect_err(|_| self.reclaim.notify())
             }
         }
     }
@@ -124,38 +137,41 @@ impl SharedStore {
     pub(super) async fn prepare_ahead(&self) -> Result<()> {
         let _busy = self.pool.busy.acquire(1).await;
         if self.pool.ready.borrow().is_none() && !self.queue.is_closed() {
-            let prepared = self.prepare().await?;
+            let prepared = self
+                .prepare(self.config.reserve_bytes / RESERVE_DIVISOR)
+                .await?;
             self.pool.offer_ready(prepared);
         }
         Ok(())
     }
 
-    /// Prepares one segment. The caller holds `busy`, so that ids come into use in order.
-    async fn prepare(&self) -> Result<PreparedSegment> {
+    /// Prepares one segment, and leaves `reserve` bytes free. The caller holds `busy`, so that ids come into use in order.
+    async fn prepare(&self, reserve: u64) -> Result<PreparedSegment> {
         // The path of a missing drive may lead to another drive's files by now.
         if self.config.disk.missing_cause().is_some() {
             return Err(Error::Busy("a drive is missing"));
         }
-        if let Some(free_id) = self.pool.pop() {
+        while let Some(free_id) = self.pool.pop() {
             let path = self.dir.join(file_name(Role::Free, free_id));
             self.pool.starved.set(false);
             crate::reach!("free-segment-reused");
-            let opened = File::open(&path).await;
-            if opened
-                .as_ref()
-                .is_err_and(|error| error.kind() != ErrorKind::NotFound)
-            {
-                self.pool.add(free_id);
-            }
-            let file = opened.map_err(|error| prepare_error(&error))?;
+            let file = match File::open(&path).await {
+                Ok(file) => file,
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    tracing::warn!(path = %path.display(), "a free log segment is gone; preparing another");
+                    continue;
+                }
+                Err(error) => {
+                    self.pool.add(free_id);
+                    return Err(prepare_error(&error));
+                }
+            };
             return self
                 .init_segment(file, Role::Free, free_id)
                 .await
                 .map_err(|error| prepare_error(&error));
         }
         let length = self.config.sizes.log_segment_bytes;
-        // Deletes need log segments, so these may use half of the reserve.
-        let reserve = self.config.reserve_bytes / 2;
         let claim = self.config.disk.claim(length, reserve).await;
         self.pool.starved.set(claim.is_none());
         crate::reach!("no-space-for-a-log-segment", claim.is_none());
@@ -254,7 +270,9 @@ impl SharedStore {
     pub(super) async fn retire(&self, id: u32, length: u64) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
         let free = self.dir.join(file_name(Role::Free, id));
+        // A file that has replaced the log may have any length, or be a hard link to an operator's copy.
         let mut keep = length == self.config.sizes.log_segment_bytes
+            && !self.watch.has_vanished(id)
             && self.pool.len() < self.config.free_log_segments;
         let result = if keep {
             io::rename(&path, &free).await
@@ -292,9 +310,11 @@ impl SharedStore {
         {
             crate::reach!("free-segment-removed");
             let path = self.dir.join(file_name(Role::Free, id));
-            io::remove_file(&path)
-                .await
-                .map_err(|error| Error::io("remove a free segment", &error))?;
+            if let Err(error) = io::remove_file(&path).await
+                && error.kind() != ErrorKind::NotFound
+            {
+                return Err(Error::io("remove a free segment", &error));
+            }
         }
         Ok(())
     }

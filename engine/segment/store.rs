@@ -1,7 +1,7 @@
 //! [`Store`], the public interface to one core's segments: append, reserve, publish, locate, pin and delete.
 
 use std::collections::BTreeSet;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +24,9 @@ use crate::format::{
 };
 use crate::ids::DataId;
 use crate::io::{self, File};
-use crate::limits::{EXTENT_BYTES, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES};
+use crate::limits::{
+    EXTENT_BYTES, FILE_CHECK_INTERVAL, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES,
+};
 
 /// How often reclaiming checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
@@ -60,6 +62,7 @@ impl Store {
         prepare_in_background(&shared).await;
         if background {
             io::spawn(reclaim_loop(shared.clone()));
+            io::spawn(check_files_loop(Rc::downgrade(&shared)));
         }
         Ok(Store { shared })
     }
@@ -120,7 +123,6 @@ impl Store {
         if length == 0 || length > EXTENT_BYTES.min(shared.config.sizes.extent_segment_bytes) {
             return Err(Error::Invalid("the extent length is zero or too large"));
         }
-        shared.seal_vanished_extents();
         let mut growing = None;
         loop {
             if shared.queue.is_closed() {
@@ -275,6 +277,12 @@ impl Store {
         let mut synced = Ok(());
         for sync in syncs {
             synced = synced.and(sync.get().await);
+        }
+        // The inventory that follows the loss of a file may have begun before these extents were indexed.
+        let is_lost =
+            |item: &PublishItem| shared.state.borrow().extents.is_missing(item.at.segment);
+        if items.iter().any(is_lost) {
+            synced = Err(Error::Busy(crate::error::busy::SYNC_FAILED));
         }
         if synced.is_err() && published.is_ok() {
             crate::reach!("published-but-not-synced");
@@ -486,21 +494,23 @@ impl Store {
     pub fn mark(&self, data_id: DataId) -> bool {
         let mut state = self.shared.state.borrow_mut();
         let is_complete = state.index.mark(data_id);
-        let config = &self.shared.config;
         is_complete
             && state.index.slots_of(data_id).all(|slot| {
-                let class = if slot.in_extent {
-                    Class::Extent
+                if slot.in_extent {
+                    let end = slot_offset(slot) + u64::from(slot.length);
+                    state.extents.in_file(slot.segment, end)
                 } else {
-                    Class::Log
-                };
-                let end = slot_offset(slot) + u64::from(slot.length);
-                let is_within_file = !slot.in_extent || state.extents.in_file(slot.segment, end);
-                is_within_file
-                    && !config
-                        .open_files
-                        .has_vanished((config.core, class, slot.segment))
+                    !self.shared.watch.has_vanished(slot.segment)
+                }
             })
+    }
+
+    /// Looks for segment files that were removed or replaced, which reads would not notice. This also runs in the background.
+    ///
+    /// # Errors
+    /// [`Error::Io`].
+    pub async fn check_files(&self) -> Result<()> {
+        self.shared.check_files().await
     }
 
     /// Removes all marks. Blobs that are stored from now on are marked.
@@ -601,6 +611,13 @@ impl Store {
 
     /// Rejects new calls, and returns when all accepted writes are durable and no task uses the directory any more.
     pub async fn shutdown(&self) {
+        if is_open(&self.shared)
+            && !self.disk().is_hung()
+            && let Err(error) = self.shared.rescue_before_shutdown().await
+        {
+            let directory = self.directory().display();
+            tracing::error!(%directory, %error, "cannot make sure that all log segments exist; the next start reports any lost shards");
+        }
         self.shared.queue.close();
         self.shared.work.notify();
         self.shared.reclaim.notify();
@@ -613,6 +630,7 @@ impl Store {
         self.shutdown().await;
         let shared = &self.shared;
         shared.files.close();
+        shared.watch.close();
         shared.pool.drop_ready();
         shared.state.borrow_mut().index = super::Index::default();
         shared
@@ -636,6 +654,18 @@ impl Store {
 /// drive's files by now.
 fn is_open(shared: &SharedStore) -> bool {
     !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none()
+}
+
+async fn check_files_loop(store: Weak<SharedStore>) {
+    loop {
+        io::sleep(FILE_CHECK_INTERVAL).await;
+        let Some(shared) = store.upgrade().filter(|shared| is_open(shared)) else {
+            return;
+        };
+        if let Err(error) = shared.check_files().await {
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot look for removed segment files");
+        }
+    }
 }
 
 async fn reclaim_loop(shared: Rc<SharedStore>) {
@@ -669,7 +699,7 @@ async fn reclaim_loop(shared: Rc<SharedStore>) {
     }
 }
 
-fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
+pub(super) fn entry_of(blob: &BlobHeader, kind: EntryKind) -> SegmentEntry {
     let BlobHeader {
         data_id,
         shard,

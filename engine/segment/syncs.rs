@@ -74,7 +74,6 @@ impl SharedStore {
     }
 
     fn check_sealed(&self, segment: u32) -> Result<()> {
-        self.seal_vanished_extents();
         if self.state.borrow().extents.is_sealed(segment) {
             crate::reach!("sealed-extents-refused");
             return Err(Error::Busy(crate::error::busy::SYNC_FAILED));

@@ -1,64 +1,295 @@
-//! Deals with the segments whose files were removed or replaced while the store was running.
+//! Deals with the segment files that are removed or replaced while the store is running.
 //!
-//! An extent segment is given up, and repair rebuilds its shards. A log is compacted through its open handle instead, because it
-//! also holds the records of large shards and of deletes, whose loss would show only at the next start.
+//! An open file outlives its name, so reads and writes would not notice. Each store therefore compares its segments with its
+//! directory: periodically, before a scrub, and when it shuts down. It then vouches only for what its next start would find.
+//!
+//! | file that has vanished       | action                                                                                 |
+//! |------------------------------|----------------------------------------------------------------------------------------|
+//! | an extent segment            | closed and never written again; an inventory reads its shards by path                  |
+//! | a log that is still open     | its records are copied to a new log; until then the drive is unverified                |
+//! | a log that is closed or bad  | its publish records are written again from memory; an inventory reads its small shards |
+//!
+//! A tombstone that is lost brings a shard back at the next start, which deletes it as an orphan.
 
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
 use std::rc::Rc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use super::Class;
-use super::log::SharedStore;
+use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
-use crate::error::Result;
-use crate::limits::OPEN_FILES_CHECK_INTERVAL;
+use super::names::{self, Role};
+use super::{Class, segment_path};
+use crate::error::{Error, Result};
+use crate::io::{self, File, Semaphore};
 
-impl SharedStore {
-    /// Keeps new shards out of the extent segments that have vanished.
-    pub(super) fn seal_vanished_extents(&self) {
-        for (id, _) in self
-            .config
-            .open_files
-            .vanished(self.config.core, Class::Extent)
-        {
-            let extents = &mut self.state.borrow_mut().extents;
-            if !extents.is_sealed(id) {
-                extents.seal(id);
-                self.config.disk.note_orphans();
-            }
+/// How long a shutdown waits for the writer to leave a log that has vanished, and how often it looks.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The inode numbers of the segment files in a directory.
+type Listing = BTreeMap<(Class, u32), u64>;
+
+/// What a segment's name led to when it last changed.
+#[derive(Clone)]
+struct Sighting {
+    /// `None` if the name was absent.
+    inode: Option<u64>,
+    /// The handle that was open then. One that was opened later may be of another file.
+    file: Weak<File>,
+}
+
+/// What a store knows about the files behind its segments.
+pub(super) struct FileWatch {
+    sightings: RefCell<BTreeMap<(Class, u32), Sighting>>,
+    /// The writer's log and handle, which the table of open files may have evicted.
+    active_log: RefCell<(u32, Weak<File>)>,
+    /// The logs whose files have vanished, until they are retired.
+    vanished_logs: RefCell<BTreeSet<u32>>,
+    /// Those of them whose records have yet to be copied, with their files if these were open.
+    unsaved_logs: RefCell<BTreeMap<u32, Option<Arc<File>>>>,
+    checking: Semaphore,
+}
+
+impl FileWatch {
+    pub(super) fn new() -> FileWatch {
+        FileWatch {
+            sightings: RefCell::default(),
+            active_log: RefCell::default(),
+            vanished_logs: RefCell::default(),
+            unsaved_logs: RefCell::default(),
+            checking: Semaphore::new(1),
         }
     }
 
-    /// Copies the records of the logs that have vanished.
-    pub(super) async fn rescue_vanished_logs(self: &Rc<Self>) -> Result<()> {
-        let open_files = &self.config.open_files;
-        for (id, noticed) in open_files.vanished(self.config.core, Class::Log) {
-            // If the whole drive was unmounted, it is missing by then, and nothing is written to what took its place.
-            if noticed.elapsed() < OPEN_FILES_CHECK_INTERVAL {
-                continue;
-            }
-            let key = (self.config.core, Class::Log, id);
-            let stage = self.state.borrow().logs.get(id).map(|log| log.stage);
-            match stage {
-                // The store itself has retired it.
-                None => {
-                    open_files.remove(key);
-                    open_files.clear_vanished(key);
-                }
-                Some(Stage::Active) => {
-                    self.vanished_log.set(Some(id));
-                    self.work.notify();
-                }
-                Some(Stage::Sealed | Stage::Unsealed) => {
-                    tracing::warn!(directory = %self.dir.display(), segment = id, "an open log segment is gone; copying its records");
-                    self.compact(id).await?;
-                }
-                Some(Stage::Damaged) if open_files.get(key).is_some() => {
-                    tracing::error!(directory = %self.dir.display(), segment = id, "a damaged log segment is gone; restart the node to find all lost shards");
-                    open_files.remove(key);
-                    self.config.disk.note_orphans();
-                }
-                Some(Stage::Sealing | Stage::Compacting | Stage::Dead | Stage::Damaged) => {}
+    pub(super) fn set_active(&self, log: &ActiveSegment) {
+        self.active_log.replace((log.id, Arc::downgrade(&log.file)));
+    }
+
+    pub(super) fn has_vanished(&self, log: u32) -> bool {
+        self.vanished_logs.borrow().contains(&log)
+    }
+
+    pub(super) fn has_unsaved_logs(&self) -> bool {
+        !self.unsaved_logs.borrow().is_empty()
+    }
+
+    /// Returns the file of a log that has vanished, if it is kept open for its rescue.
+    pub(super) fn unsaved_file(&self, log: u32) -> Option<Arc<File>> {
+        self.unsaved_logs.borrow().get(&log)?.clone()
+    }
+
+    /// Forgets a log that was retired.
+    pub(super) fn forget(&self, log: u32) {
+        self.sightings.borrow_mut().remove(&(Class::Log, log));
+        self.vanished_logs.borrow_mut().remove(&log);
+    }
+
+    /// Closes the files that could not be rescued.
+    pub(super) fn close(&self) {
+        self.unsaved_logs.take();
+    }
+}
+
+fn check_error(error: &std::io::Error) -> Error {
+    Error::io("check that the segment files exist", error)
+}
+
+impl SharedStore {
+    /// Records the files that recovery has just read.
+    pub(super) async fn begin_watching(&self) -> Result<()> {
+        let listing = self.list_segments().await?;
+        for segment @ (class, id) in self.segments() {
+            let inode = listing.get(&segment).copied();
+            let is_reported = class == Class::Extent && self.state.borrow().extents.is_missing(id);
+            if inode.is_some() || is_reported {
+                self.note_sighting(segment, inode, self.open_file(class, id));
             }
         }
         Ok(())
+    }
+
+    /// Finds the files that were removed, replaced or put back since the last check.
+    pub(super) async fn check_files(&self) -> Result<()> {
+        let _checking = self.watch.checking.acquire(1).await;
+        // A segment that is created later may be missing from the listing.
+        let segments = self.segments();
+        let listing = self.list_segments().await?;
+        for segment @ (class, id) in segments {
+            io::yield_if_needed().await;
+            let inode = listing.get(&segment).copied();
+            let previous = self.watch.sightings.borrow().get(&segment).cloned();
+            let original = match &previous {
+                None => self.open_file(class, id),
+                Some(previous) if previous.inode != inode => previous.file.upgrade(),
+                // The file was put back, opened, and removed again.
+                Some(_) if inode.is_none() && self.open_file(class, id).is_some() => None,
+                Some(_) => continue,
+            };
+            let has_vanished = match &original {
+                // On some file systems, the inode numbers in a listing change by themselves.
+                Some(file) => !self.is_in_place(file, class, id).await?,
+                None => inode.is_none() || previous.is_some(),
+            };
+            if has_vanished {
+                self.note_vanished(class, id).await?;
+                self.note_sighting(segment, inode, None);
+            } else if inode.is_some() {
+                self.note_sighting(segment, inode, original);
+            }
+        }
+        Ok(())
+    }
+
+    fn note_sighting(&self, segment: (Class, u32), inode: Option<u64>, file: Option<Arc<File>>) {
+        if !self.is_dead(segment) {
+            let file = file.as_ref().map(Arc::downgrade).unwrap_or_default();
+            self.watch
+                .sightings
+                .borrow_mut()
+                .insert(segment, Sighting { inode, file });
+        }
+    }
+
+    /// Whether the store itself removes this segment's file, or has done so.
+    fn is_dead(&self, (class, id): (Class, u32)) -> bool {
+        class == Class::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
+    }
+
+    fn segments(&self) -> Vec<(Class, u32)> {
+        let state = self.state.borrow();
+        let logs = state.logs.iter().map(|(id, _)| (Class::Log, id));
+        let extents = state.extents.ids().map(|id| (Class::Extent, id));
+        logs.chain(extents).collect()
+    }
+
+    async fn list_segments(&self) -> Result<Listing> {
+        let entries = match io::list_inodes(&self.dir).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            listed => listed.map_err(|error| check_error(&error))?,
+        };
+        let mut listing = Listing::new();
+        for (name, inode) in entries {
+            let segment = match names::parse(&name) {
+                Some((Role::Log, id)) => (Class::Log, id),
+                Some((Role::Extent, id)) => (Class::Extent, id),
+                _ => continue,
+            };
+            listing.insert(segment, inode);
+            io::yield_if_needed().await;
+        }
+        Ok(listing)
+    }
+
+    fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {
+        let (active_id, active_file) = &*self.watch.active_log.borrow();
+        if (class, id) == (Class::Log, *active_id)
+            && let Some(file) = active_file.upgrade()
+        {
+            return Some(file);
+        }
+        self.config.open_files.get((self.config.core, class, id))
+    }
+
+    async fn is_in_place(&self, file: &File, class: Class, id: u32) -> Result<bool> {
+        let path = segment_path(&self.config.data_dir, self.config.core, class, id);
+        file.is_at(&path).await.map_err(|error| check_error(&error))
+    }
+
+    fn stage_of(&self, log: u32) -> Option<Stage> {
+        self.state.borrow().logs.get(log).map(|log| log.stage)
+    }
+
+    async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
+        // Nothing may be written to a directory that has taken the place of an unmounted drive.
+        let is_mounted = self
+            .config
+            .disk
+            .is_mounted()
+            .await
+            .map_err(|error| check_error(&error))?;
+        if !is_mounted || self.is_dead((class, id)) {
+            return Ok(());
+        }
+        let path = segment_path(&self.config.data_dir, self.config.core, class, id);
+        let path = path.display();
+        if class == Class::Extent {
+            self.state.borrow_mut().extents.set_missing(id);
+            self.give_up(class, id);
+            tracing::error!(%path, "a segment file was removed or replaced; checking the drive for lost shards");
+            return Ok(());
+        }
+        self.watch.vanished_logs.borrow_mut().insert(id);
+        let mut unsaved = self.watch.unsaved_logs.borrow_mut();
+        unsaved.entry(id).or_insert_with(|| {
+            self.config.disk.begin_rescue();
+            self.open_file(class, id)
+        });
+        tracing::warn!(%path, "a log segment was removed or replaced; copying its records");
+        self.work.notify();
+        self.reclaim.notify();
+        Ok(())
+    }
+
+    /// Closes a file, so that reads see what is at its path, and asks for an inventory.
+    fn give_up(&self, class: Class, id: u32) {
+        self.files.forget(self.config.core, class, id);
+        self.config.disk.note_lost_file();
+    }
+
+    /// Copies the records of the logs that have vanished and that the writer has left. The caller holds `reclaiming`.
+    pub(super) async fn rescue_vanished_logs(self: &Rc<Self>) -> Result<()> {
+        let unsaved: Vec<u32> = self.watch.unsaved_logs.borrow().keys().copied().collect();
+        let mut result = Ok(());
+        for id in unsaved {
+            if let Err(error) = self.rescue(id).await {
+                tracing::error!(
+                    directory = %self.dir.display(),
+                    segment = id,
+                    %error,
+                    "cannot copy the records of a removed log segment yet; stopping the node loses them"
+                );
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    async fn rescue(self: &Rc<Self>, id: u32) -> Result<()> {
+        if self.config.disk.missing_cause().is_some() {
+            return Ok(());
+        }
+        match self.stage_of(id) {
+            Some(Stage::Active | Stage::Sealing | Stage::Compacting) => return Ok(()),
+            Some(Stage::Sealed | Stage::Unsealed) => self.compact(id).await?,
+            // It is not retired, because the file in its place may be an intact copy.
+            Some(Stage::Damaged) => self.copy_intact_records(id).await?,
+            Some(Stage::Dead) | None => {}
+        }
+        if self.stage_of(id) == Some(Stage::Damaged) {
+            self.republish_extents(id).await?;
+            self.give_up(Class::Log, id);
+        }
+        self.watch.unsaved_logs.borrow_mut().remove(&id);
+        self.config.disk.end_rescue();
+        Ok(())
+    }
+
+    /// Rescues the logs whose records would be lost when the process closes them.
+    pub(super) async fn rescue_before_shutdown(self: &Rc<Self>) -> Result<()> {
+        let checked = self.check_files().await;
+        let began = io::now();
+        while self.watch.has_unsaved_logs() {
+            let is_last_attempt = began.elapsed() > LEAVE_TIMEOUT;
+            io::sleep(LEAVE_POLL_INTERVAL).await;
+            let _reclaiming = self.reclaiming.acquire(1).await;
+            self.rescue_vanished_logs().await?;
+            if is_last_attempt && self.watch.has_unsaved_logs() {
+                return Err(Error::DiskStalled);
+            }
+        }
+        checked
     }
 }

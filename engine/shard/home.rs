@@ -185,6 +185,7 @@ impl Home {
                 data_ids.retain(|data_id| !store.mark(*data_id));
                 Ok(StoreReply::Blobs(data_ids))
             }
+            StoreRequest::CheckFiles => store.check_files().await.map(|()| StoreReply::Done),
             StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
             StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),
             StoreRequest::Withhold { is_needed } => {

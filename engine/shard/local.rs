@@ -297,10 +297,8 @@ impl LocalDrive {
     /// # Errors
     /// The drive is missing, or does not answer.
     pub async fn check_open_files(&self) -> Result<()> {
-        let mut previous = None;
-        for _ in 0..self.shared().open_files.count() {
-            let check_next = pin!(self.files().check(self.disk(), previous, 1));
-            previous = self.wait_for_read(check_next).await?;
+        for store in self.stores() {
+            self.call(store, StoreRequest::CheckFiles).await?;
         }
         Ok(())
     }

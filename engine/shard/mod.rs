@@ -230,6 +230,8 @@ pub enum StoreRequest {
     },
     /// Tests whether the store can be written.
     TryWrite,
+    /// Looks for segment files that were removed or replaced.
+    CheckFiles,
 }
 
 /// Names a store of this node.

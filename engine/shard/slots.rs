@@ -136,12 +136,6 @@ impl Slots {
             }
         }
         let files = Rc::new(Files::sharing(disk.path(), drive.open_files.clone()));
-        if self.drives.core_of(drive, 0) == self.core {
-            spawn(Files::keep_checking(
-                Rc::downgrade(&files),
-                drive.disk.clone(),
-            ));
-        }
         let write_slots = Semaphore::new(WRITES_PER_DRIVE);
         let state = DriveResources {
             homes,

@@ -1,5 +1,5 @@
 //! Compares the contents of this node's drives with the placement index, by mark and sweep:
-//! whenever a drive is opened, and after a failed write or delete. It reads no shards.
+//! whenever a drive is opened or loses a file, and after a failed write or delete. It reads no shards.
 //!
 //! A shard that the index names and the drive lacks is recorded as damaged; only then does the drive count as verified. A
 //! shard that the drive has and the index does not name is deleted, under the rule of [`super::orphan_gc`]. After a
@@ -97,7 +97,9 @@ impl DriveInventory {
             return Some(Duration::ZERO);
         };
         let has_events = events != self.drive.disk().orphan_events();
-        let delay = if has_events {
+        let delay = if self.drive.shared().needs_inventory() {
+            Duration::ZERO
+        } else if has_events {
             INVENTORY_INTERVAL
         } else if self.withholds_space {
             HIDDEN_RETRY_DELAY
@@ -214,6 +216,10 @@ impl Inventory {
         ended: &BTreeSet<DataId>,
         progress: &JobProgress,
     ) -> Result<(), JobError> {
+        let lost_files: Vec<u64> = due
+            .iter()
+            .map(|index| self.drives[*index].drive.disk().lost_files())
+            .collect();
         let began: Vec<_> = due
             .iter()
             .map(|index| (now(), self.drives[*index].drive.disk().orphan_events()))
@@ -232,9 +238,9 @@ impl Inventory {
         }
         let incarnations = self.context.metadata.incarnations().await?;
         self.mark(due, &mut findings, progress).await?;
-        for (index, findings) in due.iter().zip(&findings) {
+        for ((index, findings), lost_files) in due.iter().zip(&findings).zip(lost_files) {
             if findings.error.is_none() {
-                self.drives[*index].drive.shared().set_verified();
+                self.drives[*index].drive.shared().set_verified(lost_files);
             }
         }
         // A core that lags may still hand out a record that names an unmarked shard.
@@ -287,6 +293,8 @@ async fn mark_entries(
         .iter()
         .map(|(blob, _, shard)| (blob.partition, shard.stored_as));
     let missing = BTreeSet::from_iter(drive.mark(expected).await?);
+    // A file that was put back under the running node still counts as missing.
+    let has_changed_files = drive.disk().lost_files() > 0 && drive.shared().needs_inventory();
     let mut suspects = Vec::new();
     for (blob, is_small, shard) in shards {
         let is_missing = missing.contains(&shard.stored_as);
@@ -302,7 +310,7 @@ async fn mark_entries(
             (true, false) => suspects.push(suspect),
             // Its file may have been restored. Reading it is slow and the record errs on the safe
             // side, so leave it to the verify job.
-            (false, true) => {
+            (_, true) if !is_missing || has_changed_files => {
                 drive.node_drives().suspects.add(suspect);
             }
             _ => {}
@@ -332,6 +340,10 @@ impl Job for Inventory {
             // A write of this node that is still in flight deletes its shard itself, or reports that it could not.
             let own_number = self.context.cluster.number();
             for state in &mut self.drives {
+                // It may still commit a shard that was in a lost file, which only another pass would find.
+                if state.drive.disk().lost_files() > 0 {
+                    continue;
+                }
                 state.undecided.retain(|id| {
                     let is_own =
                         Origin::of(id.0).is_some_and(|(origin, _)| origin.node == own_number);

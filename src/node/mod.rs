@@ -396,7 +396,8 @@ pub fn run(startup: Startup) -> Result<()> {
     };
     let shared = NodeContext::assemble(plan, group, Arc::new(kv), source)?;
 
-    let closed = watch_exit(cores, shared.drives.clone())?;
+    let drives = shared.drives.clone();
+    let closed = watch_exit(cores, drives.clone())?;
     let executors = run_executors(cores, move |core| {
         let shared = shared.clone();
         let closed = closed.clone();
@@ -417,5 +418,20 @@ pub fn run(startup: Startup) -> Result<()> {
     if let Some(writer) = log_writer {
         writer.finish();
     }
-    Ok(())
+    check_rescued(&drives)
+}
+
+/// Fails if the node has ended before it could copy the records of a log segment that was removed.
+fn check_rescued(drives: &NodeDrives) -> Result<()> {
+    match drives
+        .all()
+        .find(|drive| drive.disk.is_rescuing() && !drive.is_gone())
+    {
+        Some(drive) => Err(Error::failed(format!(
+            "cannot copy the records of a removed log segment of {}: put the file back if you can, or \
+             the next start reports its shards as lost",
+            drive.disk.path().display()
+        ))),
+        None => Ok(()),
+    }
 }

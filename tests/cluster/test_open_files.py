@@ -31,3 +31,26 @@ def test_the_records_of_a_removed_log_are_copied(lab):
     node.shows(lambda _: "copying its records" in node.log() and node.metric("hamster_compactions_total") > 0)
     node.restart()
     node.check(objects)
+
+
+def test_no_node_may_stop_while_another_has_just_lost_a_file(lab):
+    """Regression: until the next inventory, a minute later, `can-stop` counted the shards that were known to be gone."""
+    first, second, third = lab.cluster(3, cores=1, drives=1)
+    objects = first.fill("object", 20, MIB)
+    for path in third.stored("*/extent-*"):
+        path.unlink()
+    third.shows(lambda _: "was removed or replaced" in third.log())
+    third.shows(lambda _: third.verb("can-stop", "--node", second.name)[0] == 0, seconds=120)
+    second.kill()
+    first.check(objects)
+
+
+def test_a_file_that_is_put_back_ends_the_loss(lab):
+    node = lab.add(cores=1, drives=1)
+    objects = node.fill("object", 5, MIB)
+    moved = [path.rename(path.with_suffix(".moved")) for path in node.stored("*/extent-*")]
+    node.shows(lambda status: status["data"]["lost"]["blobs"] == 5)
+    for path in moved:
+        path.rename(path.with_suffix(".seg"))
+    node.shows(lambda status: status["data"]["lost"]["blobs"] == 0)
+    node.check(objects)

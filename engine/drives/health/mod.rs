@@ -400,6 +400,14 @@ impl DiskSpace {
         self.health.probe_count.store(count, Relaxed);
     }
 
+    /// Checks now whether the drive's path still leads to the drive. If not, the drive becomes missing.
+    pub(crate) async fn is_mounted(&self) -> io::Result<bool> {
+        if self.missing_cause().is_none() {
+            self.check_marker().await?;
+        }
+        Ok(self.missing_cause().is_none())
+    }
+
     /// Marks the drive as missing if the directory of a store is gone.
     async fn check_stores(&self) -> io::Result<()> {
         for path in self.health.stores.get().into_iter().flatten() {

@@ -1,7 +1,7 @@
 //! File system operations on directories and paths: sync, rename, remove, list, read a small file, query free space.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use super::isolation::{change, query};
@@ -33,6 +33,19 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
         }
         listed => listed,
     }
+}
+
+/// Returns the name and the inode number of each entry of a directory, in any order.
+pub async fn list_inodes(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    query(path, |path| {
+        let mut entries = Vec::new();
+        for entry in std::fs::read_dir(path)? {
+            let entry = entry?;
+            entries.push((entry.file_name().into(), entry.ino()));
+        }
+        Ok(entries)
+    })
+    .await
 }
 
 /// Returns the size and the free space of the file system of `path`.

@@ -28,7 +28,7 @@ pub mod watchdog;
 
 pub use cores::Executors;
 pub use directory::{
-    create_dir_all, file_exists, file_identity, free_bytes, list_or_create_dir,
+    create_dir_all, file_exists, file_identity, free_bytes, list_inodes, list_or_create_dir,
     measure_file_system, read_dir, read_small_file, remove_file, rename, sync_dir,
 };
 pub use isolation::{Isolation, isolate};

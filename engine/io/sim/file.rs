@@ -483,6 +483,21 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
     read_dir(path)
 }
 
+/// Returns the name and the inode number of each entry of a directory, in any order.
+pub async fn list_inodes(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
+    let entries = with(|world| {
+        let disk = disk(world, path)?;
+        let name_and_inode = |path: &PathBuf| Some((path.file_name()?.into(), disk.find(path)?));
+        Ok(disk
+            .entries(path)?
+            .iter()
+            .filter_map(name_and_inode)
+            .collect())
+    });
+    crate::io::yield_now().await;
+    entries
+}
+
 /// Returns the size and the free space of the file system of `path`. A real file system answers
 /// from memory, so only other tasks delay it.
 pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {

@@ -28,7 +28,7 @@ pub use executor::{
 };
 pub use faults::{Fault, FaultRates};
 pub use file::{
-    File, Isolation, create_dir_all, file_exists, file_identity, free_bytes, isolate,
+    File, Isolation, create_dir_all, file_exists, file_identity, free_bytes, isolate, list_inodes,
     list_or_create_dir, measure_file_system, read_dir, read_small_file, remove_file, rename,
     sync_dir,
 };

@@ -1,4 +1,4 @@
-//! Tests that reads need no `open`.
+//! Tests that reads need no `open`, and that open files hide no loss.
 
 use super::*;
 
@@ -37,6 +37,177 @@ fn a_restarted_store_reads_1000_segments_without_opening_a_file() {
         for n in 0..SEGMENTS {
             expect(&store, n, BLOB_BYTES).await;
         }
+        io::rename(&data.join("moved"), store.directory())
+            .await
+            .expect("renames");
+        store.shutdown().await;
+    });
+}
+
+const SMALL_BYTES: usize = 3000;
+const LARGE_BYTES: usize = 200_000;
+
+/// Returns the path of the file that holds the bytes of a blob.
+fn path_of(store: &Store, n: u64) -> PathBuf {
+    let location = store.locate(id(n), 0).expect("is stored")[0];
+    let config = &store.shared().config;
+    segment_path(
+        &config.data_dir,
+        config.core,
+        location.class,
+        location.segment,
+    )
+}
+
+/// Opens a store whose active log holds the small blob 1 and the publish record of the large blob 2.
+async fn open_with_blobs(data: &Path) -> Store {
+    let store = open(data).await;
+    put(&store, 1, SMALL_BYTES).await;
+    put_large(&store, 2, 1, LARGE_BYTES).await;
+    store
+}
+
+async fn seal_active_log(store: &Store) {
+    for n in 100..110 {
+        put(store, n, 30_000).await;
+    }
+    store.shared().quiesce().await;
+}
+
+fn replace_with_copy(path: &Path) {
+    let copy = path.with_extension("copy");
+    std::fs::copy(path, &copy).expect("copies");
+    std::fs::rename(&copy, path).expect("renames");
+}
+
+/// Regression: writes went to the removed file, and a clean shutdown closed it.
+#[test]
+fn a_shutdown_saves_an_active_log_that_was_removed() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        store.shared().config.open_files.clear();
+        io::remove_file(&path_of(&store, 1)).await.expect("removes");
+        put(&store, 3, SMALL_BYTES).await;
+        let store = reopen(store, data).await;
+        expect(&store, 1, SMALL_BYTES).await;
+        expect(&store, 2, LARGE_BYTES).await;
+        expect(&store, 3, SMALL_BYTES).await;
+        store.shutdown().await;
+    });
+}
+
+/// Regression: the large shard passed every check, and was gone after the next start.
+#[test]
+fn a_removed_log_that_was_not_open_loses_only_its_small_shards() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        seal_active_log(&store).await;
+        store.shared().config.open_files.clear();
+        io::remove_file(&path_of(&store, 1)).await.expect("removes");
+        store.check_files().await.expect("checks");
+        store.reclaim().await.expect("rescues");
+        assert_eq!(store.disk().lost_files(), 1);
+        assert!(!store.mark(id(1)));
+        let store = reopen(store, data).await;
+        expect(&store, 2, LARGE_BYTES).await;
+        store.shutdown().await;
+    });
+}
+
+#[test]
+fn a_rescue_that_fails_keeps_the_file_open_and_is_repeated() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        seal_active_log(&store).await;
+        io::remove_file(&path_of(&store, 1)).await.expect("removes");
+        store.check_files().await.expect("checks");
+        store.shared().fail.set(Some(Fail::Write));
+        assert!(store.reclaim().await.is_err());
+        assert!(store.disk().is_rescuing());
+        store.shared().config.open_files.clear();
+        store.reclaim().await.expect("rescues");
+        assert!(!store.disk().is_rescuing());
+        let store = reopen(store, data).await;
+        expect(&store, 1, SMALL_BYTES).await;
+        store.shutdown().await;
+    });
+}
+
+#[test]
+fn a_file_that_has_replaced_a_log_is_not_reused() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        seal_active_log(&store).await;
+        let path = path_of(&store, 1);
+        replace_with_copy(&path);
+        store.check_files().await.expect("checks");
+        store.reclaim().await.expect("rescues");
+        assert!(!io::file_exists(&path));
+        assert_eq!(store.stats().free_log_segments, 0);
+        expect(&store, 1, SMALL_BYTES).await;
+        store.shutdown().await;
+    });
+}
+
+/// Regression: a file was reported only once, although its replacement could be lost too.
+#[test]
+fn each_loss_of_an_extent_file_is_counted_once() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        let path = path_of(&store, 2);
+        let losses = async || {
+            store.check_files().await.expect("checks");
+            store.disk().lost_files()
+        };
+        assert_eq!(losses().await, 0);
+        replace_with_copy(&path);
+        assert_eq!(losses().await, 1);
+        assert!(!store.mark(id(2)), "the copy may be outdated");
+        expect(&store, 2, LARGE_BYTES).await;
+        assert_eq!(losses().await, 1);
+        put_large(&store, 3, 1, LARGE_BYTES).await;
+        assert_ne!(path_of(&store, 3), path);
+        io::remove_file(&path).await.expect("removes");
+        assert_eq!(losses().await, 2);
+        assert_eq!(losses().await, 2);
+        store.shutdown().await;
+    });
+}
+
+#[test]
+fn nothing_is_rescued_into_a_drive_that_was_swapped() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        store.disk().expect_marker("drive", b"this drive".to_vec());
+        std::fs::write(data.join("drive"), b"another drive").expect("writes");
+        replace_with_copy(&path_of(&store, 1));
+        store.shutdown().await;
+        assert!(store.disk().missing_cause().is_some());
+        assert_eq!(store.stats().compactions, 0);
+    });
+}
+
+/// Regression: the check compared a file that a read had just opened with itself, or skipped it.
+#[test]
+fn a_read_between_two_checks_hides_no_change() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        let path = path_of(&store, 2);
+        store.check_files().await.expect("checks");
+        store.shared().config.open_files.clear();
+        replace_with_copy(&path);
+        expect(&store, 2, LARGE_BYTES).await;
+        store.check_files().await.expect("checks");
+        assert_eq!(store.disk().lost_files(), 1);
+
+        let elsewhere = data.join("elsewhere");
+        io::rename(&path, &elsewhere).await.expect("moves");
+        store.check_files().await.expect("checks");
+        io::rename(&elsewhere, &path).await.expect("moves back");
+        expect(&store, 2, LARGE_BYTES).await;
+        io::remove_file(&path).await.expect("removes");
+        store.check_files().await.expect("checks");
+        assert_eq!(store.disk().lost_files(), 3);
         store.shutdown().await;
     });
 }

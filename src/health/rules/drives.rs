@@ -50,9 +50,14 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
     } else if is_unverified(status, member, drive) {
         findings.add(
             CheckKind::DriveUnverified,
-            format!("{name} has not checked its contents since the start"),
-            "wait: its shards do not count until the check is complete",
+            format!("{name} has not checked its contents since it was opened or lost a file"),
+            "wait: its shards do not count until the check is complete. If this lasts, read the log of its node \
+             before you stop it",
         );
+        // The records of a removed log cannot be copied on a full drive.
+        if drive.full {
+            findings.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
+        }
     } else if drive.state() == DriveState::Draining {
         // A node that drains as a whole has one note for all of its drives.
         if member.state() != MemberState::Draining {
