@@ -79,7 +79,10 @@ impl Metadata {
             .only_drive()
             .filter(|drive| drive.core_of(blob.header.partition) == home)
         else {
+            let writer = self.0.writers.enter();
             let durable = placement.store(blob).await.map_err(Error::Bytes)?;
+            // The home core counts the command from here on.
+            drop(writer);
             kind.set_drives(durable.drives());
             return self.commit_durable(durable, kind, cancellation).await;
         };
