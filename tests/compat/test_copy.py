@@ -1,5 +1,6 @@
 """CopyObject, through boto3."""
 
+import concurrent.futures
 import datetime
 import hashlib
 import time
@@ -81,6 +82,20 @@ def test_new_metadata_keeps_the_parts_unless_the_bucket_keeps_the_old_version(s3
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     assert set_mode("644")["ETag"] == f'"{hashlib.md5(data).hexdigest()}"'
     assert s3.head_object(**name, VersionId="null")["Metadata"] == {"mode": "600"}
+
+
+def test_concurrent_changes_of_metadata_keep_the_etag(s3, source):
+    """Regression: a copy that another one overtook wrote the bytes again."""
+    upload = s3.create_multipart_upload(**source)["UploadId"]
+    part = {"PartNumber": 1, "ETag": s3.upload_part(**source, UploadId=upload, PartNumber=1, Body=b"new")["ETag"]}
+    etag = s3.complete_multipart_upload(**source, UploadId=upload, MultipartUpload={"Parts": [part]})["ETag"]
+
+    def change(number):
+        reply = s3.copy_object(**source, CopySource=source, MetadataDirective="REPLACE", Metadata={"n": str(number)})
+        return reply["CopyObjectResult"]["ETag"]
+
+    with concurrent.futures.ThreadPoolExecutor(4) as pool:
+        assert set(pool.map(change, range(16))) == {etag}
 
 
 def test_new_metadata_conflicts_with_a_conditional_upload_in_progress(s3, source, refused):

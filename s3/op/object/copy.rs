@@ -4,9 +4,10 @@
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use engine::hash::{ChecksumAlgorithm, Plan};
-use engine::io::Permit;
+use engine::io::{self, Permit};
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::Partition;
 use raft::state::command::{
@@ -35,6 +36,10 @@ use crate::{limits, xml};
 /// How far in the future the timestamp of a reserved version id lies, so that writes during the
 /// copy get lower ids.
 const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
+/// How often a copy onto itself is tried while other writes overtake it.
+const IN_PLACE_ATTEMPTS_MAX: u64 = 20;
+/// The longest pause before the next attempt grows by this much with each conflict.
+const IN_PLACE_BACKOFF_STEP_MS: u64 = 20;
 
 /// Handles CopyObject.
 pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -119,13 +124,37 @@ impl CopyRequest {
 
     /// Executes a copy onto itself by changing the version's record. Returns `None` if the bytes must be copied after all.
     async fn replace_metadata(&self, ex: &mut Exchange<'_, '_>) -> S3Result<Option<Reply>> {
-        let source = find_source(ex, &self.source, None).await?;
-        whole_source(&source)?;
-        if !self.can_keep_bytes(ex.service, &source) {
-            return Ok(None);
+        let mut refused = None;
+        for attempt in 0..IN_PLACE_ATTEMPTS_MAX {
+            if attempt > 0 {
+                let pause_ms = io::random_u64() % (attempt * IN_PLACE_BACKOFF_STEP_MS);
+                io::sleep(Duration::from_millis(pause_ms)).await;
+            }
+            let source = find_source(ex, &self.source, None).await?;
+            whole_source(&source)?;
+            if self.precondition.is_some() && refused.is_some_and(|id| id != source.write_id()) {
+                return Err(Code::ConditionalRequestConflict.into());
+            }
+            // If no write came in between, the source is not current, or the bucket has begun to keep versions.
+            if refused == Some(source.write_id()) || !self.can_keep_bytes(ex.service, &source) {
+                return Ok(None);
+            }
+            if let Some(reply) = self.change_record(ex, &source).await? {
+                return Ok(Some(reply));
+            }
+            refused = Some(source.write_id());
         }
-        let source_id = headers::reported_version_id(ex, ex.bucket()?, &source).await?;
-        let metadata = self.metadata(ex, &source).await?;
+        Err(Code::SlowDown.with("Other requests keep changing this object. Please try again."))
+    }
+
+    /// Gives `source` its new metadata. Returns `None` if it can no longer be changed in place.
+    async fn change_record(
+        &self,
+        ex: &mut Exchange<'_, '_>,
+        source: &VersionRecord,
+    ) -> S3Result<Option<Reply>> {
+        let source_id = headers::reported_version_id(ex, ex.bucket()?, source).await?;
+        let metadata = self.metadata(ex, source).await?;
         let change = CommandKind::ChangeVersion(ChangeVersion {
             bucket: ex.bucket()?.to_owned(),
             key: ex.key()?.to_owned(),
