@@ -84,7 +84,7 @@ pub async fn run(cluster: Rc<Cluster>) {
         let newest = cluster.rows();
         if !Arc::ptr_eq(&view.rows, &newest) {
             let before = std::mem::replace(&mut view, View::of(newest));
-            if !view.topology.has_several_nodes() {
+            if !before.topology.has_several_nodes() || !view.topology.has_several_nodes() {
                 several_for = 0;
             }
             cluster
