@@ -546,6 +546,7 @@ impl Machine {
             drives: drives.clone(),
             ..group
         };
+        self.kv().forget_staged();
         let cores = control::start(self.id, || {
             let shared =
                 NodeContext::assemble(plan, group, self.kv(), Arc::new(crate::drive::Mounts))

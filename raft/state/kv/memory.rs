@@ -21,6 +21,9 @@ struct Contents {
     persisted: Arc<Rows>,
     /// Batches written since `persisted` was taken, oldest first.
     pending: Vec<Batch>,
+    /// The rows with the batches that are staged in front of this store, once there have been any.
+    #[cfg(sim)]
+    staged: Option<Arc<Rows>>,
 }
 
 impl MemoryKv {
@@ -45,7 +48,7 @@ impl MemoryKv {
             state: Mutex::new(Contents {
                 persisted: rows.clone(),
                 rows,
-                pending: Vec::new(),
+                ..Contents::default()
             }),
         }
     }
@@ -57,9 +60,27 @@ impl MemoryKv {
             state: Mutex::new(Contents {
                 persisted: rows.clone(),
                 rows,
-                pending: Vec::new(),
+                ..Contents::default()
             }),
         }
+    }
+
+    /// An independent store with the rows that the node's readers see, which include the staged batches.
+    #[cfg(sim)]
+    pub fn fork_with_staged(&self) -> Self {
+        let fork = self.fork();
+        if let Some(rows) = &self.state().staged {
+            let mut state = fork.state();
+            state.rows = rows.clone();
+            state.persisted = rows.clone();
+        }
+        fork
+    }
+
+    /// Forgets the batches that an earlier process has staged.
+    #[cfg(sim)]
+    pub fn forget_staged(&self) {
+        self.state().staged = None;
     }
 
     fn state(&self) -> MutexGuard<'_, Contents> {
@@ -90,6 +111,18 @@ impl Kv for MemoryKv {
         Ok(())
     }
 
+    #[cfg(sim)]
+    fn note_staged(&self, batch: &Batch) {
+        let Contents { rows, staged, .. } = &mut *self.state();
+        let staged = Arc::make_mut(staged.get_or_insert_with(|| rows.clone()));
+        for (key, value) in &batch.changes {
+            match value {
+                Some(value) => staged.insert(key.clone(), value.clone()),
+                None => staged.remove(key),
+            };
+        }
+    }
+
     fn persist(&self) -> Result<()> {
         let mut state = self.state();
         // Stands in for compaction.
@@ -100,6 +133,8 @@ impl Kv for MemoryKv {
     }
 
     fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()> {
+        #[cfg(sim)]
+        self.forget_staged();
         let new: Result<Rows> = rows
             .map(|row| row.map(|(key, value)| (key.into(), value.into())))
             .collect();

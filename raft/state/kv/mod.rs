@@ -136,6 +136,10 @@ pub trait Kv: Send + Sync + 'static {
     /// Writes a batch atomically. The batch survives a process crash, but a machine crash only after [`Kv::persist`].
     fn write(&self, batch: Batch) -> Result<()>;
 
+    /// Shows the simulator's checks a batch that readers see from now on, and that is written later.
+    #[cfg(sim)]
+    fn note_staged(&self, _batch: &Batch) {}
+
     /// Makes all earlier writes survive a machine crash.
     fn persist(&self) -> Result<()>;
 

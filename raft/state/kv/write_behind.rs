@@ -161,6 +161,8 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Makes a batch visible to all later snapshots.
     pub fn stage(&self, batch: Batch) {
+        #[cfg(sim)]
+        self.store.note_staged(&batch);
         let layer = Arc::new(Layer::of(batch));
         let mut staged = self.write();
         for (key, value) in &layer.changes {

@@ -21,8 +21,8 @@ pub fn applied_state(kv: &MemoryKv) -> AppliedState {
 pub struct Replicas {
     /// By applied index: the hash of the rows, and the first node that had them.
     hashes: BTreeMap<u64, (u64, u16)>,
-    /// The index at which each node was last seen.
-    seen: BTreeMap<u16, u64>,
+    /// The index at which each node was last seen, with and without its staged batches.
+    seen: BTreeMap<(u16, bool), u64>,
     newest: Arc<MemoryKv>,
 }
 
@@ -38,11 +38,15 @@ impl Replicas {
     /// The node has diverged.
     pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
         let kv = machine.kv();
-        let number = machine.number;
-        let Some(last) = applied_state(&kv).last else {
+        self.observe_rows(&kv, machine.number, false)?;
+        self.observe_rows(&kv.fork_with_staged(), machine.number, true)
+    }
+
+    fn observe_rows(&mut self, kv: &MemoryKv, number: u16, is_staged: bool) -> Result<(), String> {
+        let Some(last) = applied_state(kv).last else {
             return Ok(());
         };
-        if self.seen.insert(number, last.index) == Some(last.index) {
+        if self.seen.insert((number, is_staged), last.index) == Some(last.index) {
             return Ok(());
         }
         let newest = applied_state(&self.newest).last;
@@ -57,7 +61,7 @@ impl Replicas {
             self.newest = Arc::new(kv.fork());
         }
         let mut rows = Vec::new();
-        each_row(&kv, |key, value| {
+        each_row(kv, |key, value| {
             rows.extend_from_slice(key);
             rows.extend_from_slice(value);
             Ok(())
