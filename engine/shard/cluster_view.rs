@@ -87,6 +87,11 @@ impl ClusterView {
         &self.0.stragglers
     }
 
+    /// Returns the number of slow shards that this core's writes have left to repair.
+    pub fn straggler_shards(&self) -> u64 {
+        self.stragglers().left_behind.get()
+    }
+
     /// The shards of this node.
     pub fn local(&self) -> &ByteStore {
         &self.0.local

@@ -29,6 +29,8 @@ pub(super) struct StragglerBudget {
     /// Counted in writes.
     credit: Cell<u32>,
     memory: Semaphore,
+    /// The number of shards that were left behind.
+    pub(super) left_behind: Cell<u64>,
 }
 
 impl Default for StragglerBudget {
@@ -36,6 +38,7 @@ impl Default for StragglerBudget {
         StragglerBudget {
             credit: Cell::new(BURST * WRITES_PER_EARLY_COMMIT),
             memory: Semaphore::new(STRAGGLER_BYTES),
+            left_behind: Cell::new(0),
         }
     }
 }
@@ -55,6 +58,7 @@ impl StragglerBudget {
         let bytes = size.clamp(LEAST_BYTES, SMALL_BLOB_BYTES as u64) as usize;
         let permit = self.memory.try_acquire(count * bytes)?;
         self.credit.set(remaining);
+        self.left_behind.update(|shards| shards + count as u64);
         Some(permit)
     }
 }

@@ -105,7 +105,7 @@ pub struct Service {
     pub(crate) metadata: Metadata,
     pub(crate) shard_store: ByteStore,
     /// This core's view of the nodes that store shards.
-    pub(crate) cluster: ClusterView,
+    pub cluster: ClusterView,
     /// The master keys that this node has.
     pub(crate) keys: Arc<KeyRing>,
     pub(crate) deadlines: Deadlines,

@@ -113,6 +113,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         stats.connections_refused = counters.connections_refused.get();
         stats.auth_failures = counters.auth_failures.get();
         stats.auth_throttled = counters.auth_throttled.get();
+        stats.straggler_shards = service.cluster.straggler_shards();
         stats.commands_shed = service.admission.shed_commands.get();
         stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
         stats.requests = counters

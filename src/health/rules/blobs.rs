@@ -26,8 +26,8 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
     let repair_can_help = data.pending.repair.blobs > 0 || data.awaiting_out_delay.blobs > 0;
     if data.critical.blobs > 0 {
         let next_step = if repair_can_help {
-            "do not stop another node. Bring back the nodes or drives that are down, or wait for \
-             repair (`hamster tune --repair-rate`)"
+            "do not stop another node. Wait for repair (`hamster tune --repair-rate`); if a node or \
+             drive is down, bring it back"
         } else {
             "do not stop another node: repair cannot help until you bring back or replace the \
              nodes or drives that are down or full"
@@ -37,7 +37,7 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
     }
     if data.degraded.blobs > 0 {
         let next_step = if repair_can_help {
-            "bring back the nodes or drives that are down, or wait for repair"
+            "wait for repair; if a node or drive is down, bring it back"
         } else {
             "repair cannot help until you bring back or replace the nodes or drives that are down \
              or full"

@@ -10,7 +10,11 @@ use super::prometheus::gather;
 use super::{Readiness, StatsRegistry};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 13] = [
+const NOT_SHOWN: [(&str, &str); 14] = [
+    (
+        "hamster_straggler_shards_total",
+        "explains degraded objects while all nodes are up; the event log names the drive",
+    ),
     (
         "hamster_cluster_generation",
         "only relevant during an upgrade; `hamster status` shows it",

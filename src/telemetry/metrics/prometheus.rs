@@ -140,6 +140,9 @@ fn requests(out: &mut Families, cores: &Cores) {
          credentials";
     let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.auth_throttled as f64);
+    let help = "Shards that writes did not wait for, and left to repair";
+    let family = out.counter("hamster_straggler_shards_total", help, &["core"]);
+    sample_cores(family, cores, |stats| stats.straggler_shards as f64);
     let help = "Requests refused for lack of memory, or of disk space to reserve";
     let family = out.counter("hamster_memory_refused_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.shortages.refused as f64);
