@@ -141,7 +141,13 @@ async fn handshake(
     if let Some(config) = tls {
         stream = match timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await {
             Ok(Ok(encrypted)) => encrypted,
-            Ok(Err(_)) | Err(_) => return None,
+            Ok(Err(_)) | Err(_) => {
+                service
+                    .counters
+                    .tls_handshake_failures
+                    .update(|count| count + 1);
+                return None;
+            }
         };
     }
     Some((stream, peer))

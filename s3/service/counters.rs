@@ -21,6 +21,8 @@ pub struct Counters {
     pub auth_failures: Cell<u64>,
     /// Requests that were refused because their address had sent too many wrong credentials.
     pub auth_throttled: Cell<u64>,
+    /// TLS handshakes that failed or timed out.
+    pub tls_handshake_failures: Cell<u64>,
     /// Bytes received on S3 connections.
     pub bytes_in: Cell<u64>,
     /// Bytes sent on S3 connections.
@@ -43,6 +45,7 @@ impl Default for Counters {
             connections_refused: Cell::new(0),
             auth_failures: Cell::new(0),
             auth_throttled: Cell::new(0),
+            tls_handshake_failures: Cell::new(0),
             bytes_in: Cell::new(0),
             bytes_out: Cell::new(0),
             requests: RefCell::default(),

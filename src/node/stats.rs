@@ -114,6 +114,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
         stats.auth_failures = counters.auth_failures.get();
         stats.auth_throttled = counters.auth_throttled.get();
         stats.straggler_shards = service.cluster.straggler_shards();
+        stats.tls_handshake_failures = counters.tls_handshake_failures.get();
         stats.commands_shed = service.admission.shed_commands.get();
         stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
         stats.requests = counters

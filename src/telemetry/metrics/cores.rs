@@ -44,6 +44,8 @@ pub struct CoreStats {
     pub auth_failures: u64,
     /// S3 requests that were refused because their address had sent too many wrong credentials.
     pub auth_throttled: u64,
+    /// TLS handshakes on the S3 port that failed or timed out.
+    pub tls_handshake_failures: u64,
     /// Shards that writes did not wait for, and left to repair.
     pub straggler_shards: u64,
     /// How often requests ran short of memory or disk space.

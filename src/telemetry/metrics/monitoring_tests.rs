@@ -10,7 +10,11 @@ use super::prometheus::gather;
 use super::{Readiness, StatsRegistry};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 14] = [
+const NOT_SHOWN: [(&str, &str); 15] = [
+    (
+        "hamster_tls_handshake_failures_total",
+        "a public port always has some; explains clients that cannot connect",
+    ),
     (
         "hamster_straggler_shards_total",
         "explains degraded objects while all nodes are up; the event log names the drive",

@@ -140,6 +140,9 @@ fn requests(out: &mut Families, cores: &Cores) {
          credentials";
     let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.auth_throttled as f64);
+    let help = "TLS handshakes on the S3 port that failed or timed out";
+    let family = out.counter("hamster_tls_handshake_failures_total", help, &["core"]);
+    sample_cores(family, cores, |stats| stats.tls_handshake_failures as f64);
     let help = "Shards that writes did not wait for, and left to repair";
     let family = out.counter("hamster_straggler_shards_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.straggler_shards as f64);
