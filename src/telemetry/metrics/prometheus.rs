@@ -118,7 +118,7 @@ fn requests(out: &mut Families, cores: &Cores) {
     let help = "S3 connections refused because the core was at its connection limit";
     let family = out.counter("hamster_connections_refused_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.connections_refused as f64);
-    let help = "Requests refused with SlowDown because they had queued for a second";
+    let help = "Requests refused with SlowDown because they had queued for too long";
     let family = out.counter("hamster_requests_shed_total", help, &["core", "class"]);
     for (core, stats) in cores {
         for (class, count) in s3::service::counters::Class::ALL
