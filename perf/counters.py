@@ -20,6 +20,8 @@ TRACEPOINTS = {
 # A thread that is only preempted does not sleep.
 FILTERS = {"sched:sched_switch": "prev_state & 3"}
 ALLOCATORS = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
+# Valgrind has no SHA-NI, so hashing takes many more instructions there than on a server.
+HASHING = re.compile(r"sha2|sha256|md5|crc", re.IGNORECASE)
 
 
 def bytes_written(nodes):
@@ -58,6 +60,21 @@ def read_calls(node, thread_name):
     raise LookupError(f"the node has no thread named {thread_name}")
 
 
+def instructions_by_function(profile):
+    """Returns the instructions of each function in a profile of callgrind, without those of its callees."""
+    instructions = collections.Counter()
+    function = None
+    lines = iter(profile.splitlines())
+    for line in lines:
+        if line.startswith("fn="):
+            function = line.removeprefix("fn=")
+        elif line.startswith("calls="):
+            next(lines)
+        elif cost := re.fullmatch(r"[-+*\d]+ (\d+)", line):
+            instructions[function] += int(cost[1])
+    return instructions
+
+
 class Callgrind:
     """Restarts a node under callgrind, which counts instructions also where the CPU's counters are not available."""
 
@@ -75,7 +92,7 @@ class Callgrind:
         subprocess.run(["vgdb", f"--pid={self.node.pid}", command], check=True, capture_output=True, timeout=120)
 
     def counts(self, operation, **flags):
-        """Runs a workload. Returns the allocations and the instructions outside the kernel, per request."""
+        """Runs a workload. Returns the allocations and the instructions outside the kernel and hashing, per request."""
         self.control("zero")
         requests = load(self.node.user, operation, **flags)["requests"]
         self.control("dump")
@@ -86,5 +103,5 @@ class Callgrind:
             calls[function] += int(count)
         allocations = sum(count for function, count in calls.items() if ALLOCATORS.fullmatch(function))
         assert allocations, "the profile names no allocator: the binary must have its symbols"
-        instructions = int(re.search(r"^totals: (\d+)", profile, re.MULTILINE)[1])
+        instructions = sum(count for function, count in instructions_by_function(profile).items() if not HASHING.search(function))
         return {"allocations": allocations / requests, "instructions": instructions / requests}
