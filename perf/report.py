@@ -6,7 +6,7 @@ import re
 import statistics
 
 DOCS = pathlib.Path(__file__).resolve().parents[1] / "docs"
-COLOURS = {"Hamster": "#e07b00", "MinIO": "#4e79a7", "SeaweedFS": "#59a14f", "Garage": "#9c755f"}
+COLOURS = {"Hamster": "#e07b00", "MinIO": "#4e79a7", "RustFS": "#b07aa1", "SeaweedFS": "#59a14f", "Garage": "#9c755f"}
 
 
 def medians(results):
@@ -88,13 +88,13 @@ def chart(results):
         left = 110 + 360 * panel
         parts.append(text(left, 74, "One node" if nodes == 1 else "Four nodes, all together", 'font-weight="bold"'))
         for name, group in itertools.groupby(rows, scenario):
-            group, top = list(group), 84 + 58 * scenarios.index(name)
-            parts += [text(16, top + 28, name)] * (panel == 0)
+            group, top = list(group), 84 + 70 * scenarios.index(name)
+            parts += [text(16, top + 34, name)] * (panel == 0)
             for at, result in enumerate(group):
-                width, y = 260 * result["cpu_s_per_1000"] / max(it["cpu_s_per_1000"] for it in group), top + 24 + 12 * (at - len(group) / 2)
+                width, y = 260 * result["cpu_s_per_1000"] / max(it["cpu_s_per_1000"] for it in group), top + 30 + 12 * (at - len(group) / 2)
                 parts += [f'<rect x="{left}" y="{y:.0f}" width="{width:.0f}" height="10" fill="{COLOURS[result["server"]]}"/>',
                           text(left + width + 5, y + 9, cpu(result), 'font-size="10"')]
-    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{90 + 58 * len(scenarios)}" font-family="sans-serif" font-size="12" fill="#222">'
+    head = f'<svg xmlns="http://www.w3.org/2000/svg" width="820" height="{90 + 70 * len(scenarios)}" font-family="sans-serif" font-size="12" fill="#222">'
     return "\n".join([head, '<rect width="100%" height="100%" rx="6" fill="#fff"/>', *parts, "</svg>", ""])
 
 

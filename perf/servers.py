@@ -157,6 +157,22 @@ def secured_minio(program, count):
 
 
 @contextlib.contextmanager
+def rustfs(program, count):
+    directory = temp_dir("rustfs")
+    ports = [free_port() for _ in range(count)]
+    for port in ports:
+        (directory / str(port)).mkdir()
+    drives = [f"http://{ADDRESS}:{port}{directory}/{port}" for port in ports] if count > 1 else [directory / str(ports[0])]
+    commands = [[program, "server", "--address", f"0.0.0.0:{port}", *drives] for port in ports]
+    # As with MinIO, the drives share one disk, and the cluster tolerates one failure.
+    cluster = {"RUSTFS_STORAGE_CLASS_STANDARD": "EC:1", "RUSTFS_UNSAFE_BYPASS_DISK_CHECK": "true"} if count > 1 else {}
+    with running(directory, commands, RUSTFS_ACCESS_KEY=ACCESS_KEY, RUSTFS_SECRET_KEY=SECRET_KEY, RUSTFS_CONSOLE_ENABLE="false",
+                 **cluster) as processes:
+        eventually("starting RustFS", lambda: all(status_of(port, "/health/ready") == 200 for port in ports))
+        yield endpoint(ports[-1], processes)
+
+
+@contextlib.contextmanager
 def seaweedfs(program):
     directory, port = temp_dir("seaweedfs"), 8333
     # With volumes of the default 30 GB, a small disk has too few for a bucket.
