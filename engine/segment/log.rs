@@ -14,6 +14,7 @@ use super::batch::{Batch, BatchLocation, NewRecord, Outcome, Queue, Ticket};
 use super::file_cache::Files;
 use super::log_usage::Stage;
 use super::prepare::{Pool, PreparedSegment};
+use super::read_back::ReadBack;
 use super::recovery::Report;
 use super::state::StoreState;
 use super::stats::Counters;
@@ -64,6 +65,7 @@ pub(super) struct SharedStore {
     /// The pages on which the latest trials have failed.
     pub(super) trial_pages: RefCell<Vec<Reservation>>,
     pub(super) watch: FileWatch,
+    pub(super) read_back: ReadBack,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
     /// Set when the writer has ended.
@@ -176,6 +178,7 @@ impl SharedStore {
             published: Cell::default(),
             trial_pages: RefCell::default(),
             watch: FileWatch::new(),
+            read_back: ReadBack::default(),
             pins: Cell::new(0),
             ended: Outcome::default(),
             #[cfg(test)]
@@ -369,6 +372,7 @@ async fn write(
         Ok(()) => {
             segment.tail += bytes;
             segment.batch += 1;
+            shared.read_back.note_record(segment.id, offset);
             for pending in &mut batch.pending {
                 pending.entry.record += offset;
                 segment.entries.push(pending.entry);

@@ -25,6 +25,7 @@ mod log_usage;
 mod names;
 mod open;
 mod prepare;
+mod read_back;
 mod recovery;
 mod state;
 mod stats;

@@ -365,6 +365,9 @@ async fn resume(
                 .files
                 .insert((shared.config.core, Class::Log, id), segment.file.clone());
             shared.watch.set_active(&segment);
+            if let Some(last) = segment.entries.last() {
+                shared.read_back.note_record(id, last.record);
+            }
             active = Some(segment);
         } else if segment.batch > 0 {
             crate::reach!("log-sealed-at-open");

@@ -140,7 +140,7 @@ impl SharedStore {
                 self.note_sighting(segment, inode, original);
             }
         }
-        Ok(())
+        self.read_back_logs().await
     }
 
     fn note_sighting(&self, segment: (Class, u32), inode: Option<u64>, file: Option<Arc<File>>) {
@@ -154,7 +154,7 @@ impl SharedStore {
     }
 
     /// Whether the store itself removes this segment's file, or has done so.
-    fn is_dead(&self, (class, id): (Class, u32)) -> bool {
+    pub(super) fn is_dead(&self, (class, id): (Class, u32)) -> bool {
         class == Class::Log && matches!(self.stage_of(id), None | Some(Stage::Dead))
     }
 
@@ -183,7 +183,7 @@ impl SharedStore {
         Ok(listing)
     }
 
-    fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {
+    pub(super) fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {
         let (active_id, active_file) = &*self.watch.active_log.borrow();
         if (class, id) == (Class::Log, *active_id)
             && let Some(file) = active_file.upgrade()
@@ -202,7 +202,7 @@ impl SharedStore {
         self.state.borrow().logs.get(log).map(|log| log.stage)
     }
 
-    async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
+    pub(super) async fn note_vanished(&self, class: Class, id: u32) -> Result<()> {
         // Nothing may be written to a directory that has taken the place of an unmounted drive.
         let is_mounted = self
             .config
@@ -227,7 +227,7 @@ impl SharedStore {
             self.config.disk.begin_rescue();
             self.open_file(class, id)
         });
-        tracing::warn!(%path, "a log segment was removed or replaced; copying its records");
+        tracing::warn!(%path, "a log segment was removed, replaced or overwritten; copying its records");
         self.work.notify();
         self.reclaim.notify();
         Ok(())

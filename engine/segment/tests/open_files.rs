@@ -211,3 +211,26 @@ fn a_read_between_two_checks_hides_no_change() {
         store.shutdown().await;
     });
 }
+
+/// Regression: the scrub found the large shard intact, and the next start found no record of it.
+#[test]
+fn a_log_that_is_overwritten_with_an_older_copy_loses_no_large_shard() {
+    for is_sealed in [false, true] {
+        run(async |data| {
+            let store = open_with_blobs(data).await;
+            let path = path_of(&store, 1);
+            std::fs::copy(&path, data.join("older")).expect("copies");
+            put_large(&store, 3, 1, LARGE_BYTES).await;
+            if is_sealed {
+                seal_active_log(&store).await;
+            }
+            store.check_files().await.expect("checks");
+            std::fs::copy(data.join("older"), &path).expect("overwrites");
+            put(&store, 4, SMALL_BYTES).await;
+            let store = reopen(store, data).await;
+            expect(&store, 3, LARGE_BYTES).await;
+            expect(&store, 4, SMALL_BYTES).await;
+            store.shutdown().await;
+        });
+    }
+}
