@@ -199,7 +199,7 @@ pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 8 };
 pub const DRIVE_SLOTS: usize = if cfg!(sim) { 16 } else { 512 };
 /// The number of segment files that a node keeps open, unless it derives one from its limit of descriptors.
 pub const DEFAULT_OPEN_FILES: usize = if cfg!(sim) { 8 } else { 256 };
-/// How often a store compares its segments with its directory.
+/// How often each store, and the Raft log, checks that its files still exist.
 pub const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of damaged locations that a report lists; all of them are counted.
 pub const MAX_REPORTED_DAMAGE: usize = 1000;

@@ -54,3 +54,15 @@ def test_a_file_that_is_put_back_ends_the_loss(lab):
         path.rename(path.with_suffix(".seg"))
     node.shows(lambda status: status["data"]["lost"]["blobs"] == 0)
     node.check(objects)
+
+
+def test_a_node_whose_raft_log_is_removed_stops_and_resynchronises(lab):
+    """Regression: it went on acknowledging entries that no start would find, and `can-stop` counted on it."""
+    first, _, third = lab.cluster(3, cores=1, drives=1)
+    objects = first.fill("object", 5, 4096)
+    for path in third.data_dir.glob("raft/*.wal"):
+        path.unlink()
+    assert third.process.wait(60) != 0
+    assert "of the Raft log was removed or replaced" in third.log()
+    third.start()
+    third.check(objects)

@@ -6,7 +6,7 @@ use std::time::Duration;
 use engine::buf::Buf;
 use engine::drives::IoSource;
 use engine::io::{ALIGNMENT, align_up, now, remove_file, sleep, spawn, sync_dir};
-use engine::limits::METADATA_STORE_RESERVE_BYTES;
+use engine::limits::{FILE_CHECK_INTERVAL, METADATA_STORE_RESERVE_BYTES};
 
 use super::record::LogRecord;
 use super::segment::{self, HEADER_PAGE, Header, Segment};
@@ -45,6 +45,48 @@ impl Wal {
                 }
                 if result.is_err() {
                     return;
+                }
+            }
+        }
+    }
+
+    /// Fails the log once one of its files is removed or replaced. Writes to the open file would go on, but would not be durable.
+    pub(super) async fn check_files_loop(self) {
+        loop {
+            sleep(FILE_CHECK_INTERVAL).await;
+            let segments: Vec<_> = self
+                .0
+                .state
+                .borrow()
+                .segments
+                .iter()
+                .map(|segment| (segment.id, segment.file.clone()))
+                .collect();
+            for (id, file) in segments {
+                if self.0.is_closing.get() {
+                    return;
+                }
+                let path = segment::path(&self.0.config.directory, id);
+                let is_in_place = file.is_at(&path).await;
+                // A segment that was purged meanwhile has another name.
+                let is_in_use = self
+                    .0
+                    .state
+                    .borrow()
+                    .segments
+                    .iter()
+                    .any(|segment| segment.id == id);
+                let path = path.display();
+                match is_in_place {
+                    Ok(false) if is_in_use => {
+                        return self.fail(&format!(
+                            "{path} of the Raft log was removed or replaced; put it back if you can"
+                        ));
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        tracing::warn!(%path, %error, "cannot check that a file of the Raft log exists")
+                    }
                 }
             }
         }

@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
+    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn, spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -230,6 +230,7 @@ impl Wal {
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn_urgent(wal.clone().flush_loop());
+        spawn(wal.clone().check_files_loop());
         wal.0.marking.set(Some(spawn_urgent(
             wal.clone().mark_loop(recovered.marked_sequence),
         )));
