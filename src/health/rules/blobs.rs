@@ -29,8 +29,8 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
             "do not stop another node. Wait for repair (`hamster tune --repair-rate`); if a node or \
              drive is down, bring it back"
         } else {
-            "do not stop another node: repair cannot help until you bring back or replace the \
-             nodes or drives that are down or full"
+            "do not stop another node: repair cannot help while nodes or drives are unreachable or \
+             full. If this lasts, bring them back or replace them"
         };
         let message = format!("critical: {} with no redundancy left", data.critical);
         findings.add(CheckKind::Critical, message, next_step);
@@ -39,8 +39,8 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
         let next_step = if repair_can_help {
             "wait for repair; if a node or drive is down, bring it back"
         } else {
-            "repair cannot help until you bring back or replace the nodes or drives that are down \
-             or full"
+            "repair cannot help while nodes or drives are unreachable or full. If this lasts, bring \
+             them back or replace them"
         };
         let message = format!("degraded: {} with less than full redundancy", data.degraded);
         findings.add(CheckKind::Degraded, message, next_step);

@@ -366,7 +366,7 @@ impl Repairer {
                 Err(error) => error.to_string(),
             };
             progress.fail(&format_args!(
-                "cannot write a new shard of {}: {cause}",
+                "cannot rebuild or move a shard of {}: {cause}",
                 object_of(&row)
             ));
             let mut failed = self.failed.borrow_mut();

@@ -140,7 +140,8 @@ fn requests(out: &mut Families, cores: &Cores) {
          credentials";
     let family = out.counter("hamster_auth_throttled_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.auth_throttled as f64);
-    let help = "TLS handshakes on the S3 port that failed or timed out";
+    let help =
+        "TLS handshakes on the S3 port that failed or timed out, including bare TCP health checks";
     let family = out.counter("hamster_tls_handshake_failures_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.tls_handshake_failures as f64);
     let help = "Shards that writes did not wait for, and left to repair";
