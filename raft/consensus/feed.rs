@@ -28,7 +28,8 @@ pub enum Feed {
     Installed(u64),
     /// The current members of the cluster.
     Members(Arc<Vec<Member>>),
-    /// The cluster's current encryption settings; `None` if encryption is off.
+    /// The cluster's current encryption settings; `None` if encryption is off. At a start, this must follow the keys, the settings
+    /// and the members, because it lets the core serve.
     Encryption(Option<EncryptionRecord>),
     /// All access keys.
     Keys(Arc<[Arc<KeyRecord>]>),

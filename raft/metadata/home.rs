@@ -232,7 +232,10 @@ impl Metadata {
                 Feed::Members(members) => self.set_members(members),
                 Feed::Keys(keys) => self.0.keys.replace(&keys),
                 Feed::Settings(settings) => self.set_settings(settings),
-                Feed::Encryption(encryption) => self.0.encryption.set(encryption),
+                Feed::Encryption(encryption) => {
+                    self.0.encryption.set(encryption);
+                    self.0.loaded.notify();
+                }
                 Feed::Refused(ids) => {
                     for id in ids {
                         if let Some(pending) = self.0.pending.borrow_mut().remove(&id) {

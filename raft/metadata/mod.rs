@@ -36,7 +36,7 @@ use cache::{Cache, CacheStats};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
 use engine::io::{
-    Instant, OneshotSender, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
+    Event, Instant, OneshotSender, Semaphore, Sender, Writers, spawn, spawn_urgent, timeout,
 };
 use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
@@ -126,6 +126,8 @@ struct CoreMetadata {
     progress: Arc<Progress>,
     /// The writers whose commands go to the log, on all cores.
     writers: Writers,
+    /// Notified when the feed has brought the keys, the settings, the members and the encryption settings.
+    loaded: Event,
     bytes: ByteStore,
     /// Current objects of this core's keys. The cache key is the bucket, a NUL, and the object key.
     rows: RefCell<Cache<VersionRecord>>,
@@ -184,6 +186,7 @@ impl MetadataInit {
             readers: init.readers,
             progress: init.progress,
             writers: init.writers,
+            loaded: Event::new(),
             bytes: bytes.clone(),
             rows: RefCell::new(Cache::new(init.cache_bytes, weigh_version)),
             buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, |bucket| {
@@ -431,6 +434,12 @@ impl Metadata {
     /// blobs that do not match the settings.
     pub fn encryption(&self) -> Option<EncryptionRecord> {
         self.0.encryption.get()
+    }
+
+    /// Waits until this core knows the stored keys, members and settings. Call it once, before the core serves. Once the group has
+    /// started, they are already in the core's mailbox.
+    pub async fn wait_until_loaded(&self) {
+        self.0.loaded.wait().await;
     }
 
     /// Calls `watcher` with the members and the settings now and after each change. The watcher must not own this `Metadata`, which

@@ -94,6 +94,8 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if shared.start_cancelled.load(Ordering::Acquire) {
         return close(&shared, &bytes, group).await;
     }
+    // A core whose drives opened after the group had started has not read its feed yet.
+    metadata.wait_until_loaded().await;
     bytes.set_incarnation(metadata.incarnation());
     table::start_on_every_core(
         &context,
