@@ -302,7 +302,9 @@ impl RequestContext<'_, '_, '_> {
         let upload = self.ex.access.upload.as_ref();
         // Count the retention days from the start of the write, so that a slow upload still meets
         // the policy when it completes.
-        let now_ms = upload.map_or(self.ex.now_ms, |upload| upload.created_ms);
+        let now_ms = upload.map_or(self.ex.now_ms, |upload| {
+            upload.authorised_ms.unwrap_or(upload.created_ms)
+        });
         let lock = match (self.details.lock, self.ex.route.operation) {
             (Some(lock), _) => lock,
             (None, Operation::CompleteMultipartUpload) => {

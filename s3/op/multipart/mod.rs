@@ -54,6 +54,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         base_version: Some(Precondition::base_version_of(current.as_deref())),
         is_conditional: precondition.is_some(),
         policy_headers,
+        authorised_ms: None,
     };
     ex.commit(CommandKind::CreateUpload(Box::new(CreateUpload { upload })))
         .await?;

@@ -5,6 +5,8 @@ use super::history::run_bounded;
 use super::*;
 use crate::limits::MIN_PART_BYTES;
 use crate::state::catalog::multipart::apply::MAX_OBJECT_BYTES;
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::read;
 use crate::state::record::tests::checksum;
 use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
 
@@ -581,4 +583,23 @@ fn small_commands_on_an_object_of_many_parts_invalidate_it_without_reading_them(
     world.run(delete("k", Selector::Current(true), 600));
     run_bounded(&mut world, delete("k", Selector::Id(id(600)), 0));
     assert_eq!(world.changes, invalidated);
+}
+
+/// Regression: a lifecycle rule aborted the new uploads of a node whose clock was behind.
+#[test]
+fn a_slow_clock_makes_no_upload_older() {
+    for (generation, created_ms) in [(SAFEGUARD_GENERATION - 1, 5), (SAFEGUARD_GENERATION, 9000)] {
+        let mut world = World::with_bucket(Versioning::Enabled);
+        let member = MemberRecord {
+            generation,
+            ..MemberRecord::default()
+        };
+        world.start(1, member);
+        world.run_stamped(Stamp::at(9000), create(None));
+        let name = key::Name::new("b", "k").unwrap();
+        let upload = read::upload(&world.kv.snapshot(), name, id(UPLOAD)).unwrap();
+        let upload = upload.expect("the upload exists");
+        assert_eq!(upload.created_ms, created_ms);
+        assert_eq!(upload.authorised_ms.unwrap_or(created_ms), 5);
+    }
 }

@@ -13,6 +13,7 @@ use crate::state::apply::{Change, Session};
 use crate::state::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
 };
+use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -50,8 +51,16 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Outcome::AclsDisabled);
         }
         self.clear_delete_fence(&bucket, changes)?;
+        let mut stored = upload.clone();
+        // If the proposer's clock is behind, a lifecycle rule would abort the upload early.
+        if self.applier.derived.generation >= SAFEGUARD_GENERATION
+            && upload.created_ms < self.now_ms
+        {
+            stored.created_ms = self.now_ms;
+            stored.authorised_ms = Some(upload.created_ms);
+        }
         self.rows
-            .put(name.upload(upload.upload_id), upload.to_row());
+            .put(name.upload(upload.upload_id), stored.to_row());
         changes.push(Change::Upload {
             upload_id: upload.upload_id,
             open: true,

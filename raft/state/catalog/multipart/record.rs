@@ -18,7 +18,7 @@ pub struct UploadRecord {
     /// The object's key, as in the row's key.
     #[prost(string, tag = "3")]
     pub key: String,
-    /// When the upload was started, milliseconds since 1970.
+    /// When the upload was started, milliseconds since 1970. Since generation 8, not before the cluster's time of its entry.
     #[prost(uint64, tag = "4")]
     pub created_ms: u64,
     /// The headers that the object will have.
@@ -54,6 +54,9 @@ pub struct UploadRecord {
     /// created before generation 8.
     #[prost(message, optional, tag = "15")]
     pub policy_headers: Option<PolicyHeaders>,
+    /// The time at which the upload's first request was authorised, if apply has made `created_ms` later.
+    #[prost(uint64, optional, tag = "16")]
+    pub authorised_ms: Option<u64>,
 }
 
 /// The headers that describe a new object and are condition keys, such as `x-amz-acl`.
