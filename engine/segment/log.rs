@@ -372,9 +372,9 @@ async fn write(
         Ok(()) => {
             segment.tail += bytes;
             segment.batch += 1;
-            shared.read_back.note_record(segment.id, offset);
             for pending in &mut batch.pending {
                 pending.entry.record += offset;
+                shared.read_back.note_record(segment.id, &pending.entry);
                 segment.entries.push(pending.entry);
             }
             shared.state.borrow_mut().logs.add_used(segment.id, bytes);

@@ -366,7 +366,7 @@ async fn resume(
                 .insert((shared.config.core, Class::Log, id), segment.file.clone());
             shared.watch.set_active(&segment);
             if let Some(last) = segment.entries.last() {
-                shared.read_back.note_record(id, last.record);
+                shared.read_back.note_record(id, last);
             }
             active = Some(segment);
         } else if segment.batch > 0 {

@@ -1,9 +1,10 @@
 //! Finds the logs that were truncated or overwritten in place, for example with an older copy.
 //!
 //! The scrub reads shards, but not the publish records of large ones, whose loss would show only at the next start. So each check
-//! reads back the end of the active log, and the trailers of a few sealed logs in turn.
+//! reads back the publish records that were written since the last one, the end of the active log,
+//! and the trailers of a few sealed logs in turn.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 
 use super::file_cache::read_range;
@@ -11,63 +12,114 @@ use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
 use super::{Class, segment_path};
 use crate::error::{Error, Result};
-use crate::format::{FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt};
+use crate::format::{
+    EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
+};
 use crate::io::File;
 
 /// A store with 4,000 logs is covered in an hour and a half.
 const TRAILERS_PER_CHECK: usize = 8;
+/// The records that begin in one aligned range of this many bytes share a read.
+const READ_BYTES: u64 = 64 << 10;
+/// How many checks try to read a record. A bad sector must not be read for ever.
+const READ_ATTEMPTS: u32 = 6;
 
-/// A place in a log that verifies only if the file has all that was written before it.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
-    Record { offset: u64 },
+/// A record that is to be read back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Record {
+    log: u32,
+    offset: u64,
+    failed_reads: u32,
+}
+
+impl Record {
+    fn shares_read_with(&self, other: &Record) -> bool {
+        self.log == other.log && self.offset / READ_BYTES == other.offset / READ_BYTES
+    }
+}
+
+/// What one read of a log verifies.
+#[derive(Clone, Copy)]
+enum Place<'a> {
+    /// The headers of these records. The list is in order, and not empty.
+    Records(&'a [Record]),
     Trailer,
 }
 
 /// What the next check reads.
 #[derive(Default)]
 pub(super) struct ReadBack {
-    newest: Cell<Option<(u32, Place)>>,
-    /// The newest record at the last check. Later ones may have been appended to an overwritten file.
-    previous: Cell<Option<(u32, Place)>>,
+    newest: Cell<Option<Record>>,
+    /// The newest record at the last check, and the later publish records. An intact record says nothing about earlier ones,
+    /// because it may have been appended to an overwritten file.
+    unchecked: RefCell<Vec<Record>>,
     /// The sealed log that was read last.
     cursor: Cell<u32>,
 }
 
 impl ReadBack {
-    /// Notes that the record at this offset of the active log is durable.
-    pub(super) fn note_record(&self, log: u32, offset: u64) {
-        self.newest.set(Some((log, Place::Record { offset })));
-        self.previous
-            .update(|previous| previous.or(self.newest.get()));
+    /// Notes that this record of the active log is durable.
+    pub(super) fn note_record(&self, log: u32, entry: &SegmentEntry) {
+        let record = Record {
+            log,
+            offset: entry.record,
+            failed_reads: 0,
+        };
+        self.newest.set(Some(record));
+        let mut unchecked = self.unchecked.borrow_mut();
+        if matches!(entry.kind, EntryKind::Publish(_)) || unchecked.is_empty() {
+            unchecked.push(record);
+        }
+    }
+
+    fn take_records(&self) -> Vec<Record> {
+        let newest = self.newest.get();
+        let mut records = self.unchecked.replace(Vec::from_iter(newest));
+        records.extend(newest);
+        records.sort_unstable();
+        records
+    }
+
+    fn retry(&self, records: &[Record]) {
+        for mut record in records.iter().copied() {
+            record.failed_reads += 1;
+            if record.failed_reads < READ_ATTEMPTS {
+                self.unchecked.borrow_mut().push(record);
+            }
+        }
     }
 }
 
 impl SharedStore {
     /// Reads back some logs, and treats those that have changed as vanished.
-    pub(super) async fn read_back_logs(&self) -> Result<()> {
-        for (id, place) in self.places_to_read() {
-            match self.read_place(id, place).await {
-                Ok(()) => {}
-                Err(Error::Corrupt(_)) => self.note_vanished(Class::Log, id).await?,
-                Err(_) if self.is_dead((Class::Log, id)) => {}
-                Err(error) => {
-                    tracing::warn!(directory = %self.dir.display(), segment = id, %error, "cannot read back a log segment");
-                }
-            }
+    pub(super) async fn read_back_logs(&self) {
+        let records = self.read_back.take_records();
+        for neighbours in records.chunk_by(Record::shares_read_with) {
+            self.check_place(neighbours[0].log, Place::Records(neighbours))
+                .await;
         }
-        Ok(())
+        for id in self.next_sealed_logs() {
+            self.check_place(id, Place::Trailer).await;
+        }
     }
 
-    fn places_to_read(&self) -> Vec<(u32, Place)> {
-        let ReadBack {
-            newest,
-            previous,
-            cursor,
-        } = &self.read_back;
-        let mut places = Vec::from_iter(previous.replace(newest.get()));
-        places.extend(newest.get());
-        places.dedup();
+    async fn check_place(&self, id: u32, place: Place<'_>) {
+        let checked = match self.read_place(id, place).await {
+            Err(Error::Corrupt(_)) => self.note_vanished(Class::Log, id).await,
+            read => read,
+        };
+        if let Err(error) = checked
+            && !self.is_dead((Class::Log, id))
+        {
+            tracing::warn!(directory = %self.dir.display(), segment = id, %error, "cannot read back a log segment");
+            if let Place::Records(records) = place {
+                self.read_back.retry(records);
+            }
+        }
+    }
+
+    fn next_sealed_logs(&self) -> Vec<u32> {
+        let cursor = &self.read_back.cursor;
         let logs = &self.state.borrow().logs;
         let sealed = || {
             logs.iter()
@@ -77,14 +129,12 @@ impl SharedStore {
         let last_read = cursor.get();
         let later = sealed().filter(|id| *id > last_read);
         let earlier = sealed().filter(|id| *id <= last_read);
-        for id in later.chain(earlier).take(TRAILERS_PER_CHECK) {
-            places.push((id, Place::Trailer));
-            cursor.set(id);
-        }
-        places
+        let ids: Vec<u32> = later.chain(earlier).take(TRAILERS_PER_CHECK).collect();
+        cursor.set(ids.last().copied().unwrap_or(last_read));
+        ids
     }
 
-    async fn read_place(&self, id: u32, place: Place) -> Result<()> {
+    async fn read_place(&self, id: u32, place: Place<'_>) -> Result<()> {
         let Some(&LogSegment {
             generation, length, ..
         }) = self.state.borrow().logs.get(id)
@@ -108,9 +158,15 @@ impl SharedStore {
             generation,
         };
         match place {
-            Place::Record { offset } => {
-                let header = read_range(&file, offset, HEADER_BYTES).await?;
-                RecordHeader::decode(&header, salt)?;
+            Place::Records(records) => {
+                let first = records[0].offset;
+                let last = records[records.len() - 1].offset;
+                let bytes =
+                    read_range(&file, first, (last - first) as usize + HEADER_BYTES).await?;
+                for record in records {
+                    let start = (record.offset - first) as usize;
+                    RecordHeader::decode(&bytes[start..start + HEADER_BYTES], salt)?;
+                }
             }
             Place::Trailer => {
                 let page = read_range(&file, length - PAGE_BYTES as u64, PAGE_BYTES).await?;

@@ -114,6 +114,12 @@ impl SharedStore {
     /// Finds the files that were removed, replaced or put back since the last check.
     pub(super) async fn check_files(&self) -> Result<()> {
         let _checking = self.watch.checking.acquire(1).await;
+        let compared = self.compare_with_directory().await;
+        self.read_back_logs().await;
+        compared
+    }
+
+    async fn compare_with_directory(&self) -> Result<()> {
         // A segment that is created later may be missing from the listing.
         let segments = self.segments();
         let listing = self.list_segments().await?;
@@ -140,7 +146,7 @@ impl SharedStore {
                 self.note_sighting(segment, inode, original);
             }
         }
-        self.read_back_logs().await
+        Ok(())
     }
 
     fn note_sighting(&self, segment: (Class, u32), inode: Option<u64>, file: Option<Arc<File>>) {

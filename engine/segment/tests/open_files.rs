@@ -234,3 +234,22 @@ fn a_log_that_is_overwritten_with_an_older_copy_loses_no_large_shard() {
         });
     }
 }
+
+/// Regression: the batches before and after the gap were intact, and the check read no others.
+#[test]
+fn a_log_that_is_copied_and_overwritten_between_two_checks_loses_no_large_shard() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        let path = path_of(&store, 1);
+        store.check_files().await.expect("checks");
+        std::fs::copy(&path, data.join("older")).expect("copies");
+        put_large(&store, 3, 1, LARGE_BYTES).await;
+        std::fs::copy(data.join("older"), &path).expect("overwrites");
+        put_large(&store, 4, 1, LARGE_BYTES).await;
+        let store = reopen(store, data).await;
+        for n in 2..=4 {
+            expect(&store, n, LARGE_BYTES).await;
+        }
+        store.shutdown().await;
+    });
+}
