@@ -1,11 +1,13 @@
 //! Group commit for the Raft log: writes batches in order, one at a time, and prepares and recycles segments.
 
+use std::collections::BTreeMap;
 use std::io;
+use std::rc::Rc;
 use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::drives::IoSource;
-use engine::io::{ALIGNMENT, align_up, now, remove_file, sleep, spawn, sync_dir};
+use engine::io::{ALIGNMENT, File, align_up, now, remove_file, sleep, spawn, sync_dir};
 use engine::limits::{FILE_CHECK_INTERVAL, METADATA_STORE_RESERVE_BYTES};
 
 use super::record::LogRecord;
@@ -50,46 +52,55 @@ impl Wal {
         }
     }
 
-    /// Fails the log once one of its files is removed or replaced. Writes to the open file would go on, but would not be durable.
     pub(super) async fn check_files_loop(self) {
         loop {
             sleep(FILE_CHECK_INTERVAL).await;
-            let segments: Vec<_> = self
-                .0
-                .state
-                .borrow()
-                .segments
-                .iter()
-                .map(|segment| (segment.id, segment.file.clone()))
-                .collect();
-            for (id, file) in segments {
-                if self.0.is_closing.get() {
-                    return;
-                }
-                let path = segment::path(&self.0.config.directory, id);
-                let is_in_place = file.is_at(&path).await;
+            if self.0.is_closing.get() {
+                return;
+            }
+            // Writes to the open file would go on, but would not be durable.
+            if let Err(error) = self.check_files().await
+                && !self.0.is_closing.get()
+            {
+                return self.fail(&error.to_string());
+            }
+        }
+    }
+
+    /// Returns an error if one of the log's files was removed or replaced.
+    pub(super) async fn check_files(&self) -> io::Result<()> {
+        for (id, file) in self.files_in_use() {
+            let path = segment::path(&self.0.config.directory, id);
+            let is_in_place = file.is_at(&path).await;
+            let path = path.display();
+            match is_in_place {
                 // A segment that was purged meanwhile has another name.
-                let is_in_use = self
-                    .0
-                    .state
-                    .borrow()
-                    .segments
-                    .iter()
-                    .any(|segment| segment.id == id);
-                let path = path.display();
-                match is_in_place {
-                    Ok(false) if is_in_use => {
-                        return self.fail(&format!(
-                            "{path} of the Raft log was removed or replaced; put it back if you can"
-                        ));
-                    }
-                    Ok(_) => {}
-                    Err(error) => {
-                        tracing::warn!(%path, %error, "cannot check that a file of the Raft log exists")
-                    }
+                Ok(false) if self.files_in_use().contains_key(&id) => {
+                    return Err(io::Error::other(format!(
+                        "{path} of the Raft log was removed or replaced; put it back if you can, and start the node"
+                    )));
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::warn!(%path, %error, "cannot check that a file of the Raft log exists")
                 }
             }
         }
+        Ok(())
+    }
+
+    /// Returns the segments that hold entries, and the one that is prepared, by id.
+    fn files_in_use(&self) -> BTreeMap<u64, Rc<File>> {
+        let state = self.0.state.borrow();
+        let written = state
+            .segments
+            .iter()
+            .map(|segment| (segment.id, segment.file.clone()));
+        let prepared = state
+            .next
+            .iter()
+            .map(|blank| (blank.id, blank.file.clone()));
+        written.chain(prepared).collect()
     }
 
     /// Marks the log as failed and notifies all waiters.

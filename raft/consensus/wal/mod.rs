@@ -336,7 +336,7 @@ impl Wal {
     /// Flushes the log and its sync marker, and waits for segment preparation to end. Nothing may be written afterwards.
     ///
     /// # Errors
-    /// The log has failed.
+    /// The log has failed, or one of its files was removed.
     pub async fn close(self) -> io::Result<()> {
         self.flush().await?;
         self.0.is_closing.set(true);
@@ -347,7 +347,7 @@ impl Wal {
         while self.0.preparing.get() {
             self.0.prepared.wait().await;
         }
-        Ok(())
+        self.check_files().await
     }
 
     async fn write(&self, record: Option<LogRecord>) -> io::Result<()> {

@@ -663,3 +663,17 @@ fn an_unsalted_log_is_read_and_continued() {
 
 const HEADER: &str = "48574c5302000000221100000000000007000000000000000807060504030201e01ec80d";
 const HEADER_UNSALTED: &str = "48574c530100000022110000000000000700000000000000eb8c8912";
+
+#[test]
+fn a_log_that_has_lost_its_prepared_segment_does_not_close_cleanly() {
+    in_directory(async |directory| {
+        let wal = reopen(directory).await;
+        while wal.0.preparing.get() {
+            wal.0.prepared.wait().await;
+        }
+        let id = wal.0.state.borrow().next.as_ref().expect("is prepared").id;
+        std::fs::remove_file(segment::path(directory, id)).expect("removes");
+        let error = wal.close().await.expect_err("a file is missing");
+        assert!(error.to_string().contains("was removed or replaced"));
+    });
+}
