@@ -645,13 +645,12 @@ impl<K: Kv> ApplyThread<K> {
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
         self.applied = self.kv.replace_with(install).await?;
         self.forget_rows();
-        // A read barrier ends when the cores have seen `Installed`, so revocations must reach them first.
+        // A read barrier ends when the cores have seen `Installed`, so the keys, members and settings must reach them first.
         self.publish_keys().await?;
+        self.publish_cluster_state().await?;
         for feed in self.feeds.iter().rev() {
             let _ = feed.send(Feed::Installed(self.applied.last_index())).await;
         }
-        self.publish_cluster_state().await?;
-
         self.progress.set_applied(self.applied.last_index());
         Ok(self.applied.clone())
     }
