@@ -233,7 +233,7 @@ impl<K: Kv> WriteBehind<K> {
         result
     }
 
-    /// Turns the runs of tombstones that scans report into [gaps](super::gaps), until the store is dropped. It blocks, so it
+    /// Turns the runs of tombstones that scans report into gaps, until the store is dropped. It blocks, so it
     /// needs a thread of its own. Only one thread may run it.
     pub async fn find_gaps(self: Arc<Self>) {
         let reported_runs = self.reported_runs.clone();
