@@ -205,9 +205,14 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
         if !bytes.close().await {
             tracing::error!("cannot close a drive, because it does not respond: check dmesg");
         }
+        shared.closed.fetch_add(1, Ordering::AcqRel);
         if let Some(group) = group
             && let Err(error) = group.stop().await
         {
+            // Another core may still be copying the records of a log that was removed.
+            while shared.closed.load(Ordering::Acquire) < shared.cores {
+                sleep(CHECK_INTERVAL).await;
+            }
             fatal::exit(&Error::failed(format!(
                 "cannot close the metadata: {error}"
             )));

@@ -175,6 +175,8 @@ pub struct NodeContext {
     serving: AtomicUsize,
     /// The number of cores that have finished their last request.
     pub drained: AtomicUsize,
+    /// The number of cores that have closed their segments.
+    closed: AtomicUsize,
     /// Limits the bytes that repair writes on all cores.
     pub repair_limiter: Arc<RateLimiter>,
     /// The repair rate while the cluster sets none, bytes per second.
@@ -248,6 +250,7 @@ impl NodeContext {
             index_entries: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),
             drained: AtomicUsize::new(0),
+            closed: AtomicUsize::new(0),
             repair_limiter: Arc::new(RateLimiter::new(default_repair_rate)),
             default_repair_rate,
             parts,
