@@ -1,32 +1,49 @@
 //! A one-shot latch: tasks on any core or thread can wait until it is opened, after which it stays open.
 
 use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Opens its latch when dropped.
-pub struct Opener {
-    _sender: flume::Sender<Infallible>,
+pub struct Opener(Latch);
+
+impl Drop for Opener {
+    fn drop(&mut self) {
+        self.0.open();
+    }
 }
 
-/// The waiting side of a latch. Usable on any core; cheap to clone.
+/// Usable on any core; cheap to clone.
 #[derive(Clone)]
-pub struct Latch(flume::Receiver<Infallible>);
+pub struct Latch {
+    sender: Arc<Mutex<Option<flume::Sender<Infallible>>>>,
+    receiver: flume::Receiver<Infallible>,
+}
 
 /// Creates a closed latch and its opener.
 pub fn latch() -> (Opener, Latch) {
     let (sender, receiver) = flume::bounded(1);
-    (Opener { _sender: sender }, Latch(receiver))
+    let latch = Latch {
+        sender: Arc::new(Mutex::new(Some(sender))),
+        receiver,
+    };
+    (Opener(latch.clone()), latch)
 }
 
 impl Latch {
+    /// Opens the latch, unless it is open already.
+    pub fn open(&self) {
+        *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
     /// Whether the latch is open.
     pub fn is_open(&self) -> bool {
-        self.0.is_disconnected()
+        self.receiver.is_disconnected()
     }
 
     /// Waits until the latch is open.
     pub async fn wait(&self) {
         // Nothing is ever sent. Closing the channel wakes all receivers.
-        let _ = self.0.recv_async().await;
+        let _ = self.receiver.recv_async().await;
     }
 }
 

@@ -18,7 +18,7 @@ use engine::io::{
     unix_ms,
 };
 use engine::transport::link::Message;
-use futures_lite::future::BoxedLocal;
+use futures_lite::future::{self, BoxedLocal};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
@@ -760,17 +760,34 @@ impl Node {
         self.0.monitor.resign().await;
     }
 
+    /// Waits until a file of the log was removed or replaced. The node must then stop, because its entries are not durable.
+    pub async fn wait_for_lost_file(&self) -> std::io::Error {
+        self.0.wal.wait_for_lost_file().await
+    }
+
+    /// Stops voting and acknowledging entries. It may be called again.
+    ///
+    /// # Errors
+    /// The task of openraft cannot be joined.
+    pub async fn stop_raft(&self) -> Result<()> {
+        let stopped = self.0.raft.group.shutdown().await;
+        stopped.map_err(|error| raft_error(&error))
+    }
+
     /// Stops Raft and closes the log. Unacknowledged commands may be lost.
     ///
     /// # Errors
     /// The log fails to close.
     pub async fn stop(&self) -> Result<()> {
-        let stopped = self.0.raft.group.shutdown().await;
-        stopped.map_err(|error| raft_error(&error))?;
-        let closed = self.0.wal.clone().close().await;
+        let store_error = |error: std::io::Error| Error::Store(error.to_string());
+        let closed = async {
+            self.stop_raft().await?;
+            self.0.wal.clone().close().await.map_err(store_error)
+        };
+        // A log that has lost a file prepares no more segments, so a write may wait forever.
+        let lost = async { Err(store_error(self.wait_for_lost_file().await)) };
+        let closed = future::or(closed, lost).await;
         let flushed = self.0.applier.flush().await;
-        closed
-            .and(flushed)
-            .map_err(|error| Error::Store(error.to_string()))
+        closed.and(flushed.map_err(store_error))
     }
 }

@@ -19,7 +19,7 @@ use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
-use super::stats;
+use super::{check_rescued, stats};
 use crate::admin::{self, Admin};
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
@@ -43,6 +43,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long closing may take while the records of removed log segments are being copied.
+const RESCUE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Interval between checks for a hung disk while closing. If the disk hangs, the process exits immediately.
 pub(super) const CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -213,14 +215,26 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
             while shared.closed.load(Ordering::Acquire) < shared.cores {
                 sleep(CHECK_INTERVAL).await;
             }
+            if let Err(error) = check_rescued(&shared.drives) {
+                tracing::error!(%error, "the node stops with unsaved records");
+            }
             fatal::exit(&Error::failed(format!(
                 "cannot close the metadata: {error}"
             )));
         }
     };
     let mut closed = pin!(closed);
-    let deadline = io::now() + CLOSE_TIMEOUT;
+    let began = io::now();
+    let mut deadline = began + CLOSE_TIMEOUT;
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
+        if shared.closed.load(Ordering::Acquire) < shared.cores
+            && let Err(error) = check_rescued(&shared.drives)
+        {
+            if began.elapsed() > RESCUE_TIMEOUT {
+                fatal::exit(&error);
+            }
+            deadline = io::now() + CLOSE_TIMEOUT;
+        }
         if io::now() > deadline || shared.drives.system.is_hung() {
             fatal::exit(&Error::failed(
                 "cannot close the data directory, because the disk does not respond: check dmesg",
@@ -241,6 +255,10 @@ async fn start_raft(
     let starting = init.open(check_no_blobs(shared), peer_pool.peers()).await?;
     peer_pool.set_raft_handler(starting.rpc_handler());
     let plan = &shared.plan;
+    spawn(stop_when_log_is_lost(
+        starting.node(),
+        plan.shutdown.clone(),
+    ));
     let admin = new_admin(shared, context, peer_pool, starting.node());
     let raft_jobs = raft_jobs(shared, &admin);
     spawn(admin.clone().monitor_cluster());
@@ -271,7 +289,7 @@ async fn start_raft(
         shared.start_cancelled.store(true, Ordering::Release);
         Ok(node.clone())
     };
-    future::or(starting.join(), future::or(cancelled, health.run())).await?;
+    future::or(cancelled, future::or(starting.join(), health.run())).await?;
     if shared.start_cancelled.load(Ordering::Acquire) {
         return Ok(node);
     }
@@ -282,6 +300,18 @@ async fn start_raft(
     spawn(async move { health.run::<()>().await });
     table::start_on_raft_core(context, raft_jobs);
     Ok(node)
+}
+
+/// Shuts the node down when a file of its Raft log is removed; closing the log then fails. An immediate exit would lose the records
+/// of the log segments that were removed with it, which a shutdown copies.
+async fn stop_when_log_is_lost(group: raft::Node, shutdown: Latch) {
+    let error = group.wait_for_lost_file().await;
+    tracing::error!(%error, "stopping the node");
+    shutdown.open();
+    // Writes to the open file would go on, but would not be durable.
+    if let Err(error) = group.stop_raft().await {
+        tracing::warn!(%error, "cannot stop Raft");
+    }
 }
 
 /// Gathers what the admin operations need.

@@ -66,3 +66,17 @@ def test_a_node_whose_raft_log_is_removed_stops_and_resynchronises(lab):
     assert "of the Raft log was removed or replaced" in third.log()
     third.start()
     third.check(objects)
+
+
+def test_a_node_that_loses_its_raft_log_copies_its_removed_logs_before_it_exits(lab):
+    """Regression: the exit closed the only handles of the removed logs."""
+    node = lab.add(cores=2, drives=1)
+    objects = node.fill("small", 600, 100_000)
+    moved = [path.rename(path.with_suffix(".moved")) for path in node.data_dir.glob("raft/*.wal")]
+    for path in node.stored("*/log-*"):
+        path.unlink()
+    assert node.process.wait(90) != 0
+    for path in moved:
+        path.rename(path.with_suffix(".wal"))
+    node.start()
+    node.check(objects)

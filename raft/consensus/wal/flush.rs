@@ -1,6 +1,7 @@
 //! Group commit for the Raft log: writes batches in order, one at a time, and prepares and recycles segments.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -52,23 +53,22 @@ impl Wal {
         }
     }
 
-    pub(super) async fn check_files_loop(self) {
-        loop {
+    /// Waits until one of the log's files was removed or replaced. Never returns once the log is closing, which checks itself.
+    pub async fn wait_for_lost_file(&self) -> io::Error {
+        while !self.0.is_closing.get() {
             sleep(FILE_CHECK_INTERVAL).await;
-            if self.0.is_closing.get() {
-                return;
-            }
-            // Writes to the open file would go on, but would not be durable.
             if let Err(error) = self.check_files().await
                 && !self.0.is_closing.get()
             {
-                return self.fail(&error.to_string());
+                return error;
             }
         }
+        std::future::pending().await
     }
 
     /// Returns an error if one of the log's files was removed or replaced.
     pub(super) async fn check_files(&self) -> io::Result<()> {
+        self.check_nothing_lost()?;
         for (id, file) in self.files_in_use() {
             let path = segment::path(&self.0.config.directory, id);
             let is_in_place = file.is_at(&path).await;
@@ -76,9 +76,7 @@ impl Wal {
             match is_in_place {
                 // A segment that was purged meanwhile has another name.
                 Ok(false) if self.files_in_use().contains_key(&id) => {
-                    return Err(io::Error::other(format!(
-                        "{path} of the Raft log was removed or replaced; put it back if you can, and start the node"
-                    )));
+                    self.note_lost(path);
                 }
                 Ok(_) => {}
                 Err(error) => {
@@ -86,7 +84,24 @@ impl Wal {
                 }
             }
         }
-        Ok(())
+        self.check_nothing_lost()
+    }
+
+    fn note_lost(&self, file: impl Display) {
+        self.0.lost_file.get_or_init(|| file.to_string());
+    }
+
+    /// Returns an error if a file was ever found missing, even if it is back.
+    fn check_nothing_lost(&self) -> io::Result<()> {
+        match self.0.lost_file.get() {
+            Some(file) => Err(io::Error::new(
+                io::ErrorKind::NotFound,
+                format!(
+                    "{file} of the Raft log was removed or replaced; put it back if you can, and start the node"
+                ),
+            )),
+            None => Ok(()),
+        }
     }
 
     /// Returns the segments that hold entries, and the one that is prepared, by id.
@@ -283,6 +298,11 @@ impl Wal {
                     }
                     wal.0.disk_full.set(true);
                 }
+                // The next check stops the node in an orderly way.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    let directory = wal.0.config.directory.display();
+                    wal.note_lost(format_args!("a file in the directory {directory}"));
+                }
                 Err(error) => wal.fail(&format!("cannot prepare a Raft log segment: {error}")),
                 Ok(()) if was_full => tracing::info!("the Raft log has disk space again"),
                 Ok(()) => {}
@@ -294,6 +314,8 @@ impl Wal {
     /// Removes surplus segments and prepares the next one. Handles one file at a time, oldest first, so that the files
     /// left by a crash have consecutive ids.
     async fn prepare(&self) -> io::Result<()> {
+        // Going on would leave a gap behind a file that the operator puts back.
+        self.check_nothing_lost()?;
         let config = &self.0.config;
         loop {
             let surplus = {

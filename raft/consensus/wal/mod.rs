@@ -19,7 +19,7 @@ pub mod record;
 mod recovery;
 mod segment;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn, spawn_urgent,
+    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -167,6 +167,8 @@ struct OpenLog {
     /// The task that writes the sync marker.
     marking: Cell<Option<JoinHandle<()>>>,
     is_closing: Cell<bool>,
+    /// Describes the first file that was found removed or replaced.
+    lost_file: OnceCell<String>,
     /// The disk had no space for the next segment.
     disk_full: Cell<bool>,
     on_fatal: Box<dyn Fn(&str)>,
@@ -223,6 +225,7 @@ impl Wal {
             synced: Event::new(),
             marking: Cell::new(None),
             is_closing: Cell::new(false),
+            lost_file: OnceCell::new(),
             disk_full: Cell::new(false),
             on_fatal: Box::new(on_fatal),
         };
@@ -230,7 +233,6 @@ impl Wal {
         wal.release_purged();
         wal.prepare_next(); // `release_purged` skips this if nothing was ever purged.
         spawn_urgent(wal.clone().flush_loop());
-        spawn(wal.clone().check_files_loop());
         wal.0.marking.set(Some(spawn_urgent(
             wal.clone().mark_loop(recovered.marked_sequence),
         )));

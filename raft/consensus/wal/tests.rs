@@ -580,6 +580,7 @@ fn a_failed_log_notifies_all_waiters_and_refuses_later_writes() {
         wal.0.state.borrow_mut().segments.clear();
         wal.0.state.borrow_mut().next = None;
         std::fs::remove_dir_all(directory).expect("removes");
+        std::fs::write(directory, "not a directory").expect("writes");
         assert!(wal.save_vote(vote(9)).await.is_err());
         assert!(wal.append([entry(1, 3)], IOFlushed::noop()).is_err());
         assert_eq!(fatal_calls.get(), 1);
@@ -674,6 +675,21 @@ fn a_log_that_has_lost_its_prepared_segment_does_not_close_cleanly() {
         let id = wal.0.state.borrow().next.as_ref().expect("is prepared").id;
         std::fs::remove_file(segment::path(directory, id)).expect("removes");
         let error = wal.close().await.expect_err("a file is missing");
+        assert!(error.to_string().contains("was removed or replaced"));
+    });
+}
+
+#[test]
+fn a_log_that_cannot_find_its_directory_reports_a_lost_file_instead_of_failing() {
+    in_directory(async |directory| {
+        let wal = reopen(directory).await;
+        while wal.0.preparing.get() {
+            wal.0.prepared.wait().await;
+        }
+        wal.0.state.borrow_mut().next = None;
+        std::fs::remove_dir_all(directory).expect("removes");
+        wal.prepare_next();
+        let error = wal.close().await.expect_err("the directory is missing");
         assert!(error.to_string().contains("was removed or replaced"));
     });
 }
