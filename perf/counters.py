@@ -83,10 +83,12 @@ class Callgrind:
         self.output = node.data_dir.parent / "callgrind.out"
         self.dumps = 0
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--compress-strings=no", "--max-threads=2000",
-                   f"--callgrind-out-file={self.output}", *node.command()]
+                   "--instr-atstart=no", f"--callgrind-out-file={self.output}", *node.command()]
         assert node.stop() == 0
         node.command = lambda: command
         node.start(timeout=600)
+        # An instrumented start of many cores is so slow that the node takes its drives for hung.
+        self.control("instrumentation on")
 
     def control(self, command):
         subprocess.run(["vgdb", f"--pid={self.node.pid}", command], check=True, capture_output=True, timeout=120)
