@@ -599,6 +599,8 @@ impl DiskSpace {
             Some(fault) => {
                 tracing::error!(%path, "the drive is down for writes ({fault}); check dmesg")
             }
+            // The probes of a missing drive write nothing, so their success proves nothing.
+            None if self.missing_cause().is_some() => {}
             None => tracing::info!(%path, "the drive has recovered and accepts writes again"),
         }
     }
