@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
+use std::path::Path;
 use std::sync::Arc;
 
 use super::log::SharedStore;
@@ -155,10 +156,10 @@ impl SharedStore {
             let path = self.dir.join(file_name(Role::Free, free_id));
             self.pool.starved.set(false);
             crate::reach!("free-segment-reused");
-            let file = match File::open(&path).await {
-                Ok(file) => file,
-                Err(error) if error.kind() == ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), "a free log segment is gone; preparing another");
+            let file = match self.open_free_file(&path).await {
+                Ok(Some(file)) => file,
+                Ok(None) => {
+                    tracing::warn!(path = %path.display(), "a free log segment was removed or resized; preparing another");
                     continue;
                 }
                 Err(error) => {
@@ -198,6 +199,20 @@ impl SharedStore {
                 Err(prepare_error(&error))
             }
         }
+    }
+
+    /// Opens a free file for reuse, unless it is gone. One of the wrong length is removed, because the next start would reject
+    /// a log that differs from the length in its header.
+    async fn open_free_file(&self, path: &Path) -> std::io::Result<Option<File>> {
+        let file = match File::open(path).await {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        if file.len().await? != self.config.sizes.log_segment_bytes {
+            io::remove_file(path).await?;
+            return Ok(None);
+        }
+        Ok(Some(file))
     }
 
     /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file

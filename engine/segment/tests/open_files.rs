@@ -149,6 +149,25 @@ fn a_file_that_has_replaced_a_log_is_not_reused() {
     });
 }
 
+/// Regression: the file became a log whose header claimed the full length, and the next start found that log damaged.
+#[test]
+fn a_free_file_that_was_truncated_is_not_reused() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        store.shared().quiesce().await;
+        let free = store.directory().join("free-00000100.seg");
+        std::fs::write(&free, []).expect("writes");
+        store.shared().pool.drop_ready();
+        store.shared().pool.add(0x100);
+        seal_active_log(&store).await;
+        put(&store, 3, SMALL_BYTES).await;
+        assert!(!io::file_exists(&free));
+        let store = reopen(store, data).await;
+        expect(&store, 3, SMALL_BYTES).await;
+        store.shutdown().await;
+    });
+}
+
 /// Regression: a file was reported only once, although its replacement could be lost too.
 #[test]
 fn each_loss_of_an_extent_file_is_counted_once() {
