@@ -2,7 +2,7 @@
 //!
 //! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its
 //! current block: the whole pages received are written to the block's final position on disk, and
-//! read back when the block is complete. If the blob is erasure-coded or goes to another node, the
+//! read back when the block is complete. If the blob has several shards or goes to another node, the
 //! whole stripes are sent and the incomplete stripe stays in memory.
 
 use super::{BlobWriter, Filling, piece_blocks};
@@ -87,8 +87,8 @@ impl BlobWriter {
         if self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
-        // A stripe is written as a whole, and pages on another node cannot be read back.
-        let can_spill = self.blob.k == 1 && self.shards[0].as_local().is_some();
+        // Spilled pages must be read back, so they would tie a blob of several shards to one drive.
+        let can_spill = self.shards.len() == 1 && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.may_be_small() {
             if can_spill {
                 self.spill().await?

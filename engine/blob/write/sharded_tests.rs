@@ -187,6 +187,34 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
     });
 }
 
+/// Regression: the partial block was spilled to the first copy, so the write failed with that drive although it had its quorum.
+#[test]
+fn a_stalled_upload_of_three_copies_survives_the_loss_of_the_local_one() {
+    on_nodes(3, async |_, stores, empty| {
+        let payload = pattern(1_000_000);
+        let (before, after) = payload.split_at(700_000);
+        let bytes = &stores[0];
+        let placement = place(Profile { k: 1, m: 2 }, &stores).expect("one node per shard");
+        let mut writer = BlobWriter::new(
+            bytes,
+            placement,
+            &bytes.budget().holder(),
+            PARTITION,
+            DataId([1; 16]),
+            Some(payload.len() as u64),
+            Plan::default(),
+        )
+        .expect("writer");
+        bytes.home().segments().shutdown().await;
+        fill(&mut writer, before, 50_000).await.expect("written");
+        writer.park().await.expect("parked");
+        fill(&mut writer, after, 50_000).await.expect("written");
+        let blob = keep(writer.finish().await.expect("finished").0).await;
+        let left = [empty, stores[1].clone(), stores[2].clone()];
+        assert!(read(&left, blob, 0..u64::MAX).await.expect("read") == payload);
+    });
+}
+
 #[test]
 fn a_corrupt_block_is_restored_and_its_shard_reported() {
     on_nodes(6, async |profile, stores, _| {
