@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
@@ -200,9 +200,7 @@ fn follow_cluster_changes(
 async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node>) {
     shared.drained.fetch_add(1, Ordering::AcqRel);
     // Other cores may still need this core's segments, and core 0's Raft log.
-    while shared.drained.load(Ordering::Acquire) < shared.cores {
-        sleep(CHECK_INTERVAL).await;
-    }
+    wait_for_all_cores(shared, &shared.drained).await;
     let closed = async {
         if !bytes.close().await {
             tracing::error!("cannot close a drive, because it does not respond: check dmesg");
@@ -212,9 +210,7 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
             && let Err(error) = group.stop().await
         {
             // Another core may still be copying the records of a log that was removed.
-            while shared.closed.load(Ordering::Acquire) < shared.cores {
-                sleep(CHECK_INTERVAL).await;
-            }
+            wait_for_all_cores(shared, &shared.closed).await;
             if let Err(error) = check_rescued(&shared.drives) {
                 tracing::error!(%error, "the node stops with unsaved records");
             }
@@ -240,6 +236,13 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
                 "cannot close the data directory, because the disk does not respond: check dmesg",
             ));
         }
+    }
+}
+
+/// Waits until every core has added one to `count`.
+async fn wait_for_all_cores(shared: &NodeContext, count: &AtomicUsize) {
+    while count.load(Ordering::Acquire) < shared.cores {
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
