@@ -229,7 +229,9 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
             if began.elapsed() > RESCUE_TIMEOUT {
                 fatal::exit(&error);
             }
+            // The copy goes on even if the disk of the data directory hangs.
             deadline = io::now() + CLOSE_TIMEOUT;
+            continue;
         }
         if io::now() > deadline || shared.drives.system.is_hung() {
             fatal::exit(&Error::failed(

@@ -9,6 +9,7 @@ import pytest
 
 from support import disk
 from support.lab import BUCKET, MIB, until
+from support.server import temp_dir
 from support.traffic import Load
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
@@ -130,3 +131,25 @@ def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, mount, nodes
     lab.healed()
     asked.shows(lambda status: status["health"]["status"] == "OK")
     asked.check(objects)
+
+
+def test_a_stop_copies_the_removed_logs_of_a_drive_while_the_data_directory_hangs(lab, mount):
+    """Regression: the node exited as soon as it saw the hang, which closed the only handles of the logs."""
+    system = mount(1400)
+    node = lab.node(data_dir=system / "data", cores=2, drives=0)
+    node.log_path = temp_dir("log") / "node.log"
+    node.drives.append(mount(1400))
+    node.start()
+    node.set_up()
+    objects = node.fill("small", 200, 100_000)
+    with disk.frozen(system):
+        node.wait_logged("the drive is down for writes")
+        with disk.limping(node.drives[0]):
+            time.sleep(0.5)
+            for path in node.stored("*/log-*"):
+                path.unlink()
+            node.process.terminate()
+            until(lambda: "cannot close the data directory" in node.log(), seconds=180)
+    assert node.process.wait(30) == 1
+    node.start()
+    node.check(objects)
