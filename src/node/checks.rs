@@ -17,6 +17,7 @@ use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use crate::config::IoMode;
 use crate::data_dir::{LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
+use crate::limits::STORES_PER_DRIVE_MAX;
 
 /// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
 const FILES_MIN: u64 = 256;
@@ -222,13 +223,13 @@ pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener
 
 /// Checks that a new node has room for its first log segments and one large object, besides the reserve.
 pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
-    // The Raft log and each core keep one segment open and one prepared.
+    let stores = u32::from(cores).min(STORES_PER_DRIVE_MAX);
+    // The Raft log and each store keep one segment open and one prepared.
     let needed =
-        RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(cores) + 1);
+        RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(stores) + 1);
     match engine::io::free_bytes(data_dir) {
         Ok(free) if free < needed => Err(Error::refused(format!(
-            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system, \
-             or give fewer --cores",
+            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system",
             data_dir.display(),
             free >> 20,
             needed >> 20
