@@ -43,7 +43,7 @@ pub(crate) fn barrier_for(
     let is_conditional =
         || head.header("if-match").is_some() || head.header("if-none-match").is_some();
     match operation {
-        Some(Operation::GetObject) => Barrier::Deferred,
+        Some(Operation::GetObject | Operation::HeadObject) => Barrier::Deferred,
         Some(Operation::PutObject) if !is_conditional() => Barrier::Deferred,
         _ => Barrier::First,
     }

@@ -1,6 +1,7 @@
 //! GetObject and HeadObject (AWS, "GetObject", "HeadObject").
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use engine::ids::DataId;
 use engine::limits::SMALL_BLOB_BYTES;
@@ -28,8 +29,7 @@ use crate::request::{checksum, object_lock};
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
     let mut reclaimed = Reclaimed::default();
-    let needs_round_trip = !ex.access.is_fresh.get() && !ex.service.metadata.is_alone();
-    if needs_round_trip
+    if needs_round_trip(ex)
         && let Some(reply) = Box::pin(read_during_barrier(ex, &read, &mut reclaimed)).await?
     {
         return Ok(reply);
@@ -43,6 +43,11 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             return Ok(Reply { body, ..head });
         }
     }
+}
+
+/// Whether the request has yet to pass a read barrier that asks other nodes.
+fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
+    !ex.access.is_fresh.get() && !ex.service.metadata.is_alone()
 }
 
 /// Passes the read barrier, and meanwhile reads the version that this node knows, if few bytes are asked for. They are used
@@ -64,14 +69,11 @@ async fn read_during_barrier(
         }
         Some(open_body(ex, read, presumed, &selection, reclaimed).await)
     };
-    let selector = read.version.clone().unwrap_or(Selector::Current(true));
     let metadata = &ex.service.metadata;
     let (version, early_body) = metadata
-        .resolve_while_fetching(ex.bucket()?, ex.key()?, selector, read_early)
+        .resolve_while_fetching(ex.bucket()?, ex.key()?, read.selector(), read_early)
         .await?;
-    ex.confirm_after_barrier().await?;
-    let located = None;
-    let object = accept(ex, &read.version, Resolved { version, located }).await?;
+    let object = accept_after_barrier(ex, read, version).await?;
     let selection = read.select(&object)?;
     let head = read.reply_head(ex, &object, &selection);
     let body = match early_body.flatten() {
@@ -79,6 +81,29 @@ async fn read_during_barrier(
         None => open_body(ex, read, object, &selection, reclaimed).await?,
     };
     Ok(body.map(|body| Reply { body, ..head }))
+}
+
+/// Like [`find`], but looks the version up during the read barrier, and waits only for the cores that serve the key.
+async fn find_during_barrier(
+    ex: &mut Exchange<'_, '_>,
+    read: &ReadRequest<'_>,
+) -> S3Result<FoundObject> {
+    let metadata = &ex.service.metadata;
+    let (version, _) = metadata
+        .resolve_while_fetching(ex.bucket()?, ex.key()?, read.selector(), async |_| ())
+        .await?;
+    accept_after_barrier(ex, read, version).await
+}
+
+/// Confirms the caller, and authorises the request for the version that the read barrier has confirmed.
+async fn accept_after_barrier(
+    ex: &mut Exchange<'_, '_>,
+    read: &ReadRequest<'_>,
+    version: Option<Arc<VersionRecord>>,
+) -> S3Result<FoundObject> {
+    ex.confirm_after_barrier().await?;
+    let located = None;
+    accept(ex, &read.version, Resolved { version, located }).await
 }
 
 /// Begins to read the selected bytes of an object. Returns `None` if its version was reclaimed.
@@ -134,7 +159,11 @@ fn ranges_in_blobs(
 /// Handles HeadObject: like GetObject, but without the body.
 pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let read = ReadRequest::parse(ex)?;
-    let object = find(ex, &read.version, Lookup::Record).await?;
+    let object = if needs_round_trip(ex) {
+        Box::pin(find_during_barrier(ex, &read)).await?
+    } else {
+        find(ex, &read.version, Lookup::Record).await?
+    };
     let selection = read.select(&object)?;
     let mut reply = read.reply_head(ex, &object, &selection);
     reply.body = ReplyBody::LengthOnly(selection.length);
@@ -198,6 +227,10 @@ impl<'h> ReadRequest<'h> {
             overrides,
             customer_key: ex.customer_key(&encryption::OBJECT_KEY_HEADERS)?,
         })
+    }
+
+    fn selector(&self) -> Selector {
+        self.version.clone().unwrap_or(Selector::Current(true))
     }
 
     /// Checks the client's key and the conditions, then selects the requested bytes.
