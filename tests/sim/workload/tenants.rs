@@ -428,10 +428,12 @@ pub async fn check_keys(shared: &Rc<Shared>, address: SocketAddr) {
 
 async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, state: KeyState) {
     let mut random = control::random();
-    // A read is authorised after a barrier, and a write where it is ordered.
-    let request = match random.below(3) {
+    // A setting is read after a barrier, and an object during it. A write is authorised where it is ordered.
+    let request = match random.below(5) {
         0 => Request::new("GET", "/shared".to_owned()).query("versioning", ""),
-        1 => put("/shared/object", &mut random),
+        1 => Request::new("GET", "/shared/object".to_owned()),
+        2 => Request::new("HEAD", "/shared/object".to_owned()),
+        3 => put("/shared/object", &mut random),
         _ => Request::new("DELETE", "/shared/object".to_owned()),
     };
     let request = Request {
@@ -439,7 +441,7 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, sta
         ..request
     };
     let answer = Worker::plain(&shared, address)
-        .call(&request, &[OK, NO_CONTENT, UNKNOWN_KEY])
+        .call(&request, &[OK, NO_CONTENT, MISSING, UNKNOWN_KEY])
         .await;
     let is_valid = state == KeyState::Created;
     if let (Outcome::Done, Some(response)) = answer
