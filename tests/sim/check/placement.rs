@@ -441,6 +441,18 @@ pub fn survives_one_loss(blob: &BlobRecord, counts: impl Fn(DriveId) -> bool) ->
     !holders.is_empty() && holders.iter().all(|lost| without(lost) >= blob.k as usize)
 }
 
+/// Checks that a new blob with parity was committed with more than k shards, so that it survives the loss of a drive.
+///
+/// # Errors
+/// It has no shard to spare.
+pub fn check_write_quorum(blob: &BlobRecord) -> Result<(), String> {
+    let stored = blob.shards().filter(|shard| shard.drive != DriveId::NONE);
+    if blob.m > 0 && stored.count() <= blob.k as usize {
+        return Err(format!("a new blob has no shard to spare: {blob:?}"));
+    }
+    Ok(())
+}
+
 /// Checks that no two shards of a blob share a drive.
 ///
 /// # Errors

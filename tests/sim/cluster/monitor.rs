@@ -165,6 +165,9 @@ fn check_placed(
         return Ok(());
     }
     placement::check_distinct(blob)?;
+    if old.is_none() {
+        placement::check_write_quorum(blob)?;
+    }
     let has_other_profile = |view: &View| (blob.k, blob.m) != view.topology.profile_of(blob);
     if old.is_none()
         && !blob.is_provisional
