@@ -350,7 +350,8 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
         }
         node.stop().await.expect("stops");
         let stats = node.stats();
-        assert!(stats.snapshot >= 20, "{stats:?}");
+        // A snapshot is due after 20 entries, and the first has the index 0.
+        assert!(stats.snapshot >= 19, "{stats:?}");
         assert!(
             stats.apply_batches < 501 && stats.proposals < 501,
             "{stats:?}"
