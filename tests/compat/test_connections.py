@@ -57,6 +57,9 @@ def test_connections_of_a_burst_are_spread_evenly_over_the_cores(own_server):
             wire.send(raw.prepare("PUT", f"/spread/{number}", body=body))
         assert [wire.final().status for wire in wires] == [200] * 4
         for wire in wires:
+            # A connection that the server has yet to close would count against its core in the next burst.
+            wire.socket.shutdown(socket.SHUT_WR)
+            assert wire.closed_within(20)
             wire.close()
     moved = moved_since(node, before, 47 * len(body))
     assert min(moved) > 0.4 * sum(moved), moved
