@@ -565,6 +565,33 @@ fn sleeps_complete_in_deadline_order() {
     });
 }
 
+/// Regression: glommio freed the task with its handle while the other thread still used it, and a node crashed.
+#[test]
+fn a_task_can_be_joined_while_another_thread_drops_its_last_waker() {
+    let (wakers, received) = flume::bounded::<std::task::Waker>(1);
+    let dropper = spawn_thread("dropper", move || {
+        while !received.is_disconnected() {
+            drop(received.try_recv());
+        }
+    })
+    .expect("thread");
+    run(async {
+        for round in 0..200_000 {
+            let mut task = spawn(std::future::poll_fn(|cx| Poll::Ready(cx.waker().clone())));
+            let waker = (&mut task).await.expect("the task ends");
+            if wakers.try_send(waker).is_ok() {
+                // The delay varies, so that the two drops meet in some rounds.
+                for _ in 0..round % 64 {
+                    std::hint::spin_loop();
+                }
+            }
+            drop(task);
+        }
+    });
+    drop(wakers);
+    dropper.join().expect("ends");
+}
+
 #[test]
 fn an_os_thread_wakes_a_sleeping_core() {
     let (sender, mut receiver) = mailbox::<u32>(1);

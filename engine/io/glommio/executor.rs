@@ -15,6 +15,7 @@ use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement};
 use slab::Slab;
 
+use super::waker::with_proxy_waker;
 use crate::io::host::cores::{self, Executor, Executors};
 use crate::io::host::direct_file::FileOperations;
 use crate::io::host::watchdog::Heartbeat;
@@ -90,10 +91,7 @@ impl TaskEntry {
 
 impl Drop for TaskEntry {
     fn drop(&mut self) {
-        // Drop the waker once the list is no longer borrowed: it may be the last one, and then dropping it destroys the
-        // task.
-        let waker = self.core.tasks.borrow_mut().remove(self.key);
-        drop(waker);
+        self.core.tasks.borrow_mut().remove(self.key);
     }
 }
 
@@ -115,14 +113,14 @@ pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandl
     let task = async move {
         let entry = entry;
         let mut future = pin!(future);
-        poll_fn(|cx| {
+        let cancellable = poll_fn(|cx| {
             if entry.core.ending.get() {
                 return Poll::Ready(None);
             }
             entry.keep_waker(cx);
             future.as_mut().poll(cx).map(Some)
-        })
-        .await
+        });
+        with_proxy_waker(pin!(cancellable)).await
     };
     // `spawn_local` would run the task at once, inside the caller, which may hold a borrow that the task needs.
     let queued = glommio::spawn_local_into(task, glommio::executor().current_task_queue());
@@ -231,7 +229,7 @@ impl Executor for Remote {
         started(Ok(()));
         Some(executor.run(async move {
             drop(spawn(self.beat()));
-            let value = future.await;
+            let value = with_proxy_waker(pin!(future)).await;
             core.shut_down().await;
             value
         }))

@@ -1,11 +1,12 @@
 //! The I/O backend on glommio, which runs the tasks, timers and sockets. Files use the threads of
 //! their drives ([`mod@file`]).
 //!
-//! The [`executor`] module works around three bugs of glommio:
+//! The [`executor`] module works around four bugs of glommio:
 //! - A core can park while it has runnable work. The preempt timer is therefore slow, and the
 //!   watchdog wakes each core every few milliseconds.
 //! - A stopping executor drops its tasks in the wrong order, so they are cancelled first.
 //! - A timer leaks one registration at each poll, so it is reset first.
+//! - A waker that another thread drops can use a freed task, so futures get a proxy ([`waker`]).
 //!
 //! Limitations: tasks have no priorities, and a busy core does not batch I/O events.
 
@@ -14,6 +15,7 @@
 mod executor;
 mod file;
 mod net;
+mod waker;
 
 // This backend has a single queue of tasks.
 pub use executor::spawn as spawn_urgent;
