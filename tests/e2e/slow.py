@@ -209,12 +209,13 @@ def measure(server, seconds):
     results, processes = multiprocessing.Queue(), []
     for name, (count, size, pause) in GOOD.items():
         args = (Plain(server), name, count, size, pause, seconds, results)
-        processes.append(multiprocessing.Process(target=good_process, args=args))
+        processes.append(multiprocessing.Process(target=good_process, args=args, daemon=True))
     for process in processes:
         process.start()
     table, faults, memory, disk, kernel = {}, [], 0, 0, 0
     for _ in processes:
         while results.empty():
+            assert server.alive(), f"the server has ended with the code {server.process.returncode}:\n{server.log_tail()}"
             memory, disk = max(memory, server.memory_bytes()), max(disk, disk_bytes(server.data_dir.parent))
             kernel = max(kernel, kernel_bytes())
             time.sleep(0.2)
@@ -276,7 +277,7 @@ def main():
         stop, ready, cuts = multiprocessing.Event(), multiprocessing.Event(), multiprocessing.Value("l", 0)
         credentials = (server.access_key, server.secret_key, server.region)
         args = (kinds, options.slow, server.s3_port, credentials, stop, cuts, ready)
-        slow = multiprocessing.Process(target=slow_process, args=args)
+        slow = multiprocessing.Process(target=slow_process, args=args, daemon=True)
         slow.start()
         ready.wait()
         table, faults, memory, disk, kernel = measure(server, options.seconds)
