@@ -110,8 +110,29 @@ fn has_selector(head: &RequestHead, query: Query<'_>, selector: &str) -> bool {
     }
 }
 
-/// The operation of the first row that matches the request, as if it were sent with `method`.
+/// The operation of a request, as if it were sent with `method`.
 fn select(target: Target, method: Method, head: &RequestHead) -> Result<Operation, S3Error> {
+    match plain_object_operation(target, method, head) {
+        Some(operation) => Ok(operation),
+        None => search_table(target, method, head),
+    }
+}
+
+/// Recognises the most frequent requests, whose rows the table has last.
+fn plain_object_operation(target: Target, method: Method, head: &RequestHead) -> Option<Operation> {
+    if target != Target::Object || !head.query().raw().is_empty() {
+        return None;
+    }
+    match method {
+        Method::Get => Some(Operation::GetObject),
+        Method::Head => Some(Operation::HeadObject),
+        Method::Put if head.header("x-amz-copy-source").is_none() => Some(Operation::PutObject),
+        _ => None,
+    }
+}
+
+/// The operation of the first row that matches the request.
+fn search_table(target: Target, method: Method, head: &RequestHead) -> Result<Operation, S3Error> {
     let query = head.query();
     let matching_row = rows_for(target, Some(method)).find(|row| {
         row.selectors

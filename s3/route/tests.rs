@@ -120,6 +120,22 @@ fn a_subresource_with_a_wrong_method_is_not_a_plain_request() {
 }
 
 #[test]
+fn the_short_route_agrees_with_the_table_for_every_header_that_selects_a_row() {
+    let selectors = rows_for(Target::Object, None).flat_map(|row| row.selectors.iter().copied());
+    let headers = selectors.filter(|selector| operation::is_header(selector));
+    for header in headers.chain(["accept"]) {
+        for method in ["GET", "HEAD", "PUT", "DELETE"] {
+            let mut head = RequestHead::new();
+            let text = format!("{method} /bucket/key HTTP/1.1\r\nHost: h\r\n{header}: 1\r\n\r\n");
+            head.parse(text.as_bytes()).unwrap().unwrap();
+            let selected = select(Target::Object, head.method(), &head);
+            let searched = search_table(Target::Object, head.method(), &head);
+            assert_eq!(selected.ok(), searched.ok(), "{method} with {header}");
+        }
+    }
+}
+
+#[test]
 fn keys_keep_their_bytes() {
     let key = |path: &str| {
         let route = route_with("GET", &format!("/bucket/{path}"), "h", "").unwrap();
