@@ -53,7 +53,7 @@ impl Bytes16 {
 
     /// Formats the bytes as lower-case hexadecimal.
     pub fn to_hex(self) -> String {
-        hex::encode(self.to_bytes())
+        format!("{:032x}", u128::from_be_bytes(self.to_bytes()))
     }
 }
 
