@@ -45,6 +45,8 @@ pub struct Availability {
     pub is_flooded: Cell<bool>,
     /// The end of each fault of a drive that no probe shows, and that has not failed a request yet.
     hidden_faults: RefCell<Vec<Instant>>,
+    /// Tells whether a fault has made a drive missing since the monitor last looked; `None` while no monitor runs.
+    pub has_newly_missing_drive: RefCell<Option<Box<dyn Fn() -> bool>>>,
     required: Cell<Required>,
 }
 
@@ -66,6 +68,12 @@ impl Availability {
         if ends.pop().is_some() {
             self.excuse(RECOVERY);
         }
+    }
+
+    /// Whether the monitor is about to excuse failures for a drive that has gone missing.
+    fn awaits_excuse(&self) -> bool {
+        let check = self.has_newly_missing_drive.borrow();
+        check.as_ref().is_some_and(|check| check())
     }
 
     /// Whether nothing has excused a failure since this time.
@@ -153,10 +161,10 @@ impl Availability {
         self.required.set(owed);
         let Request { method, path, .. } = request;
         match failure {
-            Some(why) => Err(format!(
+            Some(why) if !self.awaits_excuse() => Err(format!(
                 "availability: {method} {path} failed at {server}: {why}"
             )),
-            None => Ok(()),
+            _ => Ok(()),
         }
     }
 }

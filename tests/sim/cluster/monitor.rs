@@ -1,8 +1,9 @@
 //! Monitors a cluster throughout its run: restarts nodes, determines which nodes must serve, and checks the invariants
 //! that hold at all times.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,7 +59,10 @@ impl View {
 pub async fn run(cluster: Rc<Cluster>) {
     let mut view = View::of(cluster.rows());
     let mut random = control::random();
-    let mut working = Vec::new();
+    let working = Rc::new(RefCell::new(Vec::new()));
+    let check = check_for_newly_missing_drive(Rc::downgrade(&cluster), working.clone());
+    let availability = &cluster.availability;
+    availability.has_newly_missing_drive.replace(Some(check));
     // The number of intervals since several nodes have had drives.
     let mut several_for = 0;
     // When the profile last had no parity.
@@ -68,6 +72,7 @@ pub async fn run(cluster: Rc<Cluster>) {
     while !cluster.has_failed() {
         sleep(INTERVAL).await;
         if cluster.is_recovered.get() {
+            availability.has_newly_missing_drive.take();
             return;
         }
         cluster
@@ -132,9 +137,11 @@ pub async fn run(cluster: Rc<Cluster>) {
                 .shared
                 .verify(supervise(&cluster, node, &mut random));
         }
-        cluster
-            .shared
-            .verify(watch_drives(&cluster, &mut working, &mut random));
+        cluster.shared.verify(watch_drives(
+            &cluster,
+            &mut working.borrow_mut(),
+            &mut random,
+        ));
         cluster.shared.verify(update_availability(&cluster, &view));
     }
 }
@@ -279,6 +286,25 @@ fn watch_drives(
         }
     }
     Ok(())
+}
+
+/// Returns a function that tells whether a fault has made one of the `working` drives missing.
+fn check_for_newly_missing_drive(
+    cluster: Weak<Cluster>,
+    working: Rc<RefCell<Vec<DriveId>>>,
+) -> Box<dyn Fn() -> bool> {
+    Box::new(move || {
+        let Some(cluster) = cluster.upgrade() else {
+            return false;
+        };
+        cluster.nodes().iter().any(|node| {
+            node.drives().iter().any(|drive| {
+                working.borrow().contains(&drive.id)
+                    && drive.may_be_missing.get()
+                    && node.missing_cause(drive).is_some()
+            })
+        })
+    })
 }
 
 /// Checks a running node, or restarts a node that has exited.
