@@ -110,12 +110,13 @@ impl SharedStore {
         let _busy = self.pool.busy.acquire(1).await;
         let mut ready = self.pool.ready.borrow_mut().take();
         // It may have waited for days, and the periodic check does not cover it.
-        if let Some(prepared) = &ready {
+        if let Some(prepared) = &ready
+            && let Err(error) = self.check_prepared(prepared).await
+        {
             let path = self.dir.join(file_name(Role::Log, prepared.id));
-            if matches!(prepared.file.is_at(&path).await, Ok(false)) {
-                tracing::warn!(path = %path.display(), "an empty log segment is gone; preparing another");
-                ready = None;
-            }
+            tracing::warn!(path = %path.display(), %error, "cannot use an empty log segment; preparing another");
+            self.remove_prepared(prepared, &path).await;
+            ready = None;
         }
         match ready {
             Some(prepared) => Ok(prepared),
@@ -131,6 +132,31 @@ impl SharedStore {
                     .await
                     .inspect_err(|_| self.reclaim.notify())
             }
+        }
+    }
+
+    /// Checks that the next start would find a prepared segment, and accept its header.
+    async fn check_prepared(&self, prepared: &PreparedSegment) -> std::io::Result<()> {
+        let path = self.dir.join(file_name(Role::Log, prepared.id));
+        if !prepared.file.is_at(&path).await? {
+            return Err(std::io::Error::other("it was removed or replaced"));
+        }
+        if prepared.file.len().await? < prepared.length {
+            return Err(std::io::Error::other("it was truncated"));
+        }
+        let page = prepared.file.read_at(0, PAGE_BYTES).await?;
+        match SegmentHeader::decode(&page) {
+            Ok(header) if header.generation == prepared.generation => Ok(()),
+            _ => Err(std::io::Error::other("its header has changed")),
+        }
+    }
+
+    /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
+    async fn remove_prepared(&self, prepared: &PreparedSegment, path: &Path) {
+        if matches!(prepared.file.is_at(path).await, Ok(true))
+            && let Err(error) = io::remove_file(path).await
+        {
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment");
         }
     }
 

@@ -168,6 +168,35 @@ fn a_free_file_that_was_truncated_is_not_reused() {
     });
 }
 
+/// Regression: shards were acknowledged into a log without a valid header, and the next start loaded none of them.
+#[test]
+fn a_prepared_log_that_was_truncated_or_overwritten_is_not_used() {
+    for is_truncated in [true, false] {
+        run(async |data| {
+            let store = open_with_blobs(data).await;
+            let shared = store.shared();
+            shared.prepare_ahead().await.expect("prepares");
+            let prepared = shared.take_prepared().await.expect("is ready");
+            let newest = prepared.id;
+            assert!(shared.pool.offer_ready(prepared));
+            let path = segment_path(data, shared.config.core, Class::Log, newest);
+            assert_ne!(path, path_of(&store, 1));
+            if is_truncated {
+                let file = File::open(&path).await.expect("opens");
+                file.truncate(8192).await.expect("truncates");
+            } else {
+                overwrite(data, Class::Log, newest, 0, &[7; 64]).await;
+            }
+            seal_active_log(&store).await;
+            put(&store, 3, SMALL_BYTES).await;
+            let store = reopen(store, data).await;
+            expect(&store, 3, SMALL_BYTES).await;
+            assert!(!io::file_exists(&path));
+            store.shutdown().await;
+        });
+    }
+}
+
 /// Regression: a file was reported only once, although its replacement could be lost too.
 #[test]
 fn each_loss_of_an_extent_file_is_counted_once() {
