@@ -2,8 +2,8 @@
 //!
 //! A blob that is, or may turn out to be, small keeps the bytes received. A large blob spills its
 //! current block: the whole pages received are written to the block's final position on disk, and
-//! read back when the block is complete. If the blob has several shards or goes to another node, the
-//! whole stripes are sent and the incomplete stripe stays in memory.
+//! read back when the block is complete. If the blob is erasure-coded, goes to another node, or has a copy
+//! to spare, the whole stripes are sent and the incomplete stripe stays in memory.
 
 use super::{BlobWriter, Filling, piece_blocks};
 use crate::buf::Buf;
@@ -14,6 +14,7 @@ use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
 use crate::limits::{BLOCK_BYTES, PIECE_BLOCKS, SLICE_BLOCKS};
+use crate::placement::ack::write_quorum;
 
 /// The start of an incomplete block, written to the block's final position on disk.
 pub(super) struct Spilled {
@@ -77,7 +78,8 @@ impl BlobWriter {
             .min(max_blocks)
     }
 
-    /// Releases the memory that a stalled body does not need. A large body keeps less than a page.
+    /// Releases the memory that a stalled body does not need. A large body keeps less than a stripe, or less
+    /// than a page if it can spill.
     ///
     /// # Errors
     /// Errors of earlier writes.
@@ -87,8 +89,10 @@ impl BlobWriter {
         if self.filling.as_ref().is_some_and(|filling| !filling.parked) {
             self.hash().await;
         }
-        // Spilled pages must be read back, so they would tie a blob of several shards to one drive.
-        let can_spill = self.shards.len() == 1 && self.shards[0].as_local().is_some();
+        // A stripe is written as a whole, and pages on another node cannot be read back. Reading them back also ties the
+        // write to the first shard, which is harmless only if it needs all shards anyway.
+        let needs_all_shards = self.shards.len() == write_quorum(self.profile());
+        let can_spill = self.blob.k == 1 && needs_all_shards && self.shards[0].as_local().is_some();
         if self.has_buffer() && !self.may_be_small() {
             if can_spill {
                 self.spill().await?
