@@ -223,17 +223,15 @@ async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node
     let began = io::now();
     let mut deadline = began + CLOSE_TIMEOUT;
     while timeout(CLOSE_CHECK_INTERVAL, &mut closed).await.is_err() {
-        if shared.closed.load(Ordering::Acquire) < shared.cores
-            && let Err(error) = check_rescued(&shared.drives)
-        {
+        let are_segments_closed = shared.closed.load(Ordering::Acquire) == shared.cores;
+        if !are_segments_closed && let Err(error) = check_rescued(&shared.drives) {
             if began.elapsed() > RESCUE_TIMEOUT {
                 fatal::exit(&error);
             }
-            // The copy goes on even if the disk of the data directory hangs.
             deadline = io::now() + CLOSE_TIMEOUT;
-            continue;
         }
-        if io::now() > deadline || shared.drives.system.is_hung() {
+        // The other drives close even if this disk hangs: they may have a removed log to find and to copy.
+        if io::now() > deadline || (are_segments_closed && shared.drives.system.is_hung()) {
             fatal::exit(&Error::failed(
                 "cannot close the data directory, because the disk does not respond: check dmesg",
             ));
