@@ -410,6 +410,7 @@ def test_fullness_is_computed_and_a_large_refusal_does_not_block_small_writes(la
     node.start()
     node.set_up()
     point, s3 = node.drives[0], node.s3()
+    until(lambda: list(point.glob("*/log-*")), what="the first log, which grows in the background")
     ballast = disk.fill(point, 316 * MIB)
     until(lambda: "drive_almost_full" in node.checks())
     assert 30 * MIB < node.status()["data"]["usable_bytes"] < 45 * MIB
