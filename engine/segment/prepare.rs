@@ -8,6 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::log::SharedStore;
 use super::names::{Role, file_name};
@@ -21,6 +22,8 @@ use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 const RESERVE_DIVISOR: u64 = 2;
 /// A segment for the records of a removed log leaves an eighth.
 const RESCUE_RESERVE_DIVISOR: u64 = 8;
+/// How long the writer waits for the check of a prepared segment.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An empty log segment with its header.
 pub(super) struct PreparedSegment {
@@ -28,6 +31,18 @@ pub(super) struct PreparedSegment {
     pub(super) generation: u32,
     pub(super) length: u64,
     pub(super) file: Arc<File>,
+}
+
+impl PreparedSegment {
+    /// Whether the next start would find this file at `path`, and accept its header.
+    async fn is_intact_at(&self, path: &Path) -> std::io::Result<bool> {
+        if !self.file.is_at(path).await? || self.file.len().await? < self.length {
+            return Ok(false);
+        }
+        let page = self.file.read_at(0, PAGE_BYTES).await?;
+        let header = SegmentHeader::decode(&page);
+        Ok(header.is_ok_and(|header| header.generation == self.generation))
+    }
 }
 
 /// Files ready to become log segments.
@@ -111,10 +126,10 @@ impl SharedStore {
         let mut ready = self.pool.ready.borrow_mut().take();
         // It may have waited for days, and the periodic check does not cover it.
         if let Some(prepared) = &ready
-            && let Err(error) = self.check_prepared(prepared).await
+            && self.has_changed(prepared).await
         {
             let path = self.dir.join(file_name(Role::Log, prepared.id));
-            tracing::warn!(path = %path.display(), %error, "cannot use an empty log segment; preparing another");
+            tracing::warn!(path = %path.display(), "an empty log segment was removed or changed; preparing another");
             self.remove_prepared(prepared, &path).await;
             ready = None;
         }
@@ -135,20 +150,17 @@ impl SharedStore {
         }
     }
 
-    /// Checks that the next start would find a prepared segment, and accept its header.
-    async fn check_prepared(&self, prepared: &PreparedSegment) -> std::io::Result<()> {
+    /// Whether a prepared segment is known to have changed. An error proves nothing, and a full drive may have no room for
+    /// another segment.
+    async fn has_changed(&self, prepared: &PreparedSegment) -> bool {
         let path = self.dir.join(file_name(Role::Log, prepared.id));
-        if !prepared.file.is_at(&path).await? {
-            return Err(std::io::Error::other("it was removed or replaced"));
-        }
-        if prepared.file.len().await? < prepared.length {
-            return Err(std::io::Error::other("it was truncated"));
-        }
-        let page = prepared.file.read_at(0, PAGE_BYTES).await?;
-        match SegmentHeader::decode(&page) {
-            Ok(header) if header.generation == prepared.generation => Ok(()),
-            _ => Err(std::io::Error::other("its header has changed")),
-        }
+        let error = match io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(&path)).await {
+            Ok(Ok(is_intact)) => return !is_intact,
+            Ok(Err(error)) => error,
+            Err(_) => ErrorKind::TimedOut.into(),
+        };
+        tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; using it anyway");
+        false
     }
 
     /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
@@ -156,7 +168,7 @@ impl SharedStore {
         if matches!(prepared.file.is_at(path).await, Ok(true))
             && let Err(error) = io::remove_file(path).await
         {
-            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment");
+            tracing::warn!(path = %path.display(), %error, "cannot remove an unusable log segment; it is empty, so delete it");
         }
     }
 
