@@ -5,7 +5,7 @@
 //! read back when the block is complete. If the blob is erasure-coded, goes to another node, or has a copy
 //! to spare, the whole stripes are sent and the incomplete stripe stays in memory.
 
-use super::{BlobWriter, Filling, piece_blocks};
+use super::{BlobWriter, Filling, failure_of_shard, piece_blocks};
 use crate::buf::Buf;
 use crate::crypto::{Encryptor, Tag};
 use crate::error::{Error, Result};
@@ -189,7 +189,8 @@ impl BlobWriter {
             spilled.bytes = to;
             let extent_bytes = self.extent_bytes();
             if let Some(shard) = self.shards[0].as_local() {
-                shard.spill(&self.holder, extent_bytes, from, pages).await?;
+                let written = shard.spill(&self.holder, extent_bytes, from, pages).await;
+                written.map_err(|error| failure_of_shard(error, self.shards.len()))?;
             }
         }
         self.handing_off = false;
@@ -220,7 +221,8 @@ impl BlobWriter {
         let Some(shard) = self.shards[0].as_local() else {
             return Ok(());
         };
-        let mut pages = shard.read_spilled(spilled.bytes).await?;
+        let read = shard.read_spilled(spilled.bytes).await;
+        let mut pages = read.map_err(|error| failure_of_shard(error, self.shards.len()))?;
         let mut crc = Crc32c::new();
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
