@@ -11,6 +11,7 @@
 //! signature covers only the header, and the target could name another bucket).
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::mem::MaybeUninit;
 use std::ops::Range;
 
@@ -268,6 +269,10 @@ impl RequestHead {
                 query_headers.push((name, uri::decode(value, Plus::Space)?.into_owned()));
             }
         }
+        if query_headers.is_empty() {
+            return Ok(());
+        }
+        let mut known = self.values_by_name();
         for (name, value) in query_headers {
             let is_valid_name = name
                 .iter()
@@ -293,28 +298,40 @@ impl RequestHead {
             }
             // The lines of a header are joined, so even an equal second line would change the value
             // that was signed.
-            let is_repeated = self.header_all(&text).nth(1).is_some();
-            let sent_value = self.header(&text);
-            if is_repeated || sent_value.is_some_and(|sent_value| sent_value != value.trim_ascii())
-            {
-                return Err(scheme
-                    .conflict()
-                    .with("A header has different values in the query and in the request headers.")
-                    .field("ArgumentName", text));
-            }
-            if sent_value.is_some() {
-                continue;
+            match known.get(&name) {
+                None => {}
+                Some(Some(sent)) if self.bytes[sent.range()] == *value.trim_ascii() => continue,
+                Some(_) => {
+                    return Err(scheme
+                        .conflict()
+                        .with("A header has different values in the query and in the request headers.")
+                        .field("ArgumentName", text));
+                }
             }
             if self.headers.len() == HEADERS_MAX {
                 return Err(Code::RequestHeaderSectionTooLarge
                     .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             self.name_filter |= name_bit(&name);
-            let name = self.append(&name);
-            let value = self.append(value.trim_ascii());
-            self.headers.push((name, value));
+            let name_span = self.append(&name);
+            let value_span = self.append(value.trim_ascii());
+            self.headers.push((name_span, value_span));
+            known.insert(name, Some(value_span));
         }
         Ok(())
+    }
+
+    /// Returns each header's value by its lower-case name; `None` if it has several lines. Searching the headers for each of many
+    /// long names instead would take up to [`HEADERS_MAX`] passes over the head.
+    fn values_by_name(&self) -> BTreeMap<Vec<u8>, Option<Span>> {
+        let mut values = BTreeMap::new();
+        for (name, value) in &self.headers {
+            values
+                .entry(self.bytes[name.range()].to_ascii_lowercase())
+                .and_modify(|only_value| *only_value = None)
+                .or_insert(Some(*value));
+        }
+        values
     }
 
     fn append(&mut self, bytes: &[u8]) -> Span {

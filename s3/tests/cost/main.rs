@@ -52,6 +52,8 @@ const ALLOCATION_PER_BYTE: usize = 32;
 const ATTEMPTS: usize = 5;
 /// The number of fixed seeds for each shape.
 const FIXED_SEEDS_PER_SHAPE: u64 = 12;
+/// Seeds that once exceeded their budget: the long header names of a presigned query were compared in pairs.
+const KEPT_SEEDS: [u64; 1] = [196_399_381_708_580];
 
 /// The resources that one exchange has used.
 struct Cost {
@@ -204,7 +206,8 @@ fn seeds() -> Box<dyn Iterator<Item = u64>> {
         let until = io::now() + Duration::from_secs(seconds);
         return Box::new((io::random_u64() >> 16..).take_while(move |_| io::now() < until));
     }
-    Box::new(0..FIXED_SEEDS_PER_SHAPE * SHAPES.len() as u64)
+    let fixed = 0..FIXED_SEEDS_PER_SHAPE * SHAPES.len() as u64;
+    Box::new(fixed.chain(KEPT_SEEDS))
 }
 
 /// This must be the only test of its binary, because allocation is counted for the whole process.
