@@ -195,20 +195,25 @@ impl<'r> Exchange<'r, '_> {
         change: VersionChange,
         status: u16,
     ) -> S3Result<Reply> {
+        let selector = lookup::version_selector(self.head.query())?;
+        let names_version = selector.is_some();
         let mut change = ChangeVersion {
             bucket: self.bucket()?.to_owned(),
             key: self.key()?.to_owned(),
-            selector: Some(
-                lookup::version_selector(self.head.query())?.unwrap_or(Selector::Current(true)),
-            ),
+            selector: Some(selector.unwrap_or(Selector::Current(true))),
             change: Some(change),
             expected: None,
         };
         self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.
-        let Outcome::Written { version } = self.commit(CommandKind::ChangeVersion(change)).await?
-        else {
-            return Err(Code::InternalError.into());
+        let version = match self.commit(CommandKind::ChangeVersion(change)).await {
+            Ok(Outcome::Written { version }) => version,
+            Ok(_) => return Err(Code::InternalError.into()),
+            // The version was deleted after it had been looked up.
+            Err(error) if names_version && error.code() == Code::NoSuchKey => {
+                return Err(Code::NoSuchVersion.field("Key", self.key()?));
+            }
+            Err(error) => return Err(error),
         };
         let mut reply = Reply::empty(status);
         if let Some(id) = &headers::reported_version_id(self, self.bucket()?, &version).await? {
