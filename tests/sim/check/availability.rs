@@ -39,6 +39,8 @@ pub struct Availability {
     pub lacked_shards_at: Cell<Instant>,
     /// The last time at which only one node had drives that were not draining.
     pub was_alone_at: Cell<Instant>,
+    /// When a drive that the cluster had removed was last destroyed.
+    pub removed_drive_at: Cell<Instant>,
     /// Until this time, a clock is off by more than ordinary skew, or other nodes may still believe it is.
     pub wrong_clock_until: Cell<Instant>,
     /// Set while concurrent writers are numerous enough that a command may exceed a simulated node's 1 s timeout.
@@ -150,7 +152,11 @@ impl Availability {
                 // The write began on a single node, and would not survive the loss of one of several.
                 let is_outgrown = cause == RetryCause::DrivesChanged
                     && self.was_alone_at.get() + RECOVERY > invoked;
-                !is_overload && !is_outgrown && !has_lost_its_spill(cause)
+                // A slow upload may have chosen its drives before one of them was drained and removed.
+                let has_outlasted_a_drive = request.method == "PUT"
+                    && response.status == 503
+                    && self.removed_drive_at.get() > invoked;
+                !is_overload && !is_outgrown && !has_outlasted_a_drive && !has_lost_its_spill(cause)
             }),
             Err(Failed::TimedOut) => Some("no response".to_owned()),
             Err(failed) => {

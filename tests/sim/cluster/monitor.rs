@@ -241,6 +241,7 @@ fn destroy_removed(
         {
             control::trace(|| format!("the removed {} is destroyed", drive.id));
             drive.destroy();
+            cluster.availability.removed_drive_at.set(now());
             removed.push(drive.clone());
         }
     }
