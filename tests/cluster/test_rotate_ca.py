@@ -35,7 +35,8 @@ def check_rotated(lab, before):
 def test_a_rotation_locks_out_the_old_certificates_and_tokens(lab):
     first, second = lab.cluster(2)
     old = first.data_dir.with_name("old")
-    shutil.copytree(first.data_dir / "identity", old / "identity")
+    # The running node may rename a temporary file during the copy.
+    shutil.copytree(first.data_dir / "identity", old / "identity", ignore=shutil.ignore_patterns("*.new"))
     shutil.copy(first.data_dir / "addresses", old)
     late = lab.node()
     late.init()
