@@ -581,9 +581,7 @@ impl BlobWriter {
 
     /// Skips a shard that cannot be written, if enough other shards remain.
     fn skip_shard(&mut self, shard: usize, error: Error) -> Result<()> {
-        log_failed_shard(&error);
-        self.placement
-            .note_failure(self.placement.drives()[shard].id(), &error);
+        self.note_failed_shard(shard, &error);
         let failed_shards = self.failed_shards | (1 << shard);
         if self.shards.len() - (failed_shards.count_ones() as usize) < write_quorum(self.profile())
         {
@@ -592,6 +590,13 @@ impl BlobWriter {
         crate::reach!("shard-left-out");
         self.failed_shards = failed_shards;
         Ok(())
+    }
+
+    /// Logs the failure of a shard, and makes the next writes avoid its drive.
+    fn note_failed_shard(&self, shard: usize, error: &Error) {
+        log_failed_shard(error);
+        self.placement
+            .note_failure(self.placement.drives()[shard].id(), error);
     }
 
     fn profile(&self) -> Profile {

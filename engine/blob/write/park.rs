@@ -190,7 +190,7 @@ impl BlobWriter {
             let extent_bytes = self.extent_bytes();
             if let Some(shard) = self.shards[0].as_local() {
                 let written = shard.spill(&self.holder, extent_bytes, from, pages).await;
-                written.map_err(|error| failure_of_shard(error, self.shards.len()))?;
+                written.map_err(|error| self.spill_failure(error))?;
             }
         }
         self.handing_off = false;
@@ -209,6 +209,12 @@ impl BlobWriter {
         Ok(())
     }
 
+    /// Converts an error of the spill into that of the write. No other shard has the spilled bytes.
+    fn spill_failure(&self, error: Error) -> Error {
+        self.note_failed_shard(0, &error);
+        failure_of_shard(error, self.shards.len())
+    }
+
     /// Reads back the spilled part of the current block.
     pub(super) async fn unspill(&mut self) -> Result<()> {
         let Some(filling) = &mut self.filling else {
@@ -222,7 +228,10 @@ impl BlobWriter {
             return Ok(());
         };
         let read = shard.read_spilled(spilled.bytes).await;
-        let mut pages = read.map_err(|error| failure_of_shard(error, self.shards.len()))?;
+        let mut pages = match read {
+            Ok(pages) => pages,
+            Err(error) => return Err(self.spill_failure(error)),
+        };
         let mut crc = Crc32c::new();
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
