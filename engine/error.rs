@@ -51,6 +51,8 @@ pub enum Error {
 pub mod busy {
     /// A shard could not be written, and too few others remain.
     pub const DRIVE_FAILED: &str = "a drive failed";
+    /// The drive is not mounted, or was removed from the cluster.
+    pub const DRIVE_MISSING: &str = "a drive is missing";
     /// A stalled upload could not read back the bytes that it had spilled to disk.
     pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
     /// Other uploads have reserved all the disk space that unfinished uploads may take.

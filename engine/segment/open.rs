@@ -187,16 +187,12 @@ async fn load_extents(
 
 async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
     let path = shared.dir.join(file_name(Role::Free, id));
-    let file = File::open(&path)
-        .await
-        .map_err(|error| open_error(&error))?;
-    let length = file.len().await.map_err(|error| open_error(&error))?;
-    if length != shared.config.sizes.log_segment_bytes {
-        return ignore_read_only_error(io::remove_file(&path).await);
+    let opened = shared.open_free_file(&path).await;
+    if let Ok(Some(_)) = opened {
+        crate::reach!("free-segment-found-at-open");
+        shared.pool.add(id);
     }
-    crate::reach!("free-segment-found-at-open");
-    shared.pool.add(id);
-    Ok(())
+    ignore_read_only_error(opened.map(drop))
 }
 
 /// An undamaged log segment without an intact footer.
@@ -589,7 +585,7 @@ thread_local! {
     pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
+pub(super) async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
     #[cfg(test)]
     if UNREADABLE
         .get()

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use super::log::SharedStore;
 use super::names::{Role, file_name};
+use super::open::try_read;
 use crate::buf::Buf;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, busy};
 use crate::format::{PAGE_BYTES, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
@@ -39,7 +40,7 @@ impl PreparedSegment {
         if !self.file.is_at(path).await? || self.file.len().await? < self.length {
             return Ok(false);
         }
-        let page = self.file.read_at(0, PAGE_BYTES).await?;
+        let page = try_read(&self.file, 0, PAGE_BYTES).await?;
         let header = SegmentHeader::decode(&page);
         Ok(header.is_ok_and(|header| header.generation == self.generation))
     }
@@ -123,44 +124,62 @@ impl SharedStore {
     /// Takes the next segment, preparing it now if it is not ready.
     pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;
-        let mut ready = self.pool.ready.borrow_mut().take();
+        let Some(prepared) = self.pool.ready.take() else {
+            return self.prepare_now().await;
+        };
         // It may have waited for days, and the periodic check does not cover it.
-        if let Some(prepared) = &ready
-            && self.has_changed(prepared).await
-        {
-            let path = self.dir.join(file_name(Role::Log, prepared.id));
-            tracing::warn!(path = %path.display(), "an empty log segment was removed or changed; preparing another");
-            self.remove_prepared(prepared, &path).await;
-            ready = None;
-        }
-        match ready {
-            Some(prepared) => Ok(prepared),
-            None => {
-                crate::reach!("log-segment-not-ready");
-                // The space of a removed log comes back once its records are copied.
-                let share = if self.watch.has_unsaved_logs() {
-                    RESCUE_RESERVE_DIVISOR
-                } else {
-                    RESERVE_DIVISOR
-                };
-                self.prepare(self.config.reserve_bytes / share)
-                    .await
-                    .inspect_err(|_| self.reclaim.notify())
+        let path = self.dir.join(file_name(Role::Log, prepared.id));
+        let checked = io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(&path)).await;
+        match checked.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+            Ok(true) => Ok(prepared),
+            Ok(false) => {
+                tracing::warn!(path = %path.display(), "an empty log segment was removed or changed; preparing another");
+                self.remove_prepared(&prepared, &path).await;
+                self.prepare_now().await
+            }
+            Err(error) => {
+                tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; preparing another");
+                self.replace_unchecked(prepared, &path).await
             }
         }
     }
 
-    /// Whether a prepared segment is known to have changed. An error proves nothing, and a full drive may have no room for
-    /// another segment.
-    async fn has_changed(&self, prepared: &PreparedSegment) -> bool {
-        let path = self.dir.join(file_name(Role::Log, prepared.id));
-        let error = match io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(&path)).await {
-            Ok(Ok(is_intact)) => return !is_intact,
-            Ok(Err(error)) => error,
-            Err(_) => ErrorKind::TimedOut.into(),
+    /// Prepares a segment for which the writer is waiting.
+    async fn prepare_now(&self) -> Result<PreparedSegment> {
+        crate::reach!("log-segment-not-ready");
+        // The space of a removed log comes back once its records are copied.
+        let share = if self.watch.has_unsaved_logs() {
+            RESCUE_RESERVE_DIVISOR
+        } else {
+            RESERVE_DIVISOR
         };
-        tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; using it anyway");
-        false
+        self.prepare(self.config.reserve_bytes / share)
+            .await
+            .inspect_err(|_| self.reclaim.notify())
+    }
+
+    /// Replaces a segment whose header may be unreadable, because the next start would then reject all its records.
+    ///
+    /// A full drive has no room for another segment, but must go on accepting deletes. There the header is written again, which
+    /// makes a disk remap a bad sector.
+    async fn replace_unchecked(
+        &self,
+        unchecked: PreparedSegment,
+        path: &Path,
+    ) -> Result<PreparedSegment> {
+        let replacement = match self.prepare_now().await {
+            Err(Error::Full) => match self.write_header(&unchecked).await {
+                Ok(()) => return Ok(unchecked),
+                Err(error) => Err(prepare_error(&error)),
+            },
+            replacement => replacement,
+        };
+        if replacement.is_ok() {
+            self.remove_prepared(&unchecked, path).await;
+        } else {
+            self.pool.offer_ready(unchecked);
+        }
+        replacement
     }
 
     /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
@@ -188,7 +207,7 @@ impl SharedStore {
     async fn prepare(&self, reserve: u64) -> Result<PreparedSegment> {
         // The path of a missing drive may lead to another drive's files by now.
         if self.config.disk.missing_cause().is_some() {
-            return Err(Error::Busy("a drive is missing"));
+            return Err(Error::Busy(busy::DRIVE_MISSING));
         }
         while let Some(free_id) = self.pool.pop() {
             let path = self.dir.join(file_name(Role::Free, free_id));
@@ -241,7 +260,7 @@ impl SharedStore {
 
     /// Opens a free file for reuse, unless it is gone. One of the wrong length is removed, because the next start would reject
     /// a log that differs from the length in its header.
-    async fn open_free_file(&self, path: &Path) -> std::io::Result<Option<File>> {
+    pub(super) async fn open_free_file(&self, path: &Path) -> std::io::Result<Option<File>> {
         let file = match File::open(path).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             opened => opened?,
@@ -286,36 +305,38 @@ impl SharedStore {
         role: Role,
         file_id: u32,
     ) -> std::io::Result<PreparedSegment> {
-        let id = self.take_id();
-        // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
-        // records.
-        let generation = io::random_u64() as u32;
-        let length = self.config.sizes.log_segment_bytes;
-        let core = self.config.core as u32;
+        let prepared = PreparedSegment {
+            id: self.take_id(),
+            // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
+            // records.
+            generation: io::random_u64() as u32,
+            length: self.config.sizes.log_segment_bytes,
+            file: Arc::new(file),
+        };
+        self.write_header(&prepared).await?;
+        io::rename(
+            &self.dir.join(file_name(role, file_id)),
+            &self.dir.join(file_name(Role::Log, prepared.id)),
+        )
+        .await?;
+        io::sync_dir(&self.dir).await?;
+        Ok(prepared)
+    }
+
+    /// Writes and syncs the header of an empty segment.
+    async fn write_header(&self, segment: &PreparedSegment) -> std::io::Result<()> {
         let header = SegmentHeader {
-            segment: id,
-            generation,
-            core,
-            length,
+            segment: segment.id,
+            generation: segment.generation,
+            core: self.config.core as u32,
+            length: segment.length,
             created_ms: io::unix_ms(),
         };
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
-        self.track(file.write_at(page, 0)).await?;
-        file.sync_data().await?;
-        io::rename(
-            &self.dir.join(file_name(role, file_id)),
-            &self.dir.join(file_name(Role::Log, id)),
-        )
-        .await?;
-        io::sync_dir(&self.dir).await?;
-        Ok(PreparedSegment {
-            id,
-            generation,
-            length,
-            file: Arc::new(file),
-        })
+        self.track(segment.file.write_at(page, 0)).await?;
+        segment.file.sync_data().await
     }
 
     /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again

@@ -18,7 +18,7 @@ use crate::io::{sleep, spawn};
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 
-pub(super) const DRIVE_MISSING: Error = Error::Busy("a drive is missing");
+pub(super) const DRIVE_MISSING: Error = Error::Busy(crate::error::busy::DRIVE_MISSING);
 
 /// How often a drive is checked for a trial that is due.
 const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,6 +1,7 @@
 //! Tests that reads need no `open`, and that open files hide no loss.
 
 use super::*;
+use crate::segment::open::UNREADABLE;
 
 #[test]
 fn a_restarted_store_reads_1000_segments_without_opening_a_file() {
@@ -192,6 +193,43 @@ fn a_prepared_log_that_was_truncated_or_overwritten_is_not_used() {
             let store = reopen(store, data).await;
             expect(&store, 3, SMALL_BYTES).await;
             assert!(!io::file_exists(&path));
+            store.shutdown().await;
+        });
+    }
+}
+
+/// Regression: a prepared log whose header could not be read was used, and the next start loaded none of its shards.
+#[test]
+fn a_prepared_log_whose_header_is_unreadable_is_replaced_or_rewritten() {
+    for is_full in [false, true] {
+        run(async |data| {
+            let store = open_with_blobs(data).await;
+            store.shared().prepare_ahead().await.expect("prepares");
+            store.release_files().await;
+            let mut config = config(data);
+            if is_full {
+                config.reserve_bytes = u64::MAX / 2;
+            }
+            let store = Store::open(config).await.expect("open");
+            let shared = store.shared();
+            let prepared = shared.take_prepared().await.expect("is ready");
+            let unreadable = prepared.id;
+            assert!(shared.pool.offer_ready(prepared));
+            overwrite(data, Class::Log, unreadable, 0, &[7; 64]).await;
+
+            UNREADABLE.set(Some(0));
+            let taken = shared.take_prepared().await.expect("has a segment");
+            UNREADABLE.set(None);
+            let taken_id = taken.id;
+            assert_eq!(taken_id == unreadable, is_full);
+            assert!(shared.pool.offer_ready(taken));
+
+            // A start takes up only a segment whose header is valid.
+            let store = reopen(store, data).await;
+            let found = store.shared().take_prepared().await.expect("is ready");
+            assert_eq!(found.id, taken_id);
+            let path = segment_path(data, store.shared().config.core, Class::Log, unreadable);
+            assert_eq!(io::file_exists(&path), is_full);
             store.shutdown().await;
         });
     }
