@@ -224,10 +224,11 @@ impl Durable {
             };
             crate::reach!("copy-written-to-another-drive");
             self.drives[copy] = drive.id();
-            results[copy] = drive
-                .store(blob.clone())
-                .await
-                .inspect_err(log_failed_shard);
+            results[copy] = drive.store(blob.clone()).await;
+            if let Err(error) = &results[copy] {
+                log_failed_shard(error);
+                self.placement.note_failure(drive.id(), error);
+            }
         }
     }
 }

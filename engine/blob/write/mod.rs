@@ -540,9 +540,10 @@ impl BlobWriter {
                 held: Some(held),
                 unhashed,
             };
-            return shard
+            let appended = shard
                 .append(&self.holder, extent_bytes, blocks, start)
                 .await;
+            return appended.inspect_err(|error| self.note_failed_shard(0, error));
         }
         let layout = Layout {
             profile: self.profile(),
@@ -736,7 +737,10 @@ impl BlobWriter {
         let blob_ref = self.blob_ref();
         let mut shards = take(&mut self.shards);
         let unhashed = match &mut shards[..] {
-            [only] => only.flush().await.inspect_err(log_failed_shard)?,
+            [only] => only
+                .flush()
+                .await
+                .inspect_err(|error| self.note_failed_shard(0, error))?,
             _ => None,
         };
         let hash = self.hash.take();

@@ -235,6 +235,8 @@ impl BlobWriter {
         let mut crc = Crc32c::new();
         crc.update(&pages);
         if crc.finish() != spilled.crc.finish() {
+            let cause = std::io::ErrorKind::InvalidData.into();
+            self.note_failed_shard(0, &Error::io("read back a spilled block", &cause));
             // A failed sync loses earlier writes. The client still has the whole body and can retry.
             return Err(Error::Busy(crate::error::busy::SPILL_LOST));
         }
