@@ -53,6 +53,8 @@ pub mod busy {
     pub const DRIVE_FAILED: &str = "a drive failed";
     /// The drive is not mounted, or was removed from the cluster.
     pub const DRIVE_MISSING: &str = "a drive is missing";
+    /// Another node has refused a shard for any of these reasons.
+    pub const PEER_BUSY: &str = "another node is busy";
     /// A stalled upload could not read back the bytes that it had spilled to disk.
     pub const SPILL_LOST: &str = "the spilled part of the upload was lost on disk";
     /// Other uploads have reserved all the disk space that unfinished uploads may take.

@@ -217,7 +217,7 @@ impl From<Failed> for Error {
         match failed.reason() {
             Reason::NotFound => Error::NotFound,
             Reason::Full => Error::Full,
-            Reason::Busy => Error::Busy("another node is busy"),
+            Reason::Busy => Error::Busy(crate::error::busy::PEER_BUSY),
             Reason::Corrupt => Corrupt::Body.into(),
             Reason::Closed => Error::Unreachable,
             Reason::Other => {

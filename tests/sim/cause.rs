@@ -22,6 +22,8 @@ pub enum RetryCause {
     Stopping,
     DriveFailed,
     DriveMissing,
+    /// Another node has refused, for example because its drive is missing.
+    PeerBusy,
     SyncFailed,
     SpillLost,
     Other,
@@ -40,6 +42,7 @@ impl RetryCause {
             STOPPING => RetryCause::Stopping,
             busy::DRIVE_FAILED => RetryCause::DriveFailed,
             busy::DRIVE_MISSING => RetryCause::DriveMissing,
+            busy::PEER_BUSY => RetryCause::PeerBusy,
             busy::SYNC_FAILED => RetryCause::SyncFailed,
             busy::SPILL_LOST => RetryCause::SpillLost,
             _ => RetryCause::Other,

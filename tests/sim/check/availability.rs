@@ -154,7 +154,10 @@ impl Availability {
                     && self.was_alone_at.get() + RECOVERY > invoked;
                 // A slow upload may have chosen its drives before one of them was drained and removed.
                 let has_outlasted_a_drive = request.method == "PUT"
-                    && matches!(cause, RetryCause::DrivesChanged | RetryCause::DriveMissing)
+                    && matches!(
+                        cause,
+                        RetryCause::DrivesChanged | RetryCause::DriveMissing | RetryCause::PeerBusy
+                    )
                     && self.removed_drive_at.get() > invoked;
                 !is_overload && !is_outgrown && !has_outlasted_a_drive && !has_lost_its_spill(cause)
             }),
