@@ -120,66 +120,59 @@ fn prepare_error(error: &std::io::Error) -> Error {
     Error::io("prepare a log segment", error)
 }
 
+/// Removes the file of a segment that could not be prepared, if it exists.
+async fn remove_unfinished(path: &Path) {
+    if let Err(error) = io::remove_file(path).await
+        && error.kind() != ErrorKind::NotFound
+    {
+        tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished log segment");
+    }
+}
+
 impl SharedStore {
     /// Takes the next segment, preparing it now if it is not ready.
     pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;
-        let Some(prepared) = self.pool.ready.take() else {
-            return self.prepare_now().await;
-        };
-        // It may have waited for days, and the periodic check does not cover it.
-        let path = self.dir.join(file_name(Role::Log, prepared.id));
-        let checked = io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(&path)).await;
-        match checked.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
-            Ok(true) => Ok(prepared),
-            Ok(false) => {
-                tracing::warn!(path = %path.display(), "an empty log segment was removed or changed; preparing another");
-                self.remove_prepared(&prepared, &path).await;
-                self.prepare_now().await
-            }
-            Err(error) => {
-                tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; preparing another");
-                self.replace_unchecked(prepared, &path).await
-            }
-        }
-    }
-
-    /// Prepares a segment for which the writer is waiting.
-    async fn prepare_now(&self) -> Result<PreparedSegment> {
-        crate::reach!("log-segment-not-ready");
         // The space of a removed log comes back once its records are copied.
         let share = if self.watch.has_unsaved_logs() {
             RESCUE_RESERVE_DIVISOR
         } else {
             RESERVE_DIVISOR
         };
-        self.prepare(self.config.reserve_bytes / share)
+        let mut reserve = self.config.reserve_bytes / share;
+        if let Some(prepared) = self.pool.ready.take() {
+            // It may have waited for days, and the periodic check does not cover it.
+            let path = self.dir.join(file_name(Role::Log, prepared.id));
+            if self.is_usable(&prepared, &path).await {
+                return Ok(prepared);
+            }
+            tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
+            self.remove_prepared(&prepared, &path).await;
+            // The replacement takes the same space, and a full drive needs it for deletes.
+            reserve = reserve.saturating_sub(prepared.length);
+        }
+        crate::reach!("log-segment-not-ready");
+        self.prepare(reserve)
             .await
             .inspect_err(|_| self.reclaim.notify())
     }
 
-    /// Replaces a segment whose header may be unreadable, because the next start would then reject all its records.
-    ///
-    /// A full drive has no room for another segment, but must go on accepting deletes. There the header is written again, which
-    /// makes a disk remap a bad sector.
-    async fn replace_unchecked(
-        &self,
-        unchecked: PreparedSegment,
-        path: &Path,
-    ) -> Result<PreparedSegment> {
-        let replacement = match self.prepare_now().await {
-            Err(Error::Full) => match self.write_header(&unchecked).await {
-                Ok(()) => return Ok(unchecked),
-                Err(error) => Err(prepare_error(&error)),
-            },
-            replacement => replacement,
+    /// Whether the next start would accept a prepared segment. A header that cannot be read is written again, which makes a disk
+    /// remap a bad sector.
+    async fn is_usable(&self, prepared: &PreparedSegment, path: &Path) -> bool {
+        let check = || io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(path));
+        let error = match check().await {
+            Ok(Ok(is_intact)) => return is_intact,
+            Ok(Err(error)) => error,
+            Err(_) => ErrorKind::TimedOut.into(),
         };
-        if replacement.is_ok() {
-            self.remove_prepared(&unchecked, path).await;
-        } else {
-            self.pool.offer_ready(unchecked);
+        tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; writing its header again");
+        if let Err(error) = self.write_header(prepared).await {
+            tracing::warn!(path = %path.display(), %error, "cannot write the header of a log segment");
+            return false;
         }
-        replacement
+        // Slow reads must not hold up writes. The periodic check covers the header of the active log.
+        error.kind() == ErrorKind::TimedOut || !matches!(check().await, Ok(Ok(false) | Err(_)))
     }
 
     /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
@@ -247,12 +240,7 @@ impl SharedStore {
             Err(error) => {
                 crate::reach!("filling-a-segment-failed");
                 // The likely reason is lack of space: remove the partial file.
-                let path = self.dir.join(file_name(Role::New, file_id));
-                if let Err(error) = io::remove_file(&path).await
-                    && error.kind() != ErrorKind::NotFound
-                {
-                    tracing::warn!(segment = file_id, %error, "cannot remove an unfinished log segment");
-                }
+                remove_unfinished(&self.dir.join(file_name(Role::New, file_id))).await;
                 Err(prepare_error(&error))
             }
         }
@@ -313,13 +301,20 @@ impl SharedStore {
             length: self.config.sizes.log_segment_bytes,
             file: Arc::new(file),
         };
-        self.write_header(&prepared).await?;
-        io::rename(
-            &self.dir.join(file_name(role, file_id)),
-            &self.dir.join(file_name(Role::Log, prepared.id)),
-        )
-        .await?;
-        io::sync_dir(&self.dir).await?;
+        let old_path = self.dir.join(file_name(role, file_id));
+        let path = self.dir.join(file_name(Role::Log, prepared.id));
+        let named = async {
+            self.write_header(&prepared).await?;
+            io::rename(&old_path, &path).await?;
+            io::sync_dir(&self.dir).await?;
+            Ok(())
+        };
+        if let Err(error) = named.await {
+            // Each retry would otherwise leave another file behind until the next start.
+            remove_unfinished(&old_path).await;
+            remove_unfinished(&path).await;
+            return Err(error);
+        }
         Ok(prepared)
     }
 
