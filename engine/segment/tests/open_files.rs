@@ -200,36 +200,43 @@ fn a_prepared_log_that_was_truncated_or_overwritten_is_not_used() {
 
 /// Regression: a prepared log whose header could not be read was used, and the next start loaded none of its shards.
 #[test]
-fn a_prepared_log_whose_header_is_unreadable_is_replaced_or_rewritten() {
-    for is_full in [false, true] {
+fn a_prepared_log_whose_header_stays_unreadable_is_replaced() {
+    run(async |data| {
+        let store = open_with_blobs(data).await;
+        let shared = store.shared();
+        shared.prepare_ahead().await.expect("prepares");
+        let prepared = shared.take_prepared().await.expect("is ready");
+        let unreadable = prepared.id;
+        assert!(shared.pool.offer_ready(prepared));
+        UNREADABLE.set(Some(0));
+        let taken = shared.take_prepared().await.expect("has a segment");
+        UNREADABLE.set(None);
+        assert_ne!(taken.id, unreadable);
+        let path = segment_path(data, shared.config.core, Class::Log, unreadable);
+        assert!(!io::file_exists(&path));
+        store.shutdown().await;
+    });
+}
+
+/// Regression: nothing read the header of a log in use, and the next start loaded none of its shards.
+#[test]
+fn the_records_of_a_log_whose_header_rots_are_copied() {
+    for is_sealed in [false, true] {
         run(async |data| {
             let store = open_with_blobs(data).await;
-            store.shared().prepare_ahead().await.expect("prepares");
-            store.release_files().await;
-            let mut config = config(data);
-            if is_full {
-                config.reserve_bytes = u64::MAX / 2;
+            let path = path_of(&store, 1);
+            if is_sealed {
+                seal_active_log(&store).await;
             }
-            let store = Store::open(config).await.expect("open");
-            let shared = store.shared();
-            let prepared = shared.take_prepared().await.expect("is ready");
-            let unreadable = prepared.id;
-            assert!(shared.pool.offer_ready(prepared));
-            overwrite(data, Class::Log, unreadable, 0, &[7; 64]).await;
-
-            UNREADABLE.set(Some(0));
-            let taken = shared.take_prepared().await.expect("has a segment");
-            UNREADABLE.set(None);
-            let taken_id = taken.id;
-            assert_eq!(taken_id == unreadable, is_full);
-            assert!(shared.pool.offer_ready(taken));
-
-            // A start takes up only a segment whose header is valid.
+            let file = std::fs::OpenOptions::new()
+                .write(true)
+                .open(&path)
+                .expect("opens");
+            std::os::unix::fs::FileExt::write_all_at(&file, &[7; 64], 0).expect("writes");
+            store.check_files().await.expect("checks");
             let store = reopen(store, data).await;
-            let found = store.shared().take_prepared().await.expect("is ready");
-            assert_eq!(found.id, taken_id);
-            let path = segment_path(data, store.shared().config.core, Class::Log, unreadable);
-            assert_eq!(io::file_exists(&path), is_full);
+            expect(&store, 1, SMALL_BYTES).await;
+            expect(&store, 2, LARGE_BYTES).await;
             store.shutdown().await;
         });
     }
