@@ -41,7 +41,7 @@ pub struct Connection {
     /// destroy data or reveal the cluster's keys
     #[arg(long, value_name = "URL")]
     pub endpoint: Option<Endpoint>,
-    /// CA certificates (PEM) for an https --endpoint [default: those of the system]
+    /// CA certificates or a self-signed certificate (PEM) for an https --endpoint [default: those of the system]
     #[arg(long, value_name = "FILE", requires = "endpoint")]
     ca: Option<PathBuf>,
     #[arg(skip)]

@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use aws_sigv4::http_request::{
@@ -13,9 +12,8 @@ use aws_sigv4::http_request::{
 use aws_sigv4::sign::v4::SigningParams;
 use s3::http::uri::{EncodeSet, encode_into};
 use ureq::http::{Request, Uri};
-use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
-use super::tls::{certificates, provider};
+use super::tls_client;
 use crate::config::credentials::Credentials;
 
 /// The time limit of resolving a name, and of connecting.
@@ -25,29 +23,10 @@ const URL_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of idle connections that a client keeps.
 const IDLE_CONNECTIONS: usize = 256;
 
-/// Returns the TLS settings of a client. `ca` has the trusted CA certificates as PEM, or is empty for those of the system.
-pub fn client_tls(ca: &str) -> Result<TlsConfig, String> {
-    let roots = match ca {
-        "" => rustls_native_certs::load_native_certs().certs,
-        pem => certificates(pem.as_bytes())
-            .map_err(|error| format!("the CA certificates are not valid: {error}"))?,
-    };
-    let roots = RootCerts::Specific(Arc::new(
-        roots
-            .iter()
-            .map(|der| Certificate::from_der(der).to_owned())
-            .collect(),
-    ));
-    Ok(TlsConfig::builder()
-        .unversioned_rustls_crypto_provider(provider())
-        .root_certs(roots)
-        .build())
-}
-
-/// Returns a client that follows no redirect, and treats every status as a response. For `ca` see [`client_tls`].
+/// Returns a client that follows no redirect, and treats every status as a response. `ca` has the trusted
+/// certificates as PEM, or is empty for those of the system.
 pub fn client(ca: &str) -> Result<ureq::Agent, String> {
     let config = ureq::Agent::config_builder()
-        .tls_config(client_tls(ca)?)
         .http_status_as_error(false)
         .max_redirects(0)
         .max_idle_connections(IDLE_CONNECTIONS)
@@ -55,7 +34,7 @@ pub fn client(ca: &str) -> Result<ureq::Agent, String> {
         .timeout_resolve(Some(CONNECT_TIMEOUT))
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .user_agent(concat!("hamster/", env!("CARGO_PKG_VERSION")));
-    Ok(config.build().new_agent())
+    tls_client::agent(config.build(), ca)
 }
 
 /// The URL of a server, without a path.

@@ -4,3 +4,4 @@ pub(crate) mod accept;
 pub(crate) mod http;
 pub(crate) mod oidc;
 pub(crate) mod tls;
+mod tls_client;

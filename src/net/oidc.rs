@@ -7,7 +7,7 @@ use s3::auth::web_identity::normalise_keys;
 use serde::Deserialize;
 use ureq::http::Uri;
 
-use super::http::client_tls;
+use super::tls_client;
 
 /// The time limit of each of the two requests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -41,12 +41,11 @@ fn is_local(host: &str) -> bool {
 
 /// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty for those of the system. Blocks.
 pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
-    let agent = ureq::Agent::config_builder()
-        .tls_config(client_tls(ca)?)
+    let config = ureq::Agent::config_builder()
         .timeout_global(Some(REQUEST_TIMEOUT))
         .max_redirects(0)
-        .build()
-        .new_agent();
+        .build();
+    let agent = tls_client::agent(config, ca)?;
     let url = format!(
         "{}/.well-known/openid-configuration",
         issuer.trim_end_matches('/')
