@@ -31,3 +31,10 @@ pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 /// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import`
 /// recognises its copies by them.
 pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";
+
+/// The parameter that makes ListObjectVersions give an administrator each version's tags, in the
+/// element `UserTags` and the encoding of a query. `hamster import` compares them.
+pub const TAGS_PARAMETER: &str = "hamster-tags";
+
+/// AWS's message for a preflight to a bucket without CORS rules.
+pub const CORS_NOT_ENABLED: &str = "CORSResponse: CORS is not enabled for this bucket.";

@@ -21,15 +21,20 @@ pub struct Latch {
 
 /// Creates a closed latch and its opener.
 pub fn latch() -> (Opener, Latch) {
-    let (sender, receiver) = flume::bounded(1);
-    let latch = Latch {
-        sender: Arc::new(Mutex::new(Some(sender))),
-        receiver,
-    };
+    let latch = Latch::closed();
     (Opener(latch.clone()), latch)
 }
 
 impl Latch {
+    /// Creates a latch that stays closed until [`Latch::open`] is called.
+    pub fn closed() -> Latch {
+        let (sender, receiver) = flume::bounded(1);
+        Latch {
+            sender: Arc::new(Mutex::new(Some(sender))),
+            receiver,
+        }
+    }
+
     /// Opens the latch, unless it is open already.
     pub fn open(&self) {
         *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = None;

@@ -418,7 +418,7 @@ impl<K: Kv> ApplyThread<K> {
         self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
         for feed in &self.feeds {
-            let _ = feed.send(Feed::Settings(settings)).await;
+            let _ = feed.send(Feed::Settings(settings.clone())).await;
             let _ = feed.send(Feed::Members(members.clone())).await;
             let _ = feed.send(Feed::Encryption(encryption)).await;
         }

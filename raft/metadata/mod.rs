@@ -143,7 +143,7 @@ struct CoreMetadata {
     next_blob: Cell<u64>,
     reclaim: reclaim::Queue,
     members: RefCell<Arc<Vec<Member>>>,
-    settings: Cell<SettingsRecord>,
+    settings: RefCell<Rc<SettingsRecord>>,
     /// Called whenever the members or the settings change.
     members_watcher: OnceCell<MembersWatcher>,
     encryption: Cell<Option<EncryptionRecord>>,
@@ -203,7 +203,7 @@ impl MetadataInit {
             next_blob: Cell::new(engine::io::random_u64() >> 3),
             reclaim: reclaim::Queue::default(),
             members: RefCell::default(),
-            settings: Cell::default(),
+            settings: RefCell::default(),
             members_watcher: OnceCell::new(),
             encryption: Cell::default(),
             alone: init.alone,
@@ -501,13 +501,13 @@ impl Metadata {
     }
 
     /// Returns this core's view of the cluster's settings.
-    pub fn settings(&self) -> SettingsRecord {
-        self.0.settings.get()
+    pub fn settings(&self) -> Rc<SettingsRecord> {
+        self.0.settings.borrow().clone()
     }
 
     /// Returns the cluster's [generation](crate::state::generation), as far as this core knows it. It never falls.
     pub fn generation(&self) -> u32 {
-        self.settings().generation()
+        self.0.settings.borrow().generation()
     }
 
     /// Reads the state of the CA's rotation from this node's rows, which may lag behind the
@@ -522,7 +522,7 @@ impl Metadata {
 
     fn set_settings(&self, settings: SettingsRecord) {
         self.0.progress.raise_generation(settings.generation());
-        self.0.settings.set(settings);
+        self.0.settings.replace(Rc::new(settings));
         self.set_members(self.members());
     }
 

@@ -381,9 +381,7 @@ async fn handle(
         .await;
     access.stopwatch.lap(Stage::Queue);
     let bucket = route.as_ref().ok().and_then(|route| route.bucket.as_ref());
-    if let Some(bucket) = bucket
-        && service.refusal().is_none()
-    {
+    if service.refusal().is_none() {
         early_reply.cors = cors_headers(service, head, bucket).await?;
     }
     let payload = match turn.and(verified) {
@@ -488,14 +486,15 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 async fn cors_headers(
     service: &Service,
     head: &RequestHead,
-    bucket: &BucketName,
+    bucket: Option<&BucketName>,
 ) -> S3Result<Vec<u8>> {
     if head.header("origin").is_none() || head.method() == Method::Options {
         return Ok(Vec::new());
     }
-    let bucket = Box::pin(service.metadata.bucket(bucket.as_str())).await?;
-    Ok(bucket
-        .and_then(|bucket| op::bucket::cors::headers(bucket.cors()?, head))
+    let rules = Box::pin(op::bucket::cors::RulesInForce::load(service, bucket)).await?;
+    Ok(rules
+        .get()
+        .and_then(|cors| op::bucket::cors::headers(cors, head))
         .unwrap_or_default())
 }
 

@@ -10,7 +10,8 @@ use crate::error::{Code, S3Result};
 /// AWS's limits.
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
 const RULES_MAX: usize = 100;
-const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
+/// The methods that a rule can allow.
+pub const METHODS: [&str; 5] = ["GET", "PUT", "HEAD", "POST", "DELETE"];
 
 /// Parses and validates `CORSConfiguration`.
 pub async fn parse(document: &[u8]) -> S3Result<Cors> {

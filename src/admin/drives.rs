@@ -86,7 +86,7 @@ fn overhead_warning(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
     let settings = settings_after(
         &before,
         &members,
-        admin.metadata.settings(),
+        &admin.metadata.settings(),
         Consent::NotAsked,
     );
     let old_profile = before.profile();

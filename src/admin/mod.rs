@@ -10,6 +10,7 @@ mod ca;
 mod can_stop;
 pub(crate) mod client;
 mod damaged;
+pub mod default_cors;
 mod dependents;
 mod drives;
 mod encryption;

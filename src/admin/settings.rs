@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::topology::{ToleranceChange, profile_change, refused};
-use super::{Admin, needs_consent, unexpected};
+use super::{Admin, default_cors, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
@@ -66,6 +66,10 @@ pub struct TuneRequest {
     /// The operator has agreed to labels with which fewer failures are tolerated.
     #[prost(bool, tag = "12")]
     pub confirmed: bool,
+    /// The origins whose pages may use the buckets without CORS rules of their own, or only `off`.
+    #[prost(string, repeated, tag = "13")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub default_cors: Vec<String>,
 }
 
 impl TuneRequest {
@@ -117,6 +121,9 @@ pub struct Settings {
     /// Whether new buckets have ACLs enabled.
     #[prost(bool, tag = "8")]
     pub default_acls: bool,
+    /// The origins whose pages may use the buckets without CORS rules of their own.
+    #[prost(string, repeated, tag = "9")]
+    pub default_cors: Vec<String>,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -179,10 +186,11 @@ pub struct ProfileReport {
 impl Admin {
     /// Commits a change of the settings.
     pub(super) async fn change_settings(&self, change: ChangeSettings) -> RpcResult<()> {
+        let profile = change.profile;
         match self.commit(CommandKind::ChangeSettings(change)).await? {
             Outcome::Done => Ok(()),
             Outcome::TopologyRefused(refusal) => {
-                let ProfileRecord { k, m } = change.profile.unwrap_or_default();
+                let ProfileRecord { k, m } = profile.unwrap_or_default();
                 Err(refused(refusal, &format!("{k}+{m}")))
             }
             other => Err(unexpected(&other)),
@@ -207,7 +215,13 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         default_acls,
         trust_clock,
         confirmed,
+        default_cors: origins,
     } = request;
+    let default_cors = if origins.is_empty() {
+        None
+    } else {
+        Some(default_cors::rules(&origins).map_err(|why| ErrorCode::InvalidRequest.with(why))?)
+    };
     let member = node.as_ref().map(|text| admin.member(text)).transpose()?;
     if let Some(member) = &member
         && !confirmed
@@ -239,6 +253,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         out_delay_ms,
         backup_interval_ms,
         acls_by_default: default_acls,
+        default_cors,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -257,6 +272,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         out_delay_ms: settings.out_delay().as_millis() as u64,
         backup_interval_ms: settings.backup_interval().as_millis() as u64,
         default_acls: settings.acls_by_default,
+        default_cors: default_cors::origins(settings.default_cors.as_ref()),
         node: labels,
     })
 }
@@ -303,7 +319,7 @@ fn check_labels(
     let settings = settings_after(
         &before,
         &members,
-        admin.metadata.settings(),
+        &admin.metadata.settings(),
         Consent::NotAsked,
     );
     let after = Rc::new(layout(&members, &settings));
@@ -370,7 +386,7 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     let settings = SettingsRecord {
         profile: pinned.map(Into::into),
         kept_profile,
-        ..settings
+        ..SettingsRecord::clone(&settings)
     };
     let after = Rc::new(layout(&admin.metadata.members(), &settings));
     let mut reencoded_now = BlobCount::default();

@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 
 use super::environment::environment;
 use super::{Out, init, serve};
+use crate::admin::default_cors;
 use crate::cluster::client::dial_address;
 use crate::config;
 use crate::config::credentials::{self, Credentials};
@@ -23,13 +24,19 @@ pub struct Flags {
     /// Create this bucket unless it exists; repeatable
     #[arg(long, value_name = "NAME", default_value = "first-bucket", value_parser = parse_bucket)]
     bucket: Vec<String>,
+    /// Create no bucket
+    #[arg(long, conflicts_with = "bucket")]
+    no_bucket: bool,
+    /// Set the cluster's default CORS rule, as `hamster tune --default-cors` does; repeatable
+    #[arg(long, value_name = "ORIGIN|off")]
+    default_cors: Vec<String>,
     #[command(flatten)]
     serve: serve::Flags,
     #[command(flatten)]
     labels: init::Labels,
 }
 
-fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
+pub(super) fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
     let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
     valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
 }
@@ -37,7 +44,16 @@ fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
 /// Creates the cluster if there is none, and serves.
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let config = serve::config(flags.serve)?;
-    let buckets = flags.bucket;
+    let buckets = if flags.no_bucket {
+        Vec::new()
+    } else {
+        flags.bucket
+    };
+    let default_cors = if flags.default_cors.is_empty() {
+        None
+    } else {
+        Some(default_cors::rules(&flags.default_cors).map_err(Error::usage)?)
+    };
     if config.s3.is_empty() {
         return Err(Error::usage(
             "quickstart needs the S3 port: omit --no-s3, or run `hamster serve`",
@@ -78,7 +94,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     };
     let region = config.settings.region.clone();
     let s3_scheme = scheme(config.tls.as_ref());
-    let bucket = buckets.first().cloned().unwrap_or_default();
+    let bucket = buckets.first().map_or("BUCKET", String::as_str).to_owned();
     let console_scheme = scheme(config.admin_tls.as_ref());
     let on_ready = Box::new(move |addresses: &Addresses| {
         if let Some(address) = addresses.s3.first() {
@@ -100,6 +116,9 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let credentials = credentials::accepted(credentials, environment)?;
     let mut launch = node::Launch::new(on_ready);
     launch.buckets = buckets;
+    // Scripts take any answer of a health check as their signal to begin, and do not retry.
+    launch.opens_s3_late = true;
+    launch.default_cors = default_cors;
     node::run(startup::prepare(config, data, credentials, launch)?)
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Out;
 use super::remote::Remote;
 use crate::admin::api::{Labels, Tune, TuneRequest};
+use crate::admin::default_cors;
 use crate::config;
 use crate::error::{Error, Result};
 use crate::text::{bytes, duration};
@@ -32,6 +33,11 @@ pub struct Flags {
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     default_acls: Option<bool>,
+    /// Allow pages from this origin to use the buckets that have no CORS rules, such as
+    /// https://app.example.com or '*'; repeatable [default: off]
+    #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
+    #[allow(rustdoc::bare_urls)]
+    default_cors: Vec<String>,
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
@@ -67,6 +73,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         out_delay_ms: flags.out_delay,
         backup_interval_ms: flags.backup_interval,
         default_acls: flags.default_acls,
+        default_cors: flags.default_cors.clone(),
         trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
@@ -74,14 +81,19 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         capacity_bytes: flags.capacity,
         confirmed: flags.yes,
     })?;
+    let origins = if settings.default_cors.is_empty() {
+        default_cors::OFF.to_owned()
+    } else {
+        settings.default_cors.join(",")
+    };
     if flags
         .default_acls
-        .is_some_and(|requested_acls| requested_acls != settings.default_acls)
+        .is_some_and(|acls| acls != settings.default_acls)
     {
-        return Err(Error::failed(
-            "the node has not changed --default-acls, because it runs an older version: finish \
-             the upgrade",
-        ));
+        return Err(ignored_by_node("--default-acls"));
+    }
+    if !flags.default_cors.is_empty() && flags.default_cors.join(",") != origins {
+        return Err(ignored_by_node("--default-cors"));
     }
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
@@ -102,6 +114,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             "default-acls {}",
             if settings.default_acls { "on" } else { "off" }
         ),
+        format!("default-cors {origins}"),
     ];
     if let Some(Labels {
         name,
@@ -128,6 +141,12 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         );
     }
     flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+fn ignored_by_node(flag: &str) -> Error {
+    Error::failed(format!(
+        "the node has not changed {flag}, because it runs an older version: finish the upgrade"
+    ))
 }
 
 fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {

@@ -14,7 +14,7 @@ use engine::segment::Config;
 use engine::shard::{ByteStore, ByteStoreInit, ClusterView};
 use futures_lite::future;
 use raft::error::METADATA_MISSING;
-use raft::state::command::{CommandKind, CreateBucket, Outcome};
+use raft::state::command::{ChangeSettings, CommandKind, CreateBucket, Outcome};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
 use s3::service::{RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
@@ -33,13 +33,13 @@ use crate::jobs::survey::RedundancyCalculator;
 use crate::jobs::{Context, table};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
-use crate::node::NodeContext;
+use crate::node::{Launch, NodeContext};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between checks of whether the other cores are done.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// Delay between attempts to create an initial bucket.
+/// Delay between attempts to commit the initial state.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long closing the segments and the log may take. Only a disk that hangs takes longer.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,7 +79,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         )
     });
     // Without health checks, a closed port is the best signal to a load balancer that the node is not ready.
-    if shared.plan.config.settings.health.is_some() {
+    if shared.plan.config.settings.health.is_some() && !shared.plan.launch.opens_s3_late {
         LazyCell::force(&service);
     }
     let mut group = None;
@@ -108,10 +108,10 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         table::start_on_last_core(&context);
     }
     if group.is_some() {
-        for name in &shared.plan.launch.buckets {
-            create_bucket(&metadata, name.clone(), &shared.plan.shutdown).await;
-        }
+        commit_initial_state(&metadata, &shared.plan.launch, &shared.plan.shutdown).await;
+        shared.initial_state_stored.open();
     }
+    shared.initial_state_stored.wait().await;
     if let Some(service) = &*service {
         service.set_starting(false);
     }
@@ -469,15 +469,31 @@ fn open_s3(
     Some(service)
 }
 
-/// Creates a bucket unless it exists. Retries until it succeeds or the node shuts down, since the disk may be slow.
-async fn create_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
-    loop {
-        let create = CreateBucket {
+/// Stores the default CORS rules and creates the buckets that the node was started with.
+async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &Latch) {
+    if let Some(cors) = &launch.default_cors
+        && *cors != metadata.settings().default_cors.clone().unwrap_or_default()
+    {
+        let change = CommandKind::ChangeSettings(ChangeSettings {
+            default_cors: Some(cors.clone()),
+            ..ChangeSettings::default()
+        });
+        commit_or_exit(metadata, change, "set --default-cors", shutdown).await;
+    }
+    for name in &launch.buckets {
+        let create = CommandKind::CreateBucket(CreateBucket {
             name: name.clone(),
             owner: s3::OWNER_ID.to_owned(),
             ..CreateBucket::default()
-        };
-        match metadata.commit(CommandKind::CreateBucket(create)).await {
+        });
+        commit_or_exit(metadata, create, &format!("create bucket {name}"), shutdown).await;
+    }
+}
+
+/// Commits a command that is safe to repeat. Retries until it succeeds or the node shuts down, since the disk may be slow.
+async fn commit_or_exit(metadata: &Metadata, command: CommandKind, action: &str, shutdown: &Latch) {
+    loop {
+        match metadata.commit(command.clone()).await {
             Ok(Outcome::Done | Outcome::BucketAlreadyExists { .. }) => return,
             Err(
                 raft::Error::Unavailable(_)
@@ -489,12 +505,8 @@ async fn create_bucket(metadata: &Metadata, name: String, shutdown: &Latch) {
                     return;
                 }
             }
-            Ok(other) => fatal::exit(&Error::failed(format!(
-                "cannot create bucket {name}: {other}"
-            ))),
-            Err(error) => fatal::exit(&Error::failed(format!(
-                "cannot create bucket {name}: {error}"
-            ))),
+            Ok(other) => fatal::exit(&Error::failed(format!("cannot {action}: {other}"))),
+            Err(error) => fatal::exit(&Error::failed(format!("cannot {action}: {error}"))),
         }
     }
 }

@@ -106,6 +106,10 @@ pub struct Launch {
     pub cluster_secret: Option<ClusterSecret>,
     /// Buckets to create unless they exist.
     pub buckets: Vec<String>,
+    /// Default CORS rules to store before the node serves.
+    pub default_cors: Option<raft::state::record::Cors>,
+    /// Whether the S3 port stays closed until the node serves, even if it has health checks.
+    pub opens_s3_late: bool,
     /// Whether the node writes backups of the metadata to its drives.
     pub keeps_backups: bool,
     /// Called once, when the node serves on all of its ports.
@@ -118,6 +122,8 @@ impl Launch {
         Launch {
             cluster_secret: None,
             buckets: Vec::new(),
+            default_cors: None,
+            opens_s3_late: false,
             keeps_backups: true,
             ready: Mutex::new(Some(ready)),
         }
@@ -160,6 +166,8 @@ pub struct NodeContext {
     pub started_ms: u64,
     /// Opens once this node has joined the Raft group and applied its log.
     pub group_started: Latch,
+    /// Opens once the buckets and the settings of the launch are stored.
+    pub initial_state_stored: Latch,
     /// Set before `group_started` opens if a shutdown was requested first.
     pub start_cancelled: Arc<AtomicBool>,
     /// Set while the cluster's root credential is not among those that this node accepts.
@@ -242,6 +250,7 @@ impl NodeContext {
             drive_source,
             started_ms: engine::io::unix_ms(),
             group_started,
+            initial_state_stored: Latch::closed(),
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
             auth_failures: Arc::default(),

@@ -391,6 +391,16 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
         ..settings
     };
     assert_golden(&later, &format!("{GOLDEN_SETTINGS}480550015801"));
+    let with_cors = SettingsRecord {
+        default_cors: Some(Cors {
+            rules: vec![CorsRule::default()],
+        }),
+        ..later
+    };
+    assert_golden(
+        &with_cors,
+        &format!("{GOLDEN_SETTINGS}4805500158018201020a00"),
+    );
     let recoveries = vec![RecoveryRecord {
         term: 1,
         index: 2,

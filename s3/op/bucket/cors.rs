@@ -2,18 +2,50 @@
 //! (AWS, "Using cross-origin resource sharing"; WHATWG, "Fetch", 3.2). CORS grants no access: a
 //! cross-origin request is authorised like any other.
 
-use raft::state::record::{Cors, CorsRule, PlainSetting};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use raft::state::record::{BucketRecord, Cors, CorsRule, PlainSetting, SettingsRecord};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::http::response::ResponseHead;
+use crate::name::BucketName;
 use crate::pipeline::{Exchange, xml_body};
+use crate::service::Service;
 use crate::xml::cors as xml;
 
 const REQUEST_METHOD: &str = "access-control-request-method";
 /// The maximum number of headers that a preflight may announce.
 const ANNOUNCED_MAX: usize = 100;
+
+/// The records that decide which CORS rules apply to a request.
+pub(crate) struct RulesInForce {
+    bucket: Option<Arc<BucketRecord>>,
+    settings: Rc<SettingsRecord>,
+}
+
+impl RulesInForce {
+    /// Reads the records for a request to this bucket, or to none.
+    pub(crate) async fn load(
+        service: &Service,
+        name: Option<&BucketName>,
+    ) -> S3Result<RulesInForce> {
+        let bucket = match name {
+            Some(name) => service.metadata.bucket(name.as_str()).await?,
+            None => None,
+        };
+        let settings = service.metadata.settings();
+        Ok(RulesInForce { bucket, settings })
+    }
+
+    /// Returns the bucket's own rules, or else the cluster's default rules.
+    pub(crate) fn get(&self) -> Option<&Cors> {
+        let own = self.bucket.as_ref().and_then(|bucket| bucket.cors());
+        own.or(self.settings.default_cors.as_ref())
+    }
+}
 
 /// Handles GetBucketCors.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -43,16 +75,9 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             Code::BadRequest.with("Insufficient information. Origin request header needed.")
         );
     }
-    let bucket = match &ex.route.bucket {
-        Some(name) => ex.service.metadata.bucket(name.as_str()).await?,
-        None => None,
-    };
-    let cors = bucket.as_ref().and_then(|bucket| bucket.cors());
-    let Some(cors) = cors else {
-        return Err(forbidden(
-            ex,
-            "CORSResponse: CORS is not enabled for this bucket.",
-        ));
+    let rules = RulesInForce::load(ex.service, ex.route.bucket.as_ref()).await?;
+    let Some(cors) = rules.get() else {
+        return Err(forbidden(ex, crate::CORS_NOT_ENABLED));
     };
     let Some(headers) = headers(cors, head) else {
         return Err(forbidden(

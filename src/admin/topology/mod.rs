@@ -175,7 +175,7 @@ impl Proposal {
         let settings = settings_after(
             &topology.layout,
             &members,
-            admin.metadata.settings(),
+            &admin.metadata.settings(),
             Consent::Asked,
         );
         let after = Rc::new(layout(&members, &settings));

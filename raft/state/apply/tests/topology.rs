@@ -342,19 +342,18 @@ fn a_profile_is_pinned_only_if_it_fits() {
 #[test]
 fn settings_change_one_at_a_time_and_a_late_end_does_not_cancel_the_next_optimization() {
     let mut world = World::with_members(&[2, 2, 2]);
-    let none = ChangeSettings::default();
     world
         .set(ChangeSettings {
             repair_rate: Some(5),
             out_delay_ms: Some(6),
-            ..none
+            ..ChangeSettings::default()
         })
         .unwrap();
     world
         .set(ChangeSettings {
             out_delay_ms: Some(0),
             scrub: Some(true),
-            ..none
+            ..ChangeSettings::default()
         })
         .unwrap();
     let expected = SettingsRecord {
@@ -364,17 +363,17 @@ fn settings_change_one_at_a_time_and_a_late_end_does_not_cancel_the_next_optimiz
     };
     assert_eq!(
         (read::settings(&world.kv.snapshot()), &world.changes[..]),
-        (Ok(expected), &[Change::Settings(expected)][..])
+        (Ok(expected.clone()), &[Change::Settings(expected)][..])
     );
     let start = ChangeSettings {
         optimize: Some(true),
-        ..none
+        ..ChangeSettings::default()
     };
     let end = |k, m| ChangeSettings {
         end_optimize: Some(ProfileRecord { k, m }),
-        ..none
+        ..ChangeSettings::default()
     };
-    world.set(start).unwrap();
+    world.set(start.clone()).unwrap();
     assert!(world.layout().is_optimizing());
     world.pin(4, 2).unwrap();
     assert!(

@@ -343,7 +343,7 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let old = read::settings(&self.rows)?;
-        let new = settings_after(old_layout, &read::members(&self.rows)?, old, consent);
+        let new = settings_after(old_layout, &read::members(&self.rows)?, &old, consent);
         if new != old {
             engine::reach!("earlier-profile-kept", new.kept_profile.is_some());
             self.rows.put(key::SETTINGS.to_vec(), new.to_row());

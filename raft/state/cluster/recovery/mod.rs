@@ -67,7 +67,7 @@ pub fn refound(
             is_recovering: true,
             recovered_term,
             recovered_index,
-            ..old
+            ..old.clone()
         }
         .to_row(),
     );

@@ -25,6 +25,9 @@ impl<R: Reader> Session<'_, R> {
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };
+        if let Some(cors) = command.default_cors {
+            new.default_cors = Some(cors).filter(|cors| !cors.rules.is_empty());
+        }
         if let Some(profile) = command.profile {
             new.kept_profile = None;
             new.profile = (profile.k > 0).then_some(profile);

@@ -5,10 +5,10 @@ use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
-use crate::state::record::{ProfileRecord, ScrubRecord};
+use crate::state::record::{Cors, ProfileRecord, ScrubRecord};
 
 /// Changes the given fields of the [settings](crate::state::record::SettingsRecord). A value of 0 restores the default.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ChangeSettings {
     /// The repair rate of each node, bytes per second.
     #[prost(uint64, optional, tag = "1")]
@@ -43,11 +43,16 @@ pub struct ChangeSettings {
     /// Whether new buckets have ACLs enabled.
     #[prost(bool, optional, tag = "11")]
     pub acls_by_default: Option<bool>,
+    /// The CORS rules of the buckets that have none of their own; without a rule, it removes them.
+    #[prost(message, optional, tag = "12")]
+    pub default_cors: Option<Cors>,
 }
 
 impl CommandSpec for ChangeSettings {
     fn generation(&self) -> u32 {
-        if self.acls_by_default.is_some() {
+        if self.default_cors.is_some() {
+            SAFEGUARD_GENERATION
+        } else if self.acls_by_default.is_some() {
             TENANCY_GENERATION
         } else {
             FIRST_GENERATION
@@ -73,6 +78,7 @@ impl CommandSpec for ChangeSettings {
             ("scrub", self.scrub.is_some()),
             ("backup interval", self.backup_interval_ms.is_some()),
             ("ACLs by default", self.acls_by_default.is_some()),
+            ("default CORS rules", self.default_cors.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();

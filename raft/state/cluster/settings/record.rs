@@ -5,7 +5,7 @@ use std::time::Duration;
 use engine::placement::Profile;
 
 use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
-use crate::state::record::Record;
+use crate::state::record::{Cors, Record};
 
 /// An erasure-coding profile.
 #[derive(
@@ -49,7 +49,7 @@ impl ProfileRecord {
 }
 
 /// The settings that concern the whole cluster. A value of 0 stands for the default.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SettingsRecord {
     /// The bytes per second that each node writes for repair, drain and rebalancing. By default
     /// each node uses its own rate.
@@ -99,6 +99,9 @@ pub struct SettingsRecord {
     /// tolerate fewer failures. Set by apply. Since generation 8.
     #[prost(message, optional, tag = "15")]
     pub kept_profile: Option<ProfileRecord>,
+    /// The CORS rules of the buckets that have none of their own. Since generation 8.
+    #[prost(message, optional, tag = "16")]
+    pub default_cors: Option<Cors>,
 }
 
 impl SettingsRecord {

@@ -117,7 +117,7 @@ impl<R: Reader> Session<'_, R> {
             let settings = settings_after(
                 old_layout,
                 &members,
-                read::settings(&self.rows)?,
+                &read::settings(&self.rows)?,
                 Consent::Asked,
             );
             let new_layout = layout(&members, &settings);

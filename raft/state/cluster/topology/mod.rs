@@ -41,12 +41,12 @@ pub enum Consent {
 pub fn settings_after(
     before: &Layout,
     members: &[Member],
-    settings: SettingsRecord,
+    settings: &SettingsRecord,
     consent: Consent,
 ) -> SettingsRecord {
     let without_kept = SettingsRecord {
         kept_profile: None,
-        ..settings
+        ..settings.clone()
     };
     if before.policy().is_legacy || settings.profile.is_some() {
         return without_kept;
@@ -62,7 +62,7 @@ pub fn settings_after(
             },
         );
         return if default_layout.profile() == old_default_layout.profile() {
-            settings
+            settings.clone()
         } else {
             without_kept
         };
@@ -72,7 +72,7 @@ pub fn settings_after(
         kept_profile: default_layout
             .must_keep(earlier, before)
             .then_some(earlier.into()),
-        ..settings
+        ..settings.clone()
     }
 }
 
