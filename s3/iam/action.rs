@@ -157,6 +157,7 @@ impl Action {
     pub const DELETE_OBJECT: Action = Action::of("s3:DeleteObject");
     pub const DELETE_OBJECT_VERSION: Action = Action::of("s3:DeleteObjectVersion");
     pub const GET_BUCKET_ACL: Action = Action::of("s3:GetBucketAcl");
+    pub const GET_BUCKET_LOCATION: Action = Action::of("s3:GetBucketLocation");
     pub const GET_BUCKET_POLICY: Action = Action::of("s3:GetBucketPolicy");
     pub const GET_OBJECT: Action = Action::of("s3:GetObject");
     pub const GET_OBJECT_ACL: Action = Action::of("s3:GetObjectAcl");
@@ -166,6 +167,7 @@ impl Action {
     pub const GET_OBJECT_TAGGING: Action = Action::of("s3:GetObjectTagging");
     pub const GET_OBJECT_VERSION: Action = Action::of("s3:GetObjectVersion");
     pub const GET_OBJECT_VERSION_ACL: Action = Action::of("s3:GetObjectVersionAcl");
+    pub const LIST_ALL_MY_BUCKETS: Action = Action::of("s3:ListAllMyBuckets");
     pub const LIST_BUCKET: Action = Action::of("s3:ListBucket");
     pub const LIST_BUCKET_MULTIPART_UPLOADS: Action = Action::of("s3:ListBucketMultipartUploads");
     pub const LIST_BUCKET_VERSIONS: Action = Action::of("s3:ListBucketVersions");

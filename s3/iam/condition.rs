@@ -196,6 +196,7 @@ impl Condition {
         let value = context.get(&self.key);
         let values = match &value {
             Value::Deferred => return allows,
+            Value::Unknown => return !allows,
             Value::Absent => &[],
             Value::One(value) => std::slice::from_ref(value),
             Value::Many(values) => values.as_slice(),

@@ -19,6 +19,7 @@ pub enum Key {
     CurrentTime,
     EpochTime,
     SecureTransport,
+    TlsVersion,
     SourceIp,
     Region,
     /// The account of the resource.
@@ -97,6 +98,7 @@ const KEYS: &[(&str, Key)] = &[
     ("s3:ResourceAccount", Key::Account),
     ("s3:signatureAge", Key::SignatureAge),
     ("s3:signatureversion", Key::SignatureVersion),
+    ("s3:TlsVersion", Key::TlsVersion),
     ("s3:VersionId", Key::VersionId),
     (
         "s3:x-amz-content-sha256",
@@ -241,6 +243,7 @@ impl Key {
             Key::CurrentTime
                 | Key::EpochTime
                 | Key::SecureTransport
+                | Key::TlsVersion
                 | Key::SourceIp
                 | Key::Region
                 | Key::Account
@@ -269,6 +272,9 @@ pub enum Value<'a> {
     /// The value is known only to another check of the same request or upload. In this check, a
     /// condition on it decides in the caller's favour.
     Deferred,
+    /// The request has a value that the server cannot know. A condition on it decides against the
+    /// caller.
+    Unknown,
     /// One value.
     One(Cow<'a, str>),
     /// Several values.

@@ -143,7 +143,7 @@ fn check_statement(
     statement: &Statement,
     holder: Holder<'_>,
 ) -> Result<(), PolicyError> {
-    if statement.allows && holder == Holder::Key {
+    if statement.allows && (holder == Holder::Key || statement.actions.is_empty()) {
         return Ok(());
     }
     let resources = members

@@ -11,6 +11,7 @@ pub(crate) mod json;
 pub mod pattern;
 pub mod policy;
 pub mod principal;
+mod warnings;
 
 #[cfg(test)]
 mod tests;

@@ -82,6 +82,14 @@ impl Pattern {
         Pattern::parse(text, has_wildcards, has_variables)
     }
 
+    /// Returns the text before the first wildcard or variable.
+    pub(super) fn literal_start(&self) -> &str {
+        match self.tokens.first() {
+            Some(Token::Text(text)) => text,
+            _ => "",
+        }
+    }
+
     fn parse(
         mut text: &str,
         has_wildcards: bool,

@@ -1,11 +1,13 @@
 //! Parses and evaluates policies in AWS's JSON (AWS, "IAM JSON policy reference").
 //!
 //! The parser refuses every element, action, operator and key that evaluation does not understand,
-//! so no part of a stored policy is ignored. Evaluation allocates only where a condition asks for a
+//! unless ignoring it can only grant less. Evaluation allocates only where a condition asks for a
 //! value that must be formatted.
 
 use std::fmt;
 use std::rc::Rc;
+
+use raft::state::generation::SAFEGUARD_GENERATION;
 
 use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
@@ -67,7 +69,7 @@ impl fmt::Display for Holder<'_> {
 /// A parsed policy.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
-    statements: Vec<Statement>,
+    pub(super) statements: Vec<Statement>,
 }
 
 /// A statement of a policy.
@@ -82,6 +84,8 @@ pub struct Statement {
     pub(super) actions: ActionSet,
     resources: NegatableList<Pattern>,
     pub(super) conditions: Vec<Condition>,
+    /// The first action or resource that Hamster does not have, and that the statement so ignores.
+    pub(super) ignored: Option<Box<str>>,
 }
 
 /// The values of an element, or of its `Not` form.
@@ -206,6 +210,52 @@ impl Policy {
         })
     }
 
+    /// Whether a statement denies the action to some caller, on some resource.
+    pub fn may_deny(&self, action: Action) -> bool {
+        let mut denies = self.statements.iter().filter(|statement| !statement.allows);
+        denies.any(|deny| deny.actions.contains(action))
+    }
+
+    /// Whether a statement allows reading, writing or deleting objects of a bucket that it names
+    /// without a wildcard, under some condition.
+    pub fn names_objects_of(&self, bucket: &str) -> bool {
+        const ACTIONS: [Action; 3] = [
+            Action::GET_OBJECT,
+            Action::PUT_OBJECT,
+            Action::DELETE_OBJECT,
+        ];
+        let is_in_bucket = |pattern: &Pattern| {
+            let path = pattern.literal_start().strip_prefix(S3_ARN);
+            path.and_then(|path| path.strip_prefix(bucket))
+                .is_some_and(|key| key.starts_with('/'))
+        };
+        self.statements.iter().any(|statement| {
+            statement.allows
+                && ACTIONS
+                    .iter()
+                    .any(|action| statement.actions.contains(*action))
+                && !statement.resources.is_negated
+                && statement.resources.items.iter().any(is_in_bucket)
+        })
+    }
+
+    /// Checks that all members of a cluster of this generation can parse the policy. The others
+    /// would deny everything.
+    ///
+    /// # Errors
+    /// The error names the first element that is too new.
+    pub fn check_generation(&self, generation: u32) -> Result<(), PolicyError> {
+        if generation >= SAFEGUARD_GENERATION {
+            return Ok(());
+        }
+        match self.statements.iter().find_map(Statement::newest_element) {
+            Some(element) => Err(PolicyError::new(format!(
+                "\"{element}\" is accepted only after every node was upgraded"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Whether the policy grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
         self.statements.iter().any(Statement::is_public)
@@ -297,9 +347,27 @@ impl Statement {
         if allows && principals.as_ref().is_some_and(|listed| listed.is_negated) {
             return Err(PolicyError::new("NotPrincipal needs the Effect Deny"));
         }
-        let actions = parse_actions(take_negatable(&mut members, "Action")?, allows)?;
+        let (actions, unknown_action) =
+            parse_actions(take_negatable(&mut members, "Action")?, allows)?;
+        let mut ignored = unknown_action.map(Box::from);
+        if allows && actions.is_empty() && ignored.is_some() {
+            // The resources and the conditions are those of another service.
+            return Ok(Statement {
+                label: label.into(),
+                allows,
+                actions,
+                ignored,
+                ..Statement::deny_all()
+            });
+        }
         let (resources, is_negated) = take_negatable(&mut members, "Resource")?;
-        let items = condition::parse_each(&resources.texts("Resource")?, |text| {
+        let mut resources = resources.texts("Resource")?;
+        if allows && !is_negated && holder == Holder::Key {
+            let foreign = resources.iter().find(|text| is_of_another_service(text));
+            ignored = ignored.or(foreign.map(|text| Box::from(*text)));
+            resources.retain(|text| !is_of_another_service(text));
+        }
+        let items = condition::parse_each(&resources, |text| {
             check_resource(text, holder)?;
             Pattern::with_wildcards(text, has_variables)
         })?;
@@ -324,6 +392,7 @@ impl Statement {
             actions,
             resources: NegatableList { items, is_negated },
             conditions,
+            ignored,
         })
     }
 
@@ -339,7 +408,23 @@ impl Statement {
                 is_negated: true,
             },
             conditions: Vec::new(),
+            ignored: None,
         }
+    }
+
+    /// Returns an element that only generation 8 accepts.
+    fn newest_element(&self) -> Option<&str> {
+        let mut keys = self.conditions.iter().map(|condition| &condition.key);
+        if keys.any(|key| *key == Key::TlsVersion) {
+            return Some("s3:TlsVersion");
+        }
+        self.ignored.as_deref()
+    }
+
+    /// Whether each resource names objects, so that none can match a bucket.
+    pub(super) fn names_only_objects(&self) -> bool {
+        let names_objects = |pattern: &Pattern| pattern.literal_start().contains('/');
+        !self.resources.is_negated && self.resources.items.iter().all(names_objects)
     }
 
     /// See [`Pattern::cost`].
@@ -399,14 +484,19 @@ impl Statement {
 
 /// Parses `Action` or `NotAction`. Keys have no trust policy, so `*` and `NotAction` never allow
 /// `sts:AssumeRole`: it would undo every limit of the policy.
+///
+/// Also returns the first action that is unknown. Such an action is accepted only where a
+/// misspelling makes the policy stricter.
 fn parse_actions(
     (json, is_negated): (&Json, bool),
     allows: bool,
-) -> Result<ActionSet, PolicyError> {
+) -> Result<(ActionSet, Option<&str>), PolicyError> {
     /// Longer patterns are refused without trying them.
     const PATTERN_BYTES_MAX: usize = 64;
     let mut named_actions = ActionSet::default();
     let mut names_sts = false;
+    let mut first_unknown = None;
+    let may_ignore = allows != is_negated;
     for pattern in json.texts("Action")? {
         let matching = if pattern.len() <= PATTERN_BYTES_MAX {
             ActionSet::matching(pattern)
@@ -414,9 +504,13 @@ fn parse_actions(
             ActionSet::default()
         };
         if matching.is_empty() {
-            return Err(PolicyError::new(format!(
-                "the action \"{pattern}\" is not supported"
-            )));
+            if !may_ignore || !pattern.contains(':') {
+                return Err(PolicyError::new(format!(
+                    "the action \"{pattern}\" is not supported"
+                )));
+            }
+            first_unknown = first_unknown.or(Some(pattern));
+            continue;
         }
         named_actions = named_actions | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
@@ -427,9 +521,17 @@ fn parse_actions(
         named_actions
     };
     if allows && !names_sts {
-        return Ok(actions.without(Action::ASSUME_ROLE));
+        return Ok((actions.without(Action::ASSUME_ROLE), first_unknown));
     }
-    Ok(actions)
+    Ok((actions, first_unknown))
+}
+
+/// Whether a resource is an ARN of a service other than S3 and IAM, such as a KMS key.
+fn is_of_another_service(resource: &str) -> bool {
+    let service = resource
+        .strip_prefix("arn:")
+        .and_then(|rest| rest.split(':').nth(1));
+    service.is_some_and(|service| !matches!(service, "s3" | "iam"))
 }
 
 fn check_resource(text: &str, holder: Holder<'_>) -> Result<(), PolicyError> {

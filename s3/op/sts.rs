@@ -34,7 +34,7 @@ const DURATIONS_S: std::ops::RangeInclusive<u64> = 900..=43_200;
 const DEFAULT_DURATION_S: u64 = 3600;
 /// The ARN that MinIO's documentation suggests for clients that require a RoleArn.
 const PLACEHOLDER_ARN: &str = "arn:xxx:xxx:xxx:xxxx";
-const PARAMETERS: [&str; 7] = [
+const PARAMETERS: [&str; 9] = [
     "Action",
     "Version",
     "RoleArn",
@@ -42,7 +42,12 @@ const PARAMETERS: [&str; 7] = [
     "DurationSeconds",
     "Policy",
     "WebIdentityToken",
+    // These two and the session's tags have no effect, because no policy can refer to them.
+    "ExternalId",
+    "SourceIdentity",
 ];
+/// The parameters that are lists. An item has a name such as `Tags.member.1.Key`.
+const LIST_PARAMETERS: [&str; 2] = ["Tags", "TransitiveTagKeys"];
 
 /// The actions of the service that Hamster implements.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -98,11 +103,9 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let parameters = index.query(&raw_parameters);
     let action = StsAction::parse(&parameters.get("Action")?.unwrap_or_default())?;
     for (name, _) in parameters.pairs() {
-        if !PARAMETERS
-            .iter()
-            .any(|parameter| parameter.as_bytes() == name)
-        {
-            let name = String::from_utf8_lossy(name);
+        let name = String::from_utf8_lossy(name);
+        let list_name = name.split_once(".member.").map_or(&*name, |(list, _)| list);
+        if !PARAMETERS.contains(&&*name) && !LIST_PARAMETERS.contains(&list_name) {
             return Err(
                 Code::ValidationError.with(format!("The parameter {name} is not supported."))
             );
@@ -141,6 +144,9 @@ fn role_name(parameters: Query<'_>) -> S3Result<Option<String>> {
     }
     match key_of_arn(&arn) {
         Some(name) => Ok(Some(name.to_owned())),
+        // Catalogs for MinIO name a role of an invented account, and state the rights in the
+        // session's policy. Without a policy, the session would have more rights than intended.
+        None if arn.starts_with("arn:aws:iam::") && parameters.has("Policy") => Ok(None),
         None => Err(Code::ValidationError.with(format!(
             "RoleArn must be arn:aws:iam::{ACCOUNT_ID}:role/NAME, where NAME is the name of an \
              access key."
@@ -182,14 +188,14 @@ fn new_session(
         expires_ms: (ex.now_ms / 1000 + duration_s) * 1000,
         policy: parameters
             .get("Policy")?
-            .map(|text| session_policy(&text))
+            .map(|text| session_policy(&text, ex.service.metadata.generation()))
             .transpose()?,
         ..SessionToken::default()
     })
 }
 
 /// Validates a session's policy, and returns it without white space.
-fn session_policy(text: &str) -> S3Result<String> {
+fn session_policy(text: &str, generation: u32) -> S3Result<String> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(invalid_session_policy)?;
     let compact = json.to_string();
     if compact.len() > POLICY_BYTES_MAX {
@@ -199,7 +205,9 @@ fn session_policy(text: &str) -> S3Result<String> {
         )));
     }
     // The original text is validated, because the compact form has dropped repeated names.
-    Policy::parse(text, Holder::Key).map_err(invalid_session_policy)?;
+    Policy::parse(text, Holder::Key)
+        .and_then(|policy| policy.check_generation(generation))
+        .map_err(invalid_session_policy)?;
     Ok(compact)
 }
 
@@ -299,7 +307,8 @@ fn sign_session(ex: &Exchange<'_, '_>, token: &SessionToken) -> S3Result<(Signer
 /// Replies with the credentials of a new session.
 fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> S3Result<Reply> {
     let (signer, text) = sign_session(ex, token).map_err(|_| {
-        Code::AccessDenied.with("The role has expired, or the server cannot decrypt its secret.")
+        Code::AccessDenied
+            .with("The role has expired or is disabled, or the server cannot decrypt its secret.")
     })?;
     // The access log then shows who obtained the new access key id.
     ex.access.principal = signer.principal;

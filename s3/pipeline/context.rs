@@ -10,6 +10,7 @@ use Operation::{
     CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
 };
 use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
+use rustls::ProtocolVersion;
 
 use super::Exchange;
 use crate::auth::sigv4::Signature;
@@ -93,8 +94,26 @@ pub(crate) struct Details<'a> {
     pub(crate) lock: Option<ObjectLock>,
     /// The prefix for a check of `s3:ListBucket` by a request that is not itself a listing.
     pub(crate) prefix: Option<&'a str>,
+    /// The check asks whether some listing is allowed, whatever its parameters.
+    pub(crate) is_any_listing: bool,
     /// The results that the entries of a DeleteObjects share.
     pub(crate) cache: Option<&'a ConditionCache>,
+}
+
+/// Returns the value of `s3:TlsVersion`. A proxy does not pass on the version that its client uses.
+fn tls_version(ex: &Exchange<'_, '_>) -> Value<'static> {
+    let peer = ex.access.peer;
+    if !ex.service.is_secure(peer, ex.head) {
+        return Value::Absent;
+    }
+    match (
+        peer.tls_version,
+        ex.service.forwarded_protocol(peer, ex.head),
+    ) {
+        (Some(ProtocolVersion::TLSv1_2), None) => Value::One("1.2".into()),
+        (Some(ProtocolVersion::TLSv1_3), None) => Value::One("1.3".into()),
+        _ => Value::Unknown,
+    }
 }
 
 /// Supplies the condition keys for one check of a request.
@@ -136,6 +155,7 @@ impl Context for RequestContext<'_, '_, '_> {
             Key::SecureTransport => head_values.text(key, || {
                 Some(service.is_secure(access.peer, head).to_string())
             }),
+            Key::TlsVersion => tls_version(self.ex),
             Key::SourceIp => access
                 .client
                 .map(|client| client.ip().to_canonical().to_string())
@@ -147,6 +167,7 @@ impl Context for RequestContext<'_, '_, '_> {
                 .map(|signature| signature.age_ms(*now_ms).to_string())
                 .into(),
             Key::Header(name) => self.header(key, name),
+            Key::ListParameter(_) if self.details.is_any_listing => Value::Deferred,
             Key::ListParameter("prefix") if self.details.prefix.is_some() => {
                 self.details.prefix.into()
             }

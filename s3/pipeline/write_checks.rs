@@ -94,7 +94,7 @@ impl Exchange<'_, '_> {
         match setting {
             // An empty text deletes the policy.
             Setting::Policy(text) if text.is_empty() => Ok(()),
-            Setting::Policy(text) => check_policy(self, text).await,
+            Setting::Policy(text) => check_policy(self, text).await.map(drop),
             Setting::Grants(grants) => self.authorise_grants(*grants).await,
             Setting::LegacyCors(_)
             | Setting::DeleteFence(_)
@@ -225,9 +225,12 @@ pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -
 }
 
 /// Fails unless the request's bucket accepts this policy.
-pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<()> {
+pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<Policy> {
     let bucket = ex.bucket_record().await?;
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
+    policy
+        .check_generation(ex.service.metadata.generation())
+        .map_err(malformed_policy)?;
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {
             return Err(malformed_policy(format!(
@@ -243,7 +246,7 @@ pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<
             "The bucket's public access block refuses public policies (BlockPublicPolicy).",
         ));
     }
-    Ok(())
+    Ok(policy)
 }
 
 pub(crate) fn malformed_policy(why: impl Display) -> S3Error {

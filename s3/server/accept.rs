@@ -133,12 +133,7 @@ async fn handshake(
     if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
         peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
     }
-    let tls = service.tls();
-    let peer = Peer {
-        address: peer,
-        is_tls: tls.is_some(),
-    };
-    if let Some(config) = tls {
+    if let Some(config) = service.tls() {
         stream = match timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await {
             Ok(Ok(encrypted)) => encrypted,
             Ok(Err(_)) | Err(_) => {
@@ -150,6 +145,10 @@ async fn handshake(
             }
         };
     }
+    let peer = Peer {
+        address: peer,
+        tls_version: stream.tls_version(),
+    };
     Some((stream, peer))
 }
 

@@ -18,7 +18,7 @@ use crate::test_support::{Client, on_a_node};
 
 const PEER: Peer = Peer {
     address: None,
-    is_tls: false,
+    tls_version: None,
 };
 
 /// A connection that ends when it makes no progress for `stall`, and its client.

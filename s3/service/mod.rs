@@ -35,6 +35,7 @@ use engine::shard::{ByteStore, ClusterView};
 pub use failures::AuthFailures;
 use health::{HealthPath, Probe};
 use raft::Metadata;
+use rustls::ProtocolVersion;
 use stages::StageTimes;
 
 use crate::auth::sigv4::keys::Credentials;
@@ -137,8 +138,8 @@ pub struct Service {
 pub struct Peer {
     /// The peer's address, if known.
     pub address: Option<SocketAddr>,
-    /// Whether the connection uses TLS.
-    pub is_tls: bool,
+    /// The connection's version of TLS; `None` if it is not encrypted.
+    pub tls_version: Option<ProtocolVersion>,
 }
 
 impl Service {
@@ -235,7 +236,7 @@ impl Service {
 
     /// Whether SSE-C keys are accepted from a peer.
     pub(crate) fn allows_sse_c(&self, peer: Peer) -> bool {
-        self.settings.sse_c_without_tls || peer.is_tls
+        self.settings.sse_c_without_tls || peer.tls_version.is_some()
     }
 
     /// The fingerprint of the master key for new blobs, if the cluster encrypts.
@@ -273,16 +274,24 @@ impl Service {
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says
     /// so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
-        let is_trusted = peer.address.is_some_and(|address| self.trusts(address));
-        let forwarded_proto = if is_trusted {
-            head.header_all("x-forwarded-proto").last()
-        } else {
-            None
-        };
-        match forwarded_proto.and_then(|protocols| protocols.rsplit(|byte| *byte == b',').next()) {
-            Some(protocol) => protocol.trim_ascii().eq_ignore_ascii_case(b"https"),
-            None => peer.is_tls,
+        match self.forwarded_protocol(peer, head) {
+            Some(protocol) => protocol.eq_ignore_ascii_case(b"https"),
+            None => peer.tls_version.is_some(),
         }
+    }
+
+    /// Returns the protocol between the client and `peer`, if that is a trusted proxy that states it.
+    pub(crate) fn forwarded_protocol<'a>(
+        &self,
+        peer: Peer,
+        head: &'a RequestHead,
+    ) -> Option<&'a [u8]> {
+        if !self.trusts(peer.address?) {
+            return None;
+        }
+        let protocols = head.header_all("x-forwarded-proto").last()?;
+        let last = protocols.rsplit(|byte| *byte == b',').next()?;
+        Some(last.trim_ascii())
     }
 
     pub(crate) fn route(&self, head: &RequestHead) -> S3Result<Route> {

@@ -47,7 +47,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 #[derive(Clone)]
 pub(super) struct Client {
     pub(super) address: SocketAddr,
-    pub(super) is_tls: bool,
+    pub(super) tls_version: Option<rustls::ProtocolVersion>,
     /// The name of the first key that the client has proved to hold.
     key: Arc<OnceLock<String>>,
 }
@@ -102,7 +102,7 @@ async fn accept(
         };
         let client = Client {
             address,
-            is_tls: false,
+            tls_version: None,
             key: Arc::default(),
         };
         let tls = tls.clone();
@@ -164,7 +164,7 @@ async fn handshake(
             let acceptor = TlsAcceptor::from(tls.current());
             let stream = within_head_timeout(acceptor.accept(socket)).await?;
             let client = Client {
-                is_tls: true,
+                tls_version: stream.get_ref().1.protocol_version(),
                 ..client
             };
             serve(stream, client, router).await

@@ -177,7 +177,8 @@ fn router(app: Arc<App>) -> Router {
 
 /// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.
 async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let is_tls = Client::of(request.extensions()).is_some_and(|client| client.is_tls);
+    let is_tls =
+        Client::of(request.extensions()).is_some_and(|client| client.tls_version.is_some());
     if app.port.tls.is_some() && !is_tls {
         return ApiError::denied(
             "this port serves the console and the API only over TLS: use https://",

@@ -224,7 +224,7 @@ async fn send(
     let client = Client::of(&original.extensions);
     let peer = Peer {
         address: client.map(|client| client.address),
-        is_tls: client.is_some_and(|client| client.is_tls),
+        tls_version: client.and_then(|client| client.tls_version),
     };
     app.port.gateway.forward(Forwarded {
         socket: core_end.into_std().map_err(s3_failed)?.into(),

@@ -7,6 +7,7 @@ import time
 
 import pytest
 
+from support.access import policy, statement
 from support.server import HOST
 from support.values import value
 from support.wire import RawClient
@@ -86,3 +87,17 @@ def test_a_new_certificate_is_taken_without_restart(own_server, folder):
         assert time.monotonic() < deadline, "the new certificate is still not served after 60 s"
         time.sleep(0.5)
     client(node, folder).list_buckets()
+
+
+def test_a_policy_can_demand_a_version_of_tls(own_server, folder):
+    node = own_server(serve_args=["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem"), "--trust-proxy", HOST])
+    s3 = client(node, folder)
+    s3.create_bucket(Bucket="secure")
+    old = statement("ListBucket", "secure", effect="Deny", Principal="*", Condition={"NumericLessThan": {"s3:TlsVersion": 1.3}})
+    s3.put_bucket_policy(Bucket="secure", Policy=policy(old))
+    raw = TlsClient(node, folder)
+    assert raw.request("GET", "/secure").status == 200
+    # A proxy does not say which version its client uses.
+    assert raw.request("GET", "/secure", headers={"x-forwarded-proto": "https"}).status == 403
+    raw.context.maximum_version = ssl.TLSVersion.TLSv1_2
+    assert raw.request("GET", "/secure").status == 403

@@ -289,6 +289,15 @@ impl<S: Socket> Stream<S> {
         session.protocol.as_deref()
     }
 
+    /// Returns the negotiated version of TLS; `None` if the connection is not encrypted.
+    pub fn tls_version(&self) -> Option<rustls::ProtocolVersion> {
+        match &self.inner {
+            Transport::Plain(_) => None,
+            Transport::Tls(stream) => stream.get_ref().1.protocol_version(),
+            Transport::Cluster(..) => Some(rustls::ProtocolVersion::TLSv1_3),
+        }
+    }
+
     /// Whether the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
         !matches!(self.inner, Transport::Plain(_))

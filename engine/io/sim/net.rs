@@ -640,6 +640,11 @@ impl Stream {
         None
     }
 
+    /// Returns `None`: there is no handshake.
+    pub fn tls_version(&self) -> Option<rustls::ProtocolVersion> {
+        None
+    }
+
     /// Whether the connection is encrypted.
     pub fn is_encrypted(&self) -> bool {
         false

@@ -32,9 +32,20 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let text = std::str::from_utf8(&document).map_err(|_| malformed_policy("it is not UTF-8"))?;
-    check_policy(ex, text).await?;
-    ex.change_bucket(Setting::Policy(text.to_owned()), 204)
-        .await
+    let warnings = check_policy(ex, text).await?.warnings();
+    let mut reply = ex
+        .change_bucket(Setting::Policy(text.to_owned()), 204)
+        .await?;
+    // S3 has no place for a warning, and most clients do not show this header.
+    for warning in warnings {
+        tracing::warn!(
+            bucket = ex.bucket()?,
+            warning,
+            "a bucket policy was stored with a warning"
+        );
+        reply.lines().header("x-hamster-warning", warning);
+    }
+    Ok(reply)
 }
 
 /// Handles DeleteBucketPolicy.
