@@ -327,6 +327,13 @@ impl Exchange<'_, '_> {
         if operation == Operation::DeleteObjects && self.may_delete_some_object() {
             return Ok(());
         }
+        // The handler lists only the buckets that the caller may use.
+        if operation == Operation::ListBuckets
+            && self.access.principal != Principal::Anonymous
+            && matches!(decision.reason, Reason::NoAllow | Reason::NoSessionAllow)
+        {
+            return Ok(());
+        }
         // A caller who may list the bucket may learn that a key is missing, even if it could not
         // read the object.
         let may_list = matches!(operation, Operation::GetObject | Operation::HeadObject)

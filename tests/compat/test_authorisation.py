@@ -59,6 +59,9 @@ def test_every_operation_is_denied_without_its_action(server, s3, bucket, who):
             continue
         else:
             reply = client.request(method, path, query, headers, body)
+        if row[0] == "ListBuckets" and who != "anonymous":
+            assert reply.status == 200 and reply.body.count(b"<Name>") == (who == "read-only"), reply
+            continue
         # DeleteObjects may report the denial for each entry.
         if reply.status != 403 and reply.code != DENIED:
             passed.add(row[0])

@@ -1,14 +1,25 @@
 //! ListBuckets (AWS, "ListBuckets").
+//!
+//! AWS refuses a caller without `s3:ListAllMyBuckets`. As at MinIO, such a caller gets the buckets
+//! that it may use, because many tools begin with this request. A Deny of that action still refuses.
+
+use raft::state::record::BucketRecord;
 
 use super::params::{limit, read_token, write_token};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
+use crate::iam::access::Reason;
+use crate::iam::action::Action;
+use crate::iam::principal::Identity;
 use crate::pipeline::Exchange;
+use crate::pipeline::authorise::Check;
 use crate::xml;
 
 /// The maximum number of buckets per page (AWS, "ListBuckets").
 const PAGE_MAX: u32 = 10_000;
+/// The number of buckets that are read at a time to find the usable ones.
+const SCAN_BUCKETS: usize = 1000;
 
 /// Handles ListBuckets (AWS, "ListBuckets").
 pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
@@ -31,9 +42,13 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     } else {
         let prefix = prefix.as_deref().unwrap_or_default();
         let marker = marker.as_deref().unwrap_or_default();
-        let metadata = &ex.service.metadata;
-        ex.scan(metadata.list_buckets(prefix, marker, page_size as usize))
-            .await?
+        let page_size = page_size as usize;
+        if ex.decide(&ex.check(Action::LIST_ALL_MY_BUCKETS)).is_allowed {
+            ex.scan(ex.service.metadata.list_buckets(prefix, marker, page_size))
+                .await?
+        } else {
+            list_usable(ex, prefix, marker, page_size).await?
+        }
     };
     let next_token = match buckets.last() {
         Some(last) if has_more => Some(write_token(&last.name)),
@@ -49,4 +64,83 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             out,
         );
     }))
+}
+
+/// Returns a page of the buckets that the caller may use, and whether there are more of those.
+async fn list_usable(
+    ex: &Exchange<'_, '_>,
+    prefix: &str,
+    marker: &str,
+    page_size: usize,
+) -> S3Result<(Vec<BucketRecord>, bool)> {
+    let principal_end = format!("/{}\"", ex.access.principal.name().unwrap_or_default());
+    let mut usable = Vec::new();
+    let mut marker = marker.to_owned();
+    loop {
+        let scan = ex
+            .service
+            .metadata
+            .list_buckets(prefix, &marker, SCAN_BUCKETS);
+        let (buckets, has_more) = ex.scan(scan).await?;
+        for bucket in buckets {
+            engine::io::yield_if_needed().await;
+            marker.clone_from(&bucket.name);
+            if !may_use(ex, &bucket, &principal_end).await? {
+                continue;
+            }
+            if usable.len() == page_size {
+                return Ok((usable, true));
+            }
+            usable.push(bucket);
+        }
+        if !has_more {
+            return Ok((usable, false));
+        }
+    }
+}
+
+/// Whether the caller may list some part of a bucket or ask for its location, or has rights on its
+/// objects by name. `principal_end` is the end of the caller's ARN in a policy.
+async fn may_use(
+    ex: &Exchange<'_, '_>,
+    bucket: &BucketRecord,
+    principal_end: &str,
+) -> S3Result<bool> {
+    // Parsing the policies of all buckets would take long, so only those that may name the caller count.
+    let loaded = if bucket
+        .policy
+        .as_ref()
+        .is_some_and(|text| text.contains(principal_end))
+    {
+        ex.service.load_bucket(&bucket.name).await?
+    } else {
+        None
+    };
+    let mut check = Check {
+        bucket_name: &bucket.name,
+        bucket: loaded.as_ref(),
+        ..ex.check(Action::LIST_BUCKET)
+    };
+    check.details.is_any_listing = true;
+    if ex.decide(&check).is_allowed {
+        return Ok(true);
+    }
+    check.action = Action::GET_BUCKET_LOCATION;
+    let location = ex.decide(&check);
+    if location.is_allowed || matches!(location.reason, Reason::Statement(..)) {
+        return Ok(location.is_allowed);
+    }
+    let identity = ex.access.principal.identity();
+    Ok(identity.is_some_and(|identity| names_objects(identity, &bucket.name)))
+}
+
+fn names_objects(identity: &Identity, bucket: &str) -> bool {
+    let session_policy = identity
+        .session
+        .as_ref()
+        .and_then(|session| session.policy.as_ref());
+    let mut key_policies = identity.policies.iter();
+    let key_names_it =
+        identity.is_admin || key_policies.any(|(_, policy)| policy.names_objects_of(bucket));
+    key_names_it && session_policy.is_none_or(|policy| policy.names_objects_of(bucket))
 }

@@ -82,7 +82,7 @@ function openByName() {
   });
 }
 
-/** Returns all buckets; null if the key may not list them. */
+/** Returns the buckets that the key may see; null if a policy denies listing them. */
 async function listBuckets() {
   const all = [];
   try {
@@ -110,14 +110,17 @@ async function list() {
   const known = session.level
     ? usages.filter((usage) => !usage.is_absent).map((usage) => usage.bucket)
     : session.buckets;
-  const buckets = listed ?? known.map((bucket) => ({ bucket }));
-  const isPartial = !listed && !session.level;
+  const details = new Map(listed?.map((entry) => [entry.bucket, entry]));
+  const names = listed && !session.level ? [...details.keys()] : known;
+  const buckets = [...new Set([...names, ...details.keys()])]
+    .sort()
+    .map((bucket) => details.get(bucket) ?? { bucket });
   return h(
     ".stack",
-    isPartial &&
+    !session.level &&
       notice(
         "plain",
-        "This key may not list all buckets. Only those named in its permissions are shown. ",
+        "Buckets that this key may not use, or only through a wildcard, may be missing here. ",
         button("Open another", openByName, "small"),
       ),
     h(
