@@ -173,7 +173,7 @@ impl Identities {
             Some(_) if is_expired => Err(Code::ExpiredToken.into()),
             None if identity.session.is_some() || identity.is_role => Err(unknown_key(access_key)),
             None if is_expired => Err(Code::InvalidAccessKeyId
-                .with("The access key has expired.")
+                .with("The access key has expired, or is disabled.")
                 .field("AWSAccessKeyId", access_key)),
             _ => Ok(Signer {
                 secret,

@@ -165,13 +165,19 @@ impl Identity {
             .iter()
             .find(|pair| *pair.access_key_id == *access_key)
             .and_then(|pair| pair.until_ms);
+        // A disabled key counts as expired, so everything that ends with a key also ends then.
+        let expires_ms = if key.is_disabled {
+            Some(0)
+        } else {
+            key.expires_ms.into_iter().chain(grace_ms).min()
+        };
         Identity {
             name: key.name.as_str().into(),
             is_role: key.web_identity.is_some(),
             is_admin: key.is_admin,
             is_read_only_admin: key.is_read_only_admin,
             policies,
-            expires_ms: key.expires_ms.into_iter().chain(grace_ms).min(),
+            expires_ms,
             created_ms: key.created_ms,
             records: vec![AccessVersion {
                 name: key.name.clone(),

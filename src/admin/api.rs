@@ -20,7 +20,7 @@ pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RotateRequest,
+    PreviousPair, RotateRequest, is_valid_name as is_valid_key_name,
 };
 pub(crate) use super::level::Caller;
 pub use super::level::{Level, Requirement};

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use engine::io::unix_ms;
 use raft::state::record::WebIdentity;
 
-use super::Out;
 use super::remote::Remote;
 use super::status::page::Page;
 use super::tune::parse_time_ms;
+use super::Out;
 use crate::admin::api::{
     CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair,
     Permissions, RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
 };
 use crate::cluster::CALL_BYTES_MAX;
 use crate::data_dir::files;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, note};
 use s3::http::time::parse_iso8601_ms;
 
 /// The flags of `key`.
@@ -70,6 +70,16 @@ enum Action {
         /// Let the old pair work for this long, such as 24h
         #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
         grace: Option<u64>,
+    },
+    /// Refuse a key, its presigned URLs and its sessions until it is enabled again
+    Disable {
+        /// Name of the key
+        name: String,
+    },
+    /// Accept a disabled key again
+    Enable {
+        /// Name of the key
+        name: String,
     },
     /// Delete a key; no node accepts it, its presigned URLs or its sessions afterwards
     Revoke {
@@ -234,6 +244,7 @@ impl Settings {
             expires_ms: self.expires,
             web_identity,
             pair: None,
+            is_disabled: None,
         })
     }
 }
@@ -257,7 +268,9 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             let request = settings.request()?;
             let pair = Some(Pair {
                 access_key_id,
-                secret_access_key: read(&secret_file)?.trim().to_owned(),
+                secret_access_key: read(&secret_file)?
+                    .trim_end_matches(['\n', '\r'])
+                    .to_owned(),
             });
             remote.call::<CreateKey>(&KeyRequest { pair, ..request })?
         }
@@ -279,6 +292,12 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             }
             remote.call::<UpdateKey>(&request)?
         }
+        Action::Disable { name } => disable(&remote, name)?,
+        Action::Enable { name } => remote.call::<UpdateKey>(&KeyRequest {
+            name,
+            is_disabled: Some(false),
+            ..KeyRequest::default()
+        })?,
         Action::Show { name } => remote.call::<ShowKey>(&KeyName { name })?,
         Action::Rotate { name, grace } => remote.call::<RotateAccessKey>(&RotateRequest {
             name,
@@ -315,6 +334,9 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         text.push_str("\nSave the secret now: it is not shown again.");
     }
     remote.print(out, &key, &text)?;
+    for warning in &key.warnings {
+        note(format_args!("warning: {warning}"));
+    }
     // An earlier version ignores the field in the request.
     if wants_read_only_admin && !key.read_only_admin {
         return Err(Error::failed(format!(
@@ -324,6 +346,24 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         )));
     }
     Ok(())
+}
+
+/// Disables a key, and checks that the node has done so.
+pub(super) fn disable(remote: &Remote, name: String) -> Result<KeyReport> {
+    let key = remote.call::<UpdateKey>(&KeyRequest {
+        name,
+        is_disabled: Some(true),
+        ..KeyRequest::default()
+    })?;
+    // An earlier version ignores the field in the request.
+    if !key.is_disabled() {
+        return Err(Error::failed(format!(
+            "the key {} still works, because the node runs an older version: finish the upgrade, \
+             or revoke the key",
+            key.name
+        )));
+    }
+    Ok(key)
 }
 
 /// Prints why a request would be allowed or denied, and fails if it would be denied.
@@ -423,19 +463,27 @@ fn policies(key: &KeyReport) -> String {
     text
 }
 
-fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
+/// Returns the page of keys whose names follow `name`.
+pub(super) fn keys_after(remote: &Remote, name: &str) -> Result<KeyPage> {
+    let name = name.to_owned();
+    remote.call::<ListKeys>(&KeyName { name })
+}
+
+/// Returns the keys of all pages.
+pub(super) fn all_keys(remote: &Remote) -> Result<KeyPage> {
     let mut listing = KeyPage::default();
     loop {
-        let last_name = listing.keys.last().map(|last| last.name.clone());
-        let page = remote.call::<ListKeys>(&KeyName {
-            name: last_name.unwrap_or_default(),
-        })?;
+        let last_name = listing.keys.last().map_or("", |last| &last.name);
+        let page = keys_after(remote, last_name)?;
         if page.keys.is_empty() {
-            break;
+            return Ok(listing);
         }
         listing.keys.extend(page.keys);
     }
+}
 
+fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
+    let listing = all_keys(remote)?;
     let mut page = Page::default();
     page.table(
         ["name", "access key id", "state", "expires", "permissions"],

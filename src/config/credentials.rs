@@ -23,9 +23,9 @@ const QUICKSTART_FILE: &str = "quickstart.env";
 /// An access key and its secret.
 #[derive(Clone)]
 pub struct Credentials {
-    /// The access key id: 3 to 128 letters, digits and `_-.`.
+    /// The access key id: 3 to 128 letters, digits and `_-.@+/`.
     pub access_key_id: String,
-    /// The secret: 8 to 128 visible ASCII characters.
+    /// The secret: 8 to 128 bytes without a control character.
     pub secret_access_key: Zeroizing<String>,
 }
 
@@ -43,19 +43,17 @@ impl Credentials {
         let id_is_valid = (3..=128).contains(&access_key_id.len())
             && access_key_id
                 .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte));
+                .all(|byte| byte.is_ascii_alphanumeric() || b"_-.@+/".contains(&byte));
         if !id_is_valid {
             return Err(Error::usage(format!(
-                "{ACCESS_KEY_ID} takes 3 to 128 letters, digits, '_', '-' and '.'"
+                "{ACCESS_KEY_ID} takes 3 to 128 letters, digits and _-.@+/"
             )));
         }
         let secret_is_valid = (8..=128).contains(&secret_access_key.len())
-            && secret_access_key
-                .bytes()
-                .all(|byte| byte.is_ascii_graphic());
+            && !secret_access_key.contains(char::is_control);
         if !secret_is_valid {
             return Err(Error::usage(format!(
-                "{SECRET_ACCESS_KEY} takes 8 to 128 visible ASCII characters without spaces"
+                "{SECRET_ACCESS_KEY} takes 8 to 128 bytes, without a line break or another control character"
             )));
         }
         Ok(Self {

@@ -92,7 +92,7 @@ def test_no_secret_is_in_a_log_a_reply_the_status_or_the_metrics(own_server, tmp
 def test_a_refused_secret_is_not_shown():
     node = Server(cores=1)
     node.init()
-    for name, value in (("HAMSTER_SECRET_ACCESS_KEY", "5ecret"), ("HAMSTER_SECRET_ACCESS_KEY", "a secret with spaces"), ("HAMSTER_ACCESS_KEY_ID", "5ecret of an id")):
+    for name, value in (("HAMSTER_SECRET_ACCESS_KEY", "5ecret"), ("HAMSTER_SECRET_ACCESS_KEY", "a secret with\ta tab"), ("HAMSTER_ACCESS_KEY_ID", "5ecret of an id")):
         env = {**node.env(), name: value}
         done = subprocess.run(node.command(), env=env, capture_output=True, text=True, timeout=60)
         assert done.returncode == 2 and name in done.stderr and value not in done.stdout + done.stderr, done.stderr

@@ -38,6 +38,7 @@ const PAGE_KEYS: usize = 200;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyState {
     Active,
+    Disabled,
     Expired,
     /// None of this node's root credentials decrypts the key's secret.
     Unusable,
@@ -48,6 +49,7 @@ impl KeyState {
     fn name(self) -> &'static str {
         match self {
             KeyState::Active => "active",
+            KeyState::Disabled => "disabled",
             KeyState::Expired => "expired",
             KeyState::Unusable => "unusable",
         }
@@ -95,6 +97,9 @@ async fn catch_up(admin: &Admin) -> RpcResult<()> {
 }
 
 fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
+    if key.is_disabled {
+        return KeyState::Disabled;
+    }
     if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
         return KeyState::Expired;
     }
@@ -149,7 +154,16 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         oidc_subjects: trust
             .map(|trust| trust.subjects.clone())
             .unwrap_or_default(),
+        warnings: Vec::new(),
     }
+}
+
+fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
+    let mut report = report(admin, key, secret);
+    if let Some(policy) = &report.policy {
+        report.warnings = Policy::stored(policy, Holder::Key).warnings();
+    }
+    report
 }
 
 async fn commit(
@@ -246,6 +260,7 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
         key.is_read_only_admin = is_read_only_admin;
         for text in policy.iter().chain(&shorthand_policy(key)) {
             Policy::parse(text, Holder::Key)
+                .and_then(|policy| policy.check_generation(admin.metadata.generation()))
                 .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
         }
         key.policy = policy.unwrap_or_default();
@@ -258,6 +273,7 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
         }
         key.expires_ms = Some(ms).filter(|ms| *ms != 0);
     }
+    key.is_disabled = request.is_disabled.unwrap_or(key.is_disabled);
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(with_issuer_keys(trust).await?);
     }
@@ -306,7 +322,8 @@ async fn with_issuer_keys(trust: WebIdentity) -> RpcResult<WebIdentity> {
     })
 }
 
-fn is_valid_name(name: &str) -> bool {
+/// Whether a key can have this name.
+pub fn is_valid_name(name: &str) -> bool {
     let has_valid_characters = name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
@@ -318,7 +335,7 @@ fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
             "cannot import the pair: the access key id must have 3 to 128 characters (letters, \
-             digits or `_-.`), and the secret 8 to 128 visible ASCII characters",
+             digits or `_-.@+/`), and the secret 8 to 128 bytes without a control character",
         )
     })
 }
@@ -352,7 +369,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
         Some(_) => None,
         None => Some(pair.secret_access_key.to_string()),
     };
-    Ok(report(admin, &key, generated_secret))
+    Ok(report_with_warnings(admin, &key, generated_secret))
 }
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
@@ -368,7 +385,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     let mut key = KeyRecord::clone(&old);
     apply_request(admin, request, &mut key).await?;
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
-    Ok(report(admin, &key, None))
+    Ok(report_with_warnings(admin, &key, None))
 }
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
@@ -427,7 +444,7 @@ pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResul
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    Ok(report(admin, &*find_key(admin, &name)?, None))
+    Ok(report_with_warnings(admin, &*find_key(admin, &name)?, None))
 }
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {

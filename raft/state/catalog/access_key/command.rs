@@ -23,7 +23,11 @@ pub struct ChangeKey {
 
 impl CommandSpec for ChangeKey {
     fn generation(&self) -> u32 {
-        if self.new.as_ref().is_some_and(|key| key.is_read_only_admin) {
+        if self
+            .new
+            .as_ref()
+            .is_some_and(|key| key.is_read_only_admin || key.is_disabled)
+        {
             SAFEGUARD_GENERATION
         } else {
             TENANCY_GENERATION

@@ -36,6 +36,9 @@ pub struct KeyRecord {
     /// `is_admin`, so that a binary that does not know this field grants no admin rights.
     #[prost(bool, tag = "12")]
     pub is_read_only_admin: bool,
+    /// Whether the key and its sessions are refused until it is enabled again. Since generation 8.
+    #[prost(bool, tag = "13")]
+    pub is_disabled: bool,
     /// The id of the command that last changed the key. Set by apply; see
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "10")]
