@@ -6,6 +6,7 @@
 //! the client sends. A connection stays on the core to which it was assigned before its first byte.
 
 mod accept;
+mod other_clients;
 mod probe;
 
 use std::io::ErrorKind;
@@ -355,6 +356,9 @@ async fn handle(
     early_reply: &mut EarlyReply,
     turns: &Turns<'_>,
 ) -> S3Result<Reply> {
+    if let Some(answer) = other_clients::answer(&service.settings, head) {
+        return answer;
+    }
     let route = service.route(head);
     record.operation = route.as_ref().ok().map(|route| route.operation);
     let now_ms = io::unix_ms();

@@ -75,7 +75,8 @@ impl HealthPath {
             .strip_prefix(b"/")?;
         let probe = match name {
             b"live" => Probe::Live,
-            b"ready" => Probe::Ready,
+            // MinIO's clients ask for these two. A ready node can reach a quorum.
+            b"ready" | b"cluster" | b"cluster/read" => Probe::Ready,
             _ => return None,
         };
         let is_health_check = matches!(head.method(), Method::Get | Method::Head)

@@ -59,8 +59,12 @@ pub type Readiness = Box<dyn Fn() -> bool>;
 /// A node's S3 settings, validated once and shared by all cores.
 #[derive(Debug, Clone, Default)]
 pub struct Settings {
-    /// The region that requests must be signed for.
+    /// The region of all buckets.
     pub region: String,
+    /// Whether requests may name any region. Otherwise they must name `region`.
+    pub accepts_any_region: bool,
+    /// Where a browser on the S3 port is told to go.
+    pub console: ConsoleLink,
     /// Domains whose subdomains name buckets.
     pub domains: Vec<String>,
     /// The proxies that are trusted to state the address of a client.
@@ -69,6 +73,23 @@ pub struct Settings {
     pub health: Option<HealthPath>,
     /// Whether SSE-C keys are accepted over connections without TLS.
     pub sse_c_without_tls: bool,
+}
+
+/// The address of a node's console.
+#[derive(Debug, Clone, Default)]
+pub enum ConsoleLink {
+    /// The node has no console.
+    #[default]
+    None,
+    /// The URL that the operator has given.
+    Url(String),
+    /// The admin port.
+    Port {
+        /// The address on which the port listens.
+        address: SocketAddr,
+        /// Whether the port requires HTTPS.
+        is_tls: bool,
+    },
 }
 
 /// The inputs of [`Service::new`].
@@ -118,7 +139,7 @@ pub struct Service {
     pub(crate) verifier: RefCell<Verifier>,
     auth_failures: Arc<AuthFailures>,
     policies: RefCell<LruCache<LoadedBucket>>,
-    settings: Arc<Settings>,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
     dates: RefCell<DateCache>,
     request_prefix: u64,
@@ -152,11 +173,12 @@ impl Service {
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();
         ids.next(config.started_ms, 0);
-        let verifier = Verifier::with_keys(
+        let mut verifier = Verifier::with_keys(
             &config.settings.region,
             config.credentials,
             metadata.keys().clone(),
         );
+        verifier.accepts_any_region = config.settings.accepts_any_region;
         let admission = Admission::new(shard_store.budget().memory());
         Rc::new(Service {
             metadata,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use s3::http::proxies::{Cidr, TrustedProxies};
-use s3::service::Settings;
+use s3::service::{ConsoleLink, Settings};
 
 use super::environment::environment;
 use super::init::Labels;
@@ -129,9 +129,13 @@ pub struct Flags {
         help_heading = "Admin port"
     )]
     admin_tls_key: Option<PathBuf>,
-    /// Region that clients sign requests for
-    #[arg(long, value_name = "NAME", default_value = config::REGION, help_heading = "S3")]
-    region: String,
+    /// URL of the console to which a browser on the S3 port is pointed [default: the admin port]
+    #[arg(long, value_name = "URL", value_parser = parse_console_url, help_heading = "Admin port")]
+    console_url: Option<String>,
+    /// Region that clients must sign requests for [default: any is accepted, and buckets are in
+    /// us-east-1]
+    #[arg(long, value_name = "NAME", help_heading = "S3")]
+    region: Option<String>,
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
     domain: Vec<String>,
@@ -352,7 +356,16 @@ fn prepare_join(
 
 /// Validates the flags of `serve` and `quickstart`, and builds the configuration.
 pub fn config(flags: Flags) -> Result<Config> {
-    config::check_region(&flags.region)?;
+    let accepts_any_region = flags.region.is_none();
+    let region = flags.region.unwrap_or_else(|| config::REGION.to_owned());
+    config::check_region(&region)?;
+    let console = match flags.console_url {
+        Some(url) => ConsoleLink::Url(url),
+        None => ConsoleLink::Port {
+            address: flags.admin,
+            is_tls: flags.admin_tls_cert.is_some(),
+        },
+    };
     let domains = flags
         .domain
         .iter()
@@ -388,7 +401,9 @@ pub fn config(flags: Flags) -> Result<Config> {
         admin: flags.admin,
         metrics: flags.metrics,
         settings: Arc::new(Settings {
-            region: flags.region,
+            region,
+            accepts_any_region,
+            console,
             domains,
             proxies,
             health,
@@ -417,6 +432,15 @@ pub fn config(flags: Flags) -> Result<Config> {
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
     })
+}
+
+fn parse_console_url(text: &str) -> std::result::Result<String, &'static str> {
+    let has_scheme = text.starts_with("http://") || text.starts_with("https://");
+    if has_scheme && text.parse::<ureq::http::Uri>().is_ok() {
+        Ok(text.to_owned())
+    } else {
+        Err("expected a URL that begins with http:// or https://")
+    }
 }
 
 fn ready_line(addresses: &Addresses) -> String {

@@ -34,7 +34,7 @@ pub const DATA_DIR: &str = "hamster-data";
 pub const REPAIR_RATE_PER_CORE: u64 = 10 << 20;
 /// The cap on the default repair rate of a whole node.
 pub const MAX_REPAIR_RATE: u64 = 100 << 20;
-/// The default of `--region`.
+/// The region of the buckets without `--region`.
 pub const REGION: &str = "us-east-1";
 
 /// The options of `serve`. The default is `serve` without flags.
@@ -201,7 +201,7 @@ pub fn parse_cores(text: &str) -> std::result::Result<u16, String> {
 
 /// Validates a region name, which appears in signatures: lower-case letters, digits and hyphens.
 pub fn check_region(region: &str) -> Result<()> {
-    let is_valid = (1..=64).contains(&region.len())
+    let is_valid = (1..=s3::auth::sigv4::REGION_BYTES_MAX).contains(&region.len())
         && region
             .bytes()
             .all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-');

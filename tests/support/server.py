@@ -105,7 +105,8 @@ class Server:
     ):
         self.data_dir = pathlib.Path(data_dir) if data_dir else temp_dir("node") / "data"
         self.cores = cores or int(os.environ.get("HAMSTER_TEST_CORES", "2"))
-        self.region = region
+        self.region = region or REGION
+        self.is_given_region = region is not None
         self.serve_args = list(serve_args)
         self.open_files = open_files
         self.host = host
@@ -160,8 +161,8 @@ class Server:
         return [
             self.binary, "serve", "--data-dir", self.data_dir,
             "--s3", f"{self.host}:{self.s3_port}", "--listen", f"{self.host}:{self.cluster_port}",
-            "--admin", f"{self.host}:{self.admin_port}", "--cores", str(self.cores), "--region", self.region,
-            *self.serve_args, *self.joining,
+            "--admin", f"{self.host}:{self.admin_port}", "--cores", str(self.cores),
+            *["--region", self.region] * self.is_given_region, *self.serve_args, *self.joining,
         ]
 
     def spawn(self):

@@ -38,7 +38,7 @@ impl Verifier {
         let signer = self
             .identities
             .find(scope.access_key, session_token(fields), now_s)?;
-        let mut mac = keys::SigningKey::derive(&signer.secret, scope.day, &self.region).mac();
+        let mut mac = keys::SigningKey::derive(&signer.secret, scope.day, scope.region).mac();
         keys::update(&mut mac, &[policy.as_bytes()]);
         let is_valid =
             hex32(signature.as_bytes()).is_some_and(|signature| keys::matches(mac, &signature));

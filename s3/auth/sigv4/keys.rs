@@ -187,7 +187,7 @@ pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
     computed_mac.ct_eq(claimed).into()
 }
 
-/// A cache of signing keys: one per access key and day, for this endpoint's region. A lookup must
+/// A cache of signing keys: one per access key, day and region. A lookup must
 /// also match the secret from which the key was derived. Only known access keys and days within the
 /// lifetime of a presigned URL get an entry, but the cache is bounded anyway.
 #[derive(Debug, Default)]

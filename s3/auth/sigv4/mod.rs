@@ -15,6 +15,7 @@ pub mod chunks;
 mod form;
 mod header;
 pub mod keys;
+mod mismatch;
 mod query;
 
 use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
@@ -30,6 +31,8 @@ use crate::iam::principal::Principal;
 pub const SKEW_SECONDS_MAX: u64 = 15 * 60;
 /// The longest lifetime of a presigned URL: seven days.
 pub const EXPIRES_SECONDS_MAX: u64 = 604_800;
+/// The maximum length of a region's name, in bytes.
+pub const REGION_BYTES_MAX: usize = 64;
 /// The name of the signature algorithm.
 pub const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
@@ -191,6 +194,8 @@ struct Scope<'a> {
 /// Verifies requests against credentials. There is one per core.
 pub struct Verifier {
     region: String,
+    /// Whether a request may be signed for any region, and not only for `region`.
+    pub accepts_any_region: bool,
     /// The credentials that may sign.
     pub identities: Identities,
     keys: SigningKeyCache,
@@ -212,6 +217,7 @@ impl Verifier {
         let identities = Identities::new(credentials, keys);
         Verifier {
             region: region.into(),
+            accepts_any_region: false,
             identities,
             keys: SigningKeyCache::default(),
             scratch: Vec::new(),
@@ -302,7 +308,7 @@ impl Verifier {
         })
     }
 
-    /// Checks that a scope is for the day of a valid `timestamp`, this region and this service.
+    /// Checks that a scope is for the day of a valid `timestamp`, an accepted region and this service.
     fn check_scope(
         &self,
         scope: &Scope<'_>,
@@ -317,7 +323,7 @@ impl Verifier {
             )));
         }
         // Clients sign for the other services with their default region, or with none.
-        if scope.region != self.region && service == "s3" {
+        if service == "s3" && !self.accepts_region(scope.region) {
             let text = format!(
                 "The region '{}' is wrong; expecting '{}'",
                 scope.region, self.region
@@ -331,6 +337,10 @@ impl Verifier {
             )));
         }
         Ok(())
+    }
+
+    fn accepts_region(&self, region: &str) -> bool {
+        region == self.region || (self.accepts_any_region && region.len() <= REGION_BYTES_MAX)
     }
 
     /// Checks the scope and signature of a claim whose time has been checked.
@@ -354,7 +364,7 @@ impl Verifier {
         // Only the keys for S3 are cached.
         let key = match principal.access_key() {
             Some(access_key) if claim.service == "s3" => {
-                self.keys.get(access_key, &secret, scope.day, &self.region)
+                self.keys.get(access_key, &secret, scope.day, scope.region)
             }
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
@@ -396,28 +406,27 @@ impl Verifier {
             });
             Ok(Verified {
                 principal,
-                payload: self.payload_mode(content, key, claim),
+                payload: Verifier::payload_mode(content, key, claim),
                 signature,
             })
         } else {
-            Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", scope.access_key))
+            Err(mismatch::error(claim, &self.scratch, &hash))
         }
     }
 
     /// Returns the payload mode for this `x-amz-content-sha256`.
-    fn payload_mode(
-        &self,
-        content: ContentSha256,
-        key: SigningKey,
-        claim: &Claim<'_>,
-    ) -> PayloadMode {
+    fn payload_mode(content: ContentSha256, key: SigningKey, claim: &Claim<'_>) -> PayloadMode {
         match content {
             ContentSha256::Unsigned => PayloadMode::Unsigned,
             ContentSha256::Hash(hash) => PayloadMode::Signed(hash),
             ContentSha256::UnsignedTrailer => PayloadMode::UnsignedTrailer,
             ContentSha256::Chunks { trailer } => {
-                let chain =
-                    chunks::ChunkVerifier::new(key, claim.timestamp, &self.region, claim.signature);
+                let chain = chunks::ChunkVerifier::new(
+                    key,
+                    claim.timestamp,
+                    claim.scope.region,
+                    claim.signature,
+                );
                 PayloadMode::SignedChunks {
                     chain: Box::new(chain),
                     trailer,

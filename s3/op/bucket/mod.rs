@@ -30,7 +30,10 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let document = xml_body::read(ex).await?;
     let own_region = ex.service.region();
     let (region, tags) = xml::request::create_bucket(&document).await?;
-    if let Some(region) = region.filter(|region| *region != own_region) {
+    if let Some(region) = region
+        && region != own_region
+        && !ex.service.settings.accepts_any_region
+    {
         return Err(Code::IllegalLocationConstraintException.with(format!(
             "The {region} location constraint is incompatible for the region specific endpoint \
              this request was sent to."

@@ -1,0 +1,111 @@
+//! Explains a wrong signature with the texts that the server has signed, as AWS does.
+//!
+//! The caller is not authenticated, and chooses which headers are signed. It must not read back what others have added to its
+//! request, such as a browser's cookie or a proxy's credential. So only the values of known headers are shown, and no secret.
+
+use super::{ALGORITHM, Claim};
+use crate::error::{Code, S3Error};
+
+/// The most bytes of a canonical request that are shown.
+const SHOWN_BYTES_MAX: usize = 4096;
+const HIDDEN: &str = "(hidden)";
+/// The beginnings of the names of headers that S3 clients sign.
+const SHOWN_HEADERS: [&str; 13] = [
+    "accept",
+    "amz-sdk-",
+    "cache-control",
+    "connection",
+    "content-",
+    "date",
+    "expect",
+    "expires",
+    "host",
+    "if-",
+    "range",
+    "transfer-encoding",
+    "user-agent",
+];
+
+/// Returns SignatureDoesNotMatch for a claim whose canonical request has this SHA-256.
+///
+/// AWS also returns the signature. That may be valid for the request as it was before a proxy changed it, so it is left out.
+pub(super) fn error(claim: &Claim<'_>, canonical_request: &[u8], hash: &[u8; 32]) -> S3Error {
+    let scope = &claim.scope;
+    let string_to_sign = format!(
+        "{ALGORITHM}\n{}\n{}/{}/{}/aws4_request\n{}",
+        String::from_utf8_lossy(claim.timestamp),
+        scope.day,
+        shortened(scope.region.as_bytes()),
+        claim.service,
+        hex::encode(hash)
+    );
+    Code::SignatureDoesNotMatch
+        .field("AWSAccessKeyId", scope.access_key)
+        .field("StringToSign", string_to_sign)
+        .field(
+            "CanonicalRequest",
+            without_secrets(&shortened(canonical_request)),
+        )
+}
+
+fn shortened(text: &[u8]) -> String {
+    match text.get(..SHOWN_BYTES_MAX) {
+        Some(start) => format!("{}...", String::from_utf8_lossy(start)),
+        None => String::from_utf8_lossy(text).into_owned(),
+    }
+}
+
+/// Hides values in a canonical request. Its lines are the method, the path, the query, the headers, an empty line, the names of
+/// the headers, and the hash of the payload.
+fn without_secrets(canonical_request: &str) -> String {
+    let mut lines = canonical_request.split('\n');
+    let mut shown: Vec<String> = lines.by_ref().take(2).map(str::to_owned).collect();
+    shown.extend(lines.next().map(query_without_secrets));
+    for line in lines {
+        shown.push(match line.split_once(':') {
+            Some((name, _)) if !is_shown(name) => format!("{name}:{HIDDEN}"),
+            _ => line.to_owned(),
+        });
+    }
+    shown.join("\n")
+}
+
+fn query_without_secrets(query: &str) -> String {
+    let mut shown = Vec::new();
+    for parameter in query.split('&') {
+        shown.push(match parameter.split_once('=') {
+            Some((name, _)) if is_secret(&name.to_ascii_lowercase()) => format!("{name}={HIDDEN}"),
+            _ => parameter.to_owned(),
+        });
+    }
+    shown.join("&")
+}
+
+fn is_shown(header: &str) -> bool {
+    if header.starts_with("x-amz-") {
+        return !is_secret(header);
+    }
+    SHOWN_HEADERS.iter().any(|start| header.starts_with(start))
+}
+
+fn is_secret(name: &str) -> bool {
+    name == "x-amz-security-token"
+        || name == "webidentitytoken"
+        || name.ends_with("-encryption-customer-key")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_values_of_known_headers_are_shown() {
+        let request = "GET\n/a%3Ab\nX-Amz-Security-Token=T&b=1\ncookie:c=1\nhost:h:9000\n\
+                       x-amz-security-token:T\nx-amz-server-side-encryption-customer-key:K\n\
+                       x-proxy-user:u\n\ncookie;host\nUNSIGNED-PAYLOAD";
+        let shown = "GET\n/a%3Ab\nX-Amz-Security-Token=(hidden)&b=1\ncookie:(hidden)\nhost:h:9000\n\
+                     x-amz-security-token:(hidden)\nx-amz-server-side-encryption-customer-key:(hidden)\n\
+                     x-proxy-user:(hidden)\n\ncookie;host\nUNSIGNED-PAYLOAD";
+        assert_eq!(without_secrets(request), shown);
+    }
+}
