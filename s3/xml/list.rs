@@ -8,6 +8,7 @@ use raft::state::record::{BucketRecord, Checksum, VersionRecord};
 
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
+use crate::http::uri::{EncodeSet, encode_into};
 
 /// Appends `ListAllMyBucketsResult`.
 pub fn buckets(
@@ -56,6 +57,8 @@ pub struct ListEcho<'a> {
     pub is_url_encoded: bool,
     /// [`crate::MILLISECONDS_PARAMETER`] was given.
     pub has_milliseconds: bool,
+    /// [`crate::TAGS_PARAMETER`] was given by a caller who may use it.
+    pub has_tags: bool,
 }
 
 impl ListEcho<'_> {
@@ -224,9 +227,25 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
     }
     if !version.is_delete_marker() {
         write_content_fields(version, xml);
+        if echo.has_tags {
+            xml.text("UserTags", &tags_as_query(version));
+        }
     }
     owner.write("Owner", xml);
     xml.close(element);
+}
+
+fn tags_as_query(version: &VersionRecord) -> String {
+    let mut query = Vec::new();
+    for tag in version.tags.iter().flat_map(|tags| &tags.all) {
+        if !query.is_empty() {
+            query.push(b'&');
+        }
+        encode_into(tag.key.as_bytes(), EncodeSet::Unreserved, &mut query);
+        query.push(b'=');
+        encode_into(tag.value.as_bytes(), EncodeSet::Unreserved, &mut query);
+    }
+    String::from_utf8_lossy(&query).into_owned()
 }
 
 /// Writes a version's ETag, checksum algorithm, size and storage class.

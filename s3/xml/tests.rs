@@ -107,6 +107,7 @@ fn objects_are_listed_before_prefixes() {
         max: 2,
         is_url_encoded: true,
         has_milliseconds: false,
+        has_tags: false,
     };
     let found = [Listed::CommonPrefix("a /".into()), object("a k&", None)];
     let continuation = Continuation {

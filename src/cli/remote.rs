@@ -231,7 +231,8 @@ impl Remote {
     }
 }
 
-fn ask(question: &str) -> Result<()> {
+/// Asks a question at the terminal, and fails unless the answer is yes.
+pub(super) fn ask(question: &str) -> Result<()> {
     let input = std::io::stdin();
     let mut answer = String::new();
     if !input.is_terminal() {

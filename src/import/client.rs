@@ -98,6 +98,14 @@ pub fn retry<T>(
     step()
 }
 
+fn is_certificate_error(error: &ureq::Error) -> bool {
+    let ureq::Error::Io(error) = error else {
+        return false;
+    };
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(_)))
+}
+
 /// Parses an XML document.
 pub fn parse<T: DeserializeOwned>(xml: &str) -> Outcome<T> {
     quick_xml::de::from_str(xml)
@@ -122,6 +130,7 @@ pub struct Client {
     agent: ureq::Agent,
     signer: Signer,
     events: flume::Sender<Event>,
+    may_write: bool,
 }
 
 /// A request that has not been sent.
@@ -135,7 +144,7 @@ pub struct Call<'a> {
 }
 
 impl Client {
-    /// Creates a client.
+    /// Creates a client that refuses to send any request that could change something.
     pub fn new(
         endpoint: Endpoint,
         agent: ureq::Agent,
@@ -147,7 +156,13 @@ impl Client {
             agent,
             signer,
             events,
+            may_write: false,
         }
+    }
+
+    /// Lets the client send all requests.
+    pub fn allow_writes(&mut self) {
+        self.may_write = true;
     }
 
     /// Begins a request. An empty bucket or key is left out.
@@ -256,8 +271,15 @@ impl Call<'_> {
             endpoint,
             agent,
             signer,
+            may_write,
             ..
         } = self.client;
+        if !may_write && !matches!(self.method, "GET" | "HEAD" | "OPTIONS") {
+            return Err(Failure::Invalid(format!(
+                "a {} to {endpoint} was withheld, because this run only reads there: please report this bug",
+                self.method
+            )));
+        }
         let mut request = endpoint.request(self.method, &self.target);
         for (name, value) in &self.headers {
             request = request.header(name, value.as_bytes());
@@ -278,7 +300,14 @@ impl Call<'_> {
             .build();
         let response = agent
             .run(request)
-            .map_err(|error| self.transport_failure(&error))?;
+            .map_err(|error| {
+                if is_certificate_error(&error) {
+                    return Failure::Invalid(format!(
+                        "the certificate of {endpoint} is not trusted ({error}): give --ca a file with it or its CA, for both servers"
+                    ));
+                }
+                self.transport_failure(&error)
+            })?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);

@@ -78,6 +78,28 @@ pub fn compare<'a>(source: &'a [Version], target: &'a [Version]) -> Comparison<'
     comparison
 }
 
+/// Whether two listings show the same history, oldest first. With `needs_proof`, both must show the tags too.
+pub fn is_same_history(source: &[Version], target: &[Version], needs_proof: bool) -> bool {
+    let is_same = |(original, copy): (&Version, &Version)| {
+        let has_same_tags = match (&original.tags, &copy.tags) {
+            (Some(original_tags), Some(copy_tags)) => original_tags == copy_tags,
+            _ => original.is_marker || !needs_proof,
+        };
+        match_key(original) == match_key(copy)
+            && !may_differ_in_content(original, copy, needs_proof)
+            && has_same_tags
+    };
+    source.len() == target.len() && source.iter().zip(target).all(is_same)
+}
+
+/// Whether a version with the time and size of a copy may have replaced that copy's original.
+///
+/// Some ETags do not survive a copy. Two writes have the same millisecond only if their client has set it, so that is
+/// suspected only if the caller `needs_proof`, or if the source lists whole seconds.
+pub fn may_differ_in_content(original: &Version, copy: &Version, needs_proof: bool) -> bool {
+    original.etag != copy.etag && (needs_proof || original.modified_ms.is_multiple_of(1000))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -93,6 +115,7 @@ mod tests {
                 size: 0,
                 is_marker: etag == "-",
                 etag,
+                tags: None,
             }
         };
         text.split_whitespace().map(version).collect()

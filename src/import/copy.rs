@@ -1,10 +1,12 @@
 //! Copies one version. A multipart object is copied with the same parts, which gives it the same ETag.
 //!
 //! The bytes are compared with the source's ETag before the commit. An encrypted object's ETag is no digest of its bytes: then
-//! only their length is compared with the source, and their MD5 with the one that Hamster computes.
+//! only their length is compared with the source, and their MD5 with the one that Hamster computes. If an ETag only
+//! looks like a digest, two reads of the source must agree.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use base64::Engine;
@@ -21,7 +23,7 @@ use ureq::http::{HeaderMap, Response};
 use super::client::{Call, Failure, Outcome, header, parse, retry};
 use super::key::{Attempt, HOLD, MODE, UNTIL};
 use super::listing::{NULL, Version};
-use super::{Bucket, Event, Importer, Severity};
+use super::{Bucket, Event, Importer, Severity, Side};
 use crate::net::http::s3_target;
 
 /// The headers that are stored with an object, beside `x-amz-meta-*`.
@@ -49,6 +51,9 @@ const ENCRYPTION: &str = "x-amz-server-side-encryption";
 /// Bodies of at least this many bytes use `Expect: 100-continue`, so that the reason for a refusal
 /// is not lost in a broken pipe.
 const EXPECT_BYTES: u64 = 256 << 10;
+
+const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is no digest of its bytes: either the source computes none, as \
+                           MinIO with --no-compat, or the object is damaged there";
 
 /// Splits an ETag into its digest and its number of parts.
 fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
@@ -176,6 +181,10 @@ impl Bucket<'_> {
         follows: Option<&str>,
         attempt: &mut Attempt,
     ) -> Outcome<String> {
+        if self.importer.options.is_dry_run {
+            self.importer.send(Event::Sent(version.size));
+            return Ok(version.id.clone());
+        }
         let follows = follows
             .map(|id| format!("&follows={id}"))
             .unwrap_or_default();
@@ -186,9 +195,7 @@ impl Bucket<'_> {
         );
         if version.is_marker {
             let response = self
-                .importer
-                .target
-                .call("DELETE", self.name, key, &[])
+                .call(Side::Target, "DELETE", key, &[])
                 .headers([(IMPORT_HEADER, import)])
                 .send()?;
             return Ok(version_id_of(response.headers()).to_owned());
@@ -211,13 +218,16 @@ impl Bucket<'_> {
             copy.copy_with_put(&mut notes)?
         };
         if etag != version.etag {
-            notes.push(format!("its ETag changes from {} to {etag}", version.etag));
+            notes.insert(
+                0,
+                format!("its ETag changes from {} to {etag}", version.etag),
+            );
         }
-        attempt.findings.extend(
-            notes
-                .into_iter()
-                .map(|note| (Severity::Differs, version.id.clone(), note)),
-        );
+        if !notes.is_empty() {
+            attempt
+                .findings
+                .push((Severity::Differs, version.id.clone(), notes.join("; ")));
+        }
         if source_headers.contains_key(ENCRYPTION)
             && !target_headers.contains_key(ENCRYPTION)
             && !self.has_reported_encryption.swap(true, Ordering::Relaxed)
@@ -241,11 +251,11 @@ impl Bucket<'_> {
             let query = [
                 ("uploads", ""),
                 ("encoding-type", "url"),
-                ("prefix", only_key.unwrap_or("")),
+                ("prefix", only_key.unwrap_or(&self.importer.options.prefix)),
                 ("key-marker", &last.key),
                 ("upload-id-marker", &last.upload_id),
             ];
-            let call = self.importer.target.call("GET", self.name, "", &query);
+            let call = self.call(Side::Target, "GET", "", &query);
             let (_, xml) = call.fetch()?;
             let page: UploadPage = parse(&xml)?;
             for Upload { key, upload_id } in page.upload {
@@ -280,9 +290,7 @@ impl Bucket<'_> {
 
     fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
         match self
-            .importer
-            .target
-            .call("DELETE", self.name, key, &[("uploadId", upload_id)])
+            .call(Side::Target, "DELETE", key, &[("uploadId", upload_id)])
             .fetch()
         {
             Err(failure) if !failure.is("NoSuchUpload") => Err(failure),
@@ -293,22 +301,16 @@ impl Bucket<'_> {
 
 impl VersionCopy<'_> {
     fn source(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
-        let call = self.bucket.call_version(
-            &self.bucket.importer.source,
-            method,
-            (self.key, self.version),
-            query,
-        );
+        let call = self
+            .bucket
+            .call_version(Side::Source, method, (self.key, self.version), query);
         // A null version can be overwritten meanwhile.
         call.headers([("if-match", format!("\"{}\"", self.version.etag))])
             .headers([("accept-encoding", "identity")])
     }
 
     fn target(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
-        self.bucket
-            .importer
-            .target
-            .call(method, self.bucket.name, self.key, query)
+        self.bucket.call(Side::Target, method, self.key, query)
     }
 
     /// Returns the headers that give a new object the metadata, tags and lock of the original.
@@ -341,7 +343,7 @@ impl VersionCopy<'_> {
         }
         let attributes = self
             .bucket
-            .attributes(&self.bucket.importer.source, (self.key, self.version))?;
+            .attributes(Side::Source, (self.key, self.version))?;
         let tags: Vec<_> = attributes
             .tags
             .iter()
@@ -384,8 +386,33 @@ impl VersionCopy<'_> {
         Ok((headers, transfer.md5.finalize().into()))
     }
 
-    /// Copies the version with one PUT.
+    fn md5_of_range(&self, range: Range<u64>) -> Outcome<[u8; 16]> {
+        self.bucket
+            .md5_of_range(Side::Source, (self.key, self.version), range)
+    }
+
+    /// Copies the version with one PUT. If its bytes do not match its ETag, they must match a second read.
     fn copy_with_put(&self, notes: &mut Vec<String>) -> Outcome<CopyResult> {
+        let has_opaque_etags = &self.bucket.has_opaque_etags;
+        if !has_opaque_etags.load(Ordering::Relaxed) {
+            match self.put(None, notes) {
+                Err(failure) if failure.is("BadDigest") => notes.clear(),
+                result => return result,
+            }
+        }
+        let md5 = self.md5_of_range(0..self.version.size)?;
+        let result = self.put(Some(md5), notes)?;
+        let is_opaque =
+            result.etag != self.version.etag && keeps_etag(self.version, &result.source_headers);
+        if is_opaque {
+            notes.push(OPAQUE_ETAG.to_owned());
+        }
+        has_opaque_etags.store(is_opaque, Ordering::Relaxed);
+        Ok(result)
+    }
+
+    /// Sends the version, which Hamster commits only if it has the MD5 `expected`, or by default that in its ETag.
+    fn put(&self, expected: Option<[u8; 16]>, notes: &mut Vec<String>) -> Outcome<CopyResult> {
         let get = self
             .source("GET", &[])
             .headers([("x-amz-checksum-mode", "ENABLED")])
@@ -397,11 +424,10 @@ impl VersionCopy<'_> {
                 "the source's Content-Length differs from the size in its listing".to_owned(),
             ));
         }
-        let expected_digest = if keeps_etag(self.version, &source_headers) {
-            split_etag(&self.version.etag)
-        } else {
-            None
-        };
+        let mut expected_digest = expected;
+        if expected.is_none() && keeps_etag(self.version, &source_headers) {
+            expected_digest = split_etag(&self.version.etag).map(|(md5, _)| md5);
+        }
         let checksum = ["crc32", "crc32c", "crc64nvme", "sha1", "sha256"]
             .into_iter()
             .find_map(|algorithm| {
@@ -414,7 +440,7 @@ impl VersionCopy<'_> {
             .headers(checksum);
         let put = put
             .headers([(IMPORT_HEADER, &self.import)])
-            .headers(expected_digest.map(|(md5, _)| ("content-md5", STANDARD.encode(md5))));
+            .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
         if etag_of(&target_headers) != hex::encode(md5) {
             let id = version_id_of(&target_headers);
@@ -457,6 +483,7 @@ impl VersionCopy<'_> {
         let mut offset = 0;
         let mut digests = Md5::new();
         let mut parts_xml = String::new();
+        let mut copied_parts = Vec::new();
         let part_count = source_parts.unwrap_or(size.div_ceil(PART_BYTES).max(1) as u32);
         for number in 1..=part_count {
             let (length, md5) = match uploaded_parts.remove(&number) {
@@ -465,6 +492,7 @@ impl VersionCopy<'_> {
                     self.copy_part(&upload_id, number, source_parts, offset)
                 })?,
             };
+            copied_parts.push((offset..offset + length, md5));
             offset += length;
             digests.update(md5);
             parts_xml += &format!(
@@ -474,11 +502,15 @@ impl VersionCopy<'_> {
         }
         let etag = format!("{}-{part_count}", hex::encode(digests.finalize()));
         let must_keep_etag = source_parts.is_some() && keeps_etag(self.version, &source_headers);
-        if offset != size || (must_keep_etag && etag != self.version.etag) {
+        let lacks_etag = must_keep_etag && etag != self.version.etag;
+        if offset != size || (lacks_etag && !self.matches_second_read(copied_parts)?) {
             self.bucket.abort(self.key, &upload_id)?;
             return Err(Failure::Invalid(format!(
                 "the copied parts ({offset} bytes, ETag {etag}) do not match the source's listing"
             )));
+        }
+        if lacks_etag {
+            notes.push(OPAQUE_ETAG.to_owned());
         }
         let complete = self
             .target("POST", &[("uploadId", &upload_id)])
@@ -493,26 +525,39 @@ impl VersionCopy<'_> {
         })
     }
 
-    /// Whether the source sends the parts of the version by the numbers 1 to `count`.
-    fn has_parts(&self, count: u32) -> Outcome<bool> {
-        match self
-            .source("HEAD", &[("partNumber", &count.to_string())])
-            .fetch()
-        {
-            Ok((headers, _)) => {
-                let ends_object = header(&headers, "content-range").is_none_or(|range| {
-                    range.ends_with(&format!(
-                        "-{}/{}",
-                        self.version.size.saturating_sub(1),
-                        self.version.size
-                    ))
-                });
-                Ok(ends_object
-                    && header(&headers, "x-amz-mp-parts-count") == Some(&count.to_string()))
+    /// Whether the source sends the same bytes again for these ranges, each with its MD5.
+    fn matches_second_read(&self, parts: Vec<(Range<u64>, [u8; 16])>) -> Outcome<bool> {
+        for (range, md5) in parts {
+            if self.md5_of_range(range)? != md5 {
+                return Ok(false);
             }
-            Err(failure) if matches!(failure.status(), Some(400 | 416 | 501)) => Ok(false),
-            Err(failure) => Err(failure),
         }
+        Ok(true)
+    }
+
+    /// Whether the source sends the parts of the version by the numbers 1 to `count`. If the numbers of its upload had gaps,
+    /// MinIO refuses some of these, and sends the wrong part for others.
+    fn has_parts(&self, count: u32) -> Outcome<bool> {
+        let mut offset = 0;
+        for number in 1..=count {
+            let head = self.source("HEAD", &[("partNumber", &number.to_string())]);
+            let headers = match head.fetch_headers() {
+                Ok(headers) => headers,
+                Err(failure) if matches!(failure.status(), Some(400 | 416 | 501)) => {
+                    return Ok(false);
+                }
+                Err(failure) => return Err(failure),
+            };
+            let length = length_of(&headers)?;
+            let range = header(&headers, "content-range");
+            let follows = length == 0
+                || range.is_none_or(|range| range.starts_with(&format!("bytes {offset}-")));
+            if !follows || header(&headers, "x-amz-mp-parts-count") != Some(&count.to_string()) {
+                return Ok(false);
+            }
+            offset = length.saturating_add(offset);
+        }
+        Ok(offset == self.version.size)
     }
 
     /// Finds the upload that an earlier run has begun for this version, or begins one. Returns its id and its parts.
@@ -629,6 +674,7 @@ mod tests {
             size: 7,
             etag: "e".to_owned(),
             is_marker: false,
+            tags: None,
         };
         let headers = [
             ("b".to_owned(), "2".to_owned()),

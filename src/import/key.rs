@@ -6,10 +6,10 @@ use engine::io::unix_ms;
 use s3::http::time::{iso8601_string, parse_iso8601_ms};
 use serde::Deserialize;
 
-use super::client::{Call, Client, DELETE_MARKER, Failure, Outcome, parse, retry};
-use super::compare::{Comparison, compare};
-use super::listing::{Lister, NULL, Version};
-use super::{Bucket, Event, Severity};
+use super::client::{Call, DELETE_MARKER, Failure, Outcome, parse, retry};
+use super::compare::{Comparison, compare, may_differ_in_content};
+use super::listing::{NULL, Version};
+use super::{Bucket, Event, Severity, Side, total_bytes};
 
 pub(super) const MODE: &str = "x-amz-object-lock-mode";
 pub(super) const UNTIL: &str = "x-amz-object-lock-retain-until-date";
@@ -26,7 +26,7 @@ pub(super) struct Attributes {
     pub(super) has_hold: bool,
 }
 
-#[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Tag {
     pub(super) key: String,
@@ -76,13 +76,17 @@ fn may_retry(failure: &Failure) -> bool {
 pub(super) struct Attempt {
     /// The severity, the version's id and the reason of each finding.
     pub(super) findings: Vec<(Severity, String, String)>,
-    unchanged: usize,
+    unchanged: u64,
+    /// The size of the versions that all attempts have copied, bytes.
+    copied_bytes: u64,
 }
 
 impl Bucket<'_> {
     /// Imports a key. `listed` has its versions at the source, if they are known.
     pub(super) fn import_key(&self, key: &str, mut listed: Option<Vec<Version>>) {
         let mut attempt = Attempt::default();
+        let listed_count = listed.as_ref().map_or(0, Vec::len) as u64;
+        let listed_bytes = listed.as_deref().map_or(0, total_bytes);
         let result = retry(
             |failure| may_retry(failure) && (!failure.is_transient() || self.servers_respond()),
             || {
@@ -93,21 +97,26 @@ impl Bucket<'_> {
                 // Only the first attempt uses the listing, because the key may have changed.
                 let versions = match listed.take() {
                     Some(versions) => versions,
-                    None => Lister::new(&self.importer.source, self.name, self.is_versioned)
-                        .versions_of(key)?,
+                    None => self.list_source().versions_of(key)?,
                 };
                 self.synchronise(key, &versions, &mut attempt)
             },
         );
         if let Err(failure) = result {
             self.is_incomplete.store(true, Ordering::Relaxed);
+            // The source has not listed this key.
+            if listed_count == 0 {
+                self.has_own_versions.store(true, Ordering::Relaxed);
+            }
             attempt
                 .findings
                 .push((Severity::Failed, String::new(), failure.to_string()));
         }
-        for _ in 0..attempt.unchanged {
-            self.importer.send(Event::Unchanged);
-        }
+        self.importer.send(Event::Unchanged(attempt.unchanged));
+        self.importer.send(Event::KeyEnded {
+            versions: listed_count,
+            unsent_bytes: listed_bytes.saturating_sub(attempt.copied_bytes),
+        });
         for (severity, id, reason) in attempt.findings {
             self.report(severity, Some((key, &id)), reason);
         }
@@ -115,9 +124,9 @@ impl Bucket<'_> {
 
     /// Whether both servers still serve the bucket, so that a failure concerns only its key. If not, the import stops.
     fn servers_respond(&self) -> bool {
-        for client in [&self.importer.source, &self.importer.target] {
+        for side in [Side::Source, Side::Target] {
             if self.outage.get().is_none()
-                && let Err(failure) = client.call("HEAD", self.name, "", &[]).fetch()
+                && let Err(failure) = self.call(side, "HEAD", "", &[]).fetch()
                 && failure.is_transient()
             {
                 self.outage.get_or_init(|| failure.to_string());
@@ -128,12 +137,7 @@ impl Bucket<'_> {
 
     /// Whether the source has a key that it does not list. MinIO hides `a/b` while the object `a` exists.
     fn is_hidden(&self, key: &str) -> Outcome<bool> {
-        match self
-            .importer
-            .source
-            .call("HEAD", self.name, key, &[])
-            .fetch()
-        {
+        match self.call(Side::Source, "HEAD", key, &[]).fetch() {
             Err(failure) if matches!(failure.status(), Some(400 | 404)) => {
                 Ok(failure.is(DELETE_MARKER))
             }
@@ -143,7 +147,7 @@ impl Bucket<'_> {
 
     /// Returns the versions of a key in Hamster, oldest first.
     fn list_copies(&self, key: &str) -> Outcome<Vec<Version>> {
-        Lister::of_target(&self.importer.target, self.name).versions_of(key)
+        self.list_target().versions_of(key)
     }
 
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
@@ -156,8 +160,8 @@ impl Bucket<'_> {
             return Ok(());
         }
         let mut target = self.list_copies(key)?;
-        if self.importer.deletes && self.delete_extra(key, compare(source, &target), attempt)? {
-            target = self.list_copies(key)?;
+        if self.importer.options.deletes {
+            target = self.delete_extra(key, source, target, attempt)?;
         }
         let Comparison {
             pairs,
@@ -212,6 +216,7 @@ impl Bucket<'_> {
                 Ok(id) => {
                     extra.retain(|replaced| replaced.id != id);
                     newest_id = Some(id);
+                    attempt.copied_bytes += version.size;
                     self.importer.send(Event::Copied);
                 }
                 // Later versions must wait for this one, unless it is encrypted with a client's key or archived.
@@ -223,8 +228,9 @@ impl Bucket<'_> {
                 Err(failure) => attempt.fail(version, failure.to_string()),
             }
         }
-        if !self.importer.deletes {
+        if !self.importer.options.deletes {
             for version in extra {
+                self.has_own_versions.store(true, Ordering::Relaxed);
                 attempt.findings.push((
                     Severity::Differs,
                     version.id.clone(),
@@ -235,13 +241,18 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Deletes the versions that only Hamster has. Returns whether there were any.
+    /// Deletes the versions that only Hamster has. Returns those that it has afterwards.
     fn delete_extra(
         &self,
         key: &str,
-        comparison: Comparison<'_>,
+        source: &[Version],
+        target: Vec<Version>,
         attempt: &mut Attempt,
-    ) -> Outcome<bool> {
+    ) -> Outcome<Vec<Version>> {
+        let comparison = compare(source, &target);
+        if comparison.extra.is_empty() {
+            return Ok(target);
+        }
         for version in &comparison.extra {
             // A copy replaces the null version in one step.
             let is_replaced = version.id == NULL
@@ -252,59 +263,67 @@ impl Bucket<'_> {
             if is_replaced {
                 continue;
             }
-            let delete =
-                self.importer
-                    .target
-                    .call("DELETE", self.name, key, &[("versionId", &version.id)]);
-            match delete
-                .headers(self.has_lock.then_some((BYPASS, "true")))
-                .fetch()
-            {
-                Ok(_) => self.report(
+            match self.delete_version(key, version) {
+                Ok(()) => self.report(
                     Severity::Deleted,
                     Some((key, &version.id)),
-                    "the source does not have it".to_owned(),
+                    "the source does not have this version".to_owned(),
                 ),
                 Err(failure) if failure.is_transient() => return Err(failure),
-                Err(failure) => attempt.fail(
-                    version,
-                    format!("cannot delete this version, which only Hamster has: {failure}"),
-                ),
+                Err(failure) => {
+                    self.has_own_versions.store(true, Ordering::Relaxed);
+                    attempt.fail(
+                        version,
+                        format!("cannot delete this version, which only Hamster has: {failure}"),
+                    );
+                }
             }
         }
-        Ok(!comparison.extra.is_empty())
+        if self.importer.options.is_dry_run {
+            return Ok(comparison
+                .pairs
+                .iter()
+                .map(|(_, copy)| Version::clone(copy))
+                .collect());
+        }
+        self.list_copies(key)
+    }
+
+    fn delete_version(&self, key: &str, version: &Version) -> Outcome<()> {
+        if !self.importer.options.is_dry_run {
+            let delete = self.call(Side::Target, "DELETE", key, &[("versionId", &version.id)]);
+            delete
+                .headers(self.has_lock.then_some((BYPASS, "true")))
+                .fetch()?;
+        }
+        Ok(())
     }
 
     /// Begins a request for a version. The parameters in `query` are added.
-    pub(super) fn call_version<'c>(
+    pub(super) fn call_version(
         &self,
-        client: &'c Client,
+        side: Side,
         method: &'static str,
         (key, version): (&str, &Version),
         query: &[(&str, &str)],
-    ) -> Call<'c> {
+    ) -> Call<'_> {
         let mut query = query.to_vec();
         if self.is_versioned {
             query.push(("versionId", &version.id));
         }
-        client.call(method, self.name, key, &query)
+        self.call(side, method, key, &query)
     }
 
     /// Fetches the document of a version's sub-resource, such as `tagging`.
-    fn fetch_document(
-        &self,
-        client: &Client,
-        version: (&str, &Version),
-        name: &str,
-    ) -> Outcome<String> {
-        let call = self.call_version(client, "GET", version, &[(name, "")]);
+    fn fetch_document(&self, side: Side, version: (&str, &Version), name: &str) -> Outcome<String> {
+        let call = self.call_version(side, "GET", version, &[(name, "")]);
         let (_, xml) = call.fetch()?;
         Ok(xml)
     }
 
     /// Fetches a version's `retention` or `legal-hold`.
-    fn fetch_lock(&self, client: &Client, version: (&str, &Version), name: &str) -> Outcome<Lock> {
-        match self.fetch_document(client, version, name) {
+    fn fetch_lock(&self, side: Side, version: (&str, &Version), name: &str) -> Outcome<Lock> {
+        match self.fetch_document(side, version, name) {
             Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
             xml => parse(&xml?),
         }
@@ -312,12 +331,8 @@ impl Bucket<'_> {
 
     /// Reads the attributes of a version. The object's headers are not enough, because servers omit
     /// those that the caller may not see.
-    pub(super) fn attributes(
-        &self,
-        client: &Client,
-        version: (&str, &Version),
-    ) -> Outcome<Attributes> {
-        let mut tags = match self.fetch_document(client, version, "tagging") {
+    pub(super) fn attributes(&self, side: Side, version: (&str, &Version)) -> Outcome<Attributes> {
+        let mut tags = match self.fetch_document(side, version, "tagging") {
             Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
                 Vec::new()
             }
@@ -333,16 +348,28 @@ impl Bucket<'_> {
                 mode,
                 retain_until_date: until,
                 ..
-            } = self.fetch_lock(client, version, "retention")?;
+            } = self.fetch_lock(side, version, "retention")?;
             if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
                 let until_ms = parse_iso8601_ms(until.as_bytes()).ok_or_else(|| {
                     Failure::Invalid(format!("invalid RetainUntilDate \"{until}\""))
                 })?;
                 attributes.retention = Some((mode, until_ms));
             }
-            attributes.has_hold = self.fetch_lock(client, version, "legal-hold")?.status == "ON";
+            attributes.has_hold = self.fetch_lock(side, version, "legal-hold")?.status == "ON";
         }
         Ok(attributes)
+    }
+
+    /// Whether a version and a copy with another ETag have different bytes. Only an ETag that a copy would keep raises that
+    /// suspicion, and only their bytes confirm it, because an ETag can look like a digest and be none.
+    fn content_differs(&self, key: &str, original: &Version, copy: &Version) -> Outcome<bool> {
+        let head = self.call_version(Side::Source, "HEAD", (key, original), &[]);
+        let (headers, _) = head.fetch()?;
+        if !super::copy::keeps_etag(original, &headers) {
+            return Ok(false);
+        }
+        let original_md5 = self.md5_of_range(Side::Source, (key, original), 0..original.size)?;
+        Ok(original_md5 != self.md5_of_range(Side::Target, (key, copy), 0..copy.size)?)
     }
 
     /// Gives a copy the attributes of its original. Without `deletes`, no lock is weakened, because
@@ -357,25 +384,22 @@ impl Bucket<'_> {
         if original.is_marker {
             return Ok(Update::Unchanged);
         }
-        let source = &self.importer.source;
-        let target = &self.importer.target;
-        let has_same_parts = original.etag.split('-').nth(1) == copy.etag.split('-').nth(1);
-        if original.etag != copy.etag && has_same_parts {
-            let head = self.call_version(source, "HEAD", (key, original), &[]);
-            let (headers, _) = head.fetch()?;
-            if super::copy::keeps_etag(original, &headers) {
-                return Ok(Update::ContentDiffers);
-            }
+        let needs_proof = !self.importer.options.is_quick;
+        if may_differ_in_content(original, copy, needs_proof)
+            && self.content_differs(key, original, copy)?
+        {
+            return Ok(Update::ContentDiffers);
         }
-        let mut desired_attributes = self.attributes(source, (key, original))?;
-        let mut copy_attributes = self.attributes(target, (key, copy))?;
+        let mut desired_attributes = self.attributes(Side::Source, (key, original))?;
+        let mut copy_attributes = self.attributes(Side::Target, (key, copy))?;
         // A retention that has ended counts as none.
         for attributes in [&mut desired_attributes, &mut copy_attributes] {
             attributes
                 .retention
                 .take_if(|(_, until_ms)| *until_ms <= unix_ms());
         }
-        if !self.importer.deletes && desired_attributes.keep_stronger_lock(&copy_attributes) {
+        if !self.importer.options.deletes && desired_attributes.keep_stronger_lock(&copy_attributes)
+        {
             let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
             attempt
                 .findings
@@ -391,16 +415,18 @@ impl Bucket<'_> {
         if desired_attributes.retention != copy_attributes.retention {
             changes.push(("retention", desired_attributes.retention_xml()));
         }
+        if changes.is_empty() {
+            return Ok(Update::Unchanged);
+        }
+        if self.importer.options.is_dry_run {
+            return Ok(Update::Changed);
+        }
         for (name, xml) in &changes {
-            let put = self.call_version(target, "PUT", (key, copy), &[(name, "")]);
+            let put = self.call_version(Side::Target, "PUT", (key, copy), &[(name, "")]);
             put.headers((*name == "retention").then_some((BYPASS, "true")))
                 .send_document(xml)?;
         }
-        Ok(if changes.is_empty() {
-            Update::Unchanged
-        } else {
-            Update::Changed
-        })
+        Ok(Update::Changed)
     }
 }
 

@@ -6,8 +6,11 @@ use std::collections::VecDeque;
 use s3::http::time::parse_iso8601_ms;
 use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::client::{Client, Failure, Outcome, parse};
+use super::key::Tag;
+use super::server::ServerKind;
 
 /// The id of a null version.
 pub const NULL: &str = "null";
@@ -25,6 +28,8 @@ pub struct Version {
     pub etag: String,
     /// Whether it is a delete marker.
     pub is_marker: bool,
+    /// Its tags, sorted by key; `None` if the listing does not have them.
+    pub(super) tags: Option<Vec<Tag>>,
 }
 
 /// All versions of a key.
@@ -45,6 +50,58 @@ struct Entry {
     #[serde(rename = "ETag")]
     etag: String,
     size: u64,
+    /// The tags, in the encoding of a query.
+    user_tags: Option<String>,
+    /// MinIO leaves out empty tags, but sends this whenever it was asked for both.
+    user_metadata: Option<IgnoredAny>,
+}
+
+impl Entry {
+    fn tags(&self) -> Option<Vec<Tag>> {
+        if self.user_tags.is_none() && self.user_metadata.is_none() {
+            return None;
+        }
+        let query = self.user_tags.as_deref().unwrap_or_default();
+        let mut tags = Vec::new();
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+            tags.push(Tag {
+                key: decode_str(key.as_bytes(), Plus::Space).ok()?.into_owned(),
+                value: decode_str(value.as_bytes(), Plus::Space).ok()?.into_owned(),
+            });
+        }
+        tags.sort();
+        Some(tags)
+    }
+
+    fn into_listed(self, is_marker: bool, is_encoded: bool) -> Outcome<ListedVersion> {
+        let modified_ms = parse_iso8601_ms(self.last_modified.as_bytes()).ok_or_else(|| {
+            Failure::Invalid(format!(
+                "a listing has the invalid time \"{}\"",
+                self.last_modified
+            ))
+        })?;
+        let tags = self.tags();
+        let id = self.version_id.filter(|id| !id.is_empty());
+        let (size, etag) = if is_marker {
+            (0, "")
+        } else {
+            (self.size, self.etag.trim_matches('"'))
+        };
+        let version = Version {
+            id: id.unwrap_or_else(|| NULL.to_owned()),
+            modified_ms,
+            size,
+            etag: etag.to_owned(),
+            is_marker,
+            tags,
+        };
+        Ok(ListedVersion {
+            key: decode_key(self.key, is_encoded)?,
+            is_latest: self.is_latest,
+            version,
+        })
+    }
 }
 
 /// The children of a listing. Their order tells which of two versions with the same time is the newer one.
@@ -76,8 +133,11 @@ pub struct Lister<'a> {
     lists_versions: bool,
     /// Whether the server is the Hamster that is written to. Other servers may refuse its parameter for exact times.
     is_target: bool,
-    /// Lists only this key, if it is not empty.
-    only_key: &'a str,
+    /// The parameter that asks the server for tags.
+    tags_parameter: Option<(&'static str, &'static str)>,
+    prefix: &'a str,
+    /// Whether only the key that equals `prefix` is wanted.
+    is_one_key: bool,
     /// The parameters for the next page; `None` after the last.
     next: Option<Vec<(&'static str, String)>>,
     /// The versions that were listed and not yet returned.
@@ -108,7 +168,9 @@ impl<'a> Lister<'a> {
             bucket,
             lists_versions,
             is_target: false,
-            only_key: "",
+            tags_parameter: None,
+            prefix: "",
+            is_one_key: false,
             next: Some(Vec::new()),
             listed: VecDeque::new(),
         }
@@ -122,10 +184,36 @@ impl<'a> Lister<'a> {
         }
     }
 
+    /// Lists nothing, and sends no request.
+    pub fn ended(self) -> Lister<'a> {
+        Lister { next: None, ..self }
+    }
+
+    /// Lists only the keys that begin with `prefix`.
+    pub fn under(self, prefix: &'a str) -> Lister<'a> {
+        Lister { prefix, ..self }
+    }
+
+    /// Asks for each version's tags, if a server of this kind can list them.
+    pub fn with_tags(self, kind: ServerKind) -> Lister<'a> {
+        let tags_parameter = match kind {
+            ServerKind::Hamster => Some((s3::TAGS_PARAMETER, "")),
+            ServerKind::Minio => Some(("metadata", "true")),
+            ServerKind::Other => None,
+        };
+        Lister {
+            // Hamster has tags only in the listing of versions.
+            lists_versions: self.lists_versions || kind == ServerKind::Hamster,
+            tags_parameter,
+            ..self
+        }
+    }
+
     /// Returns the versions of one key, oldest first.
     pub fn versions_of(self, key: &'a str) -> Outcome<Vec<Version>> {
         let first = Lister {
-            only_key: key,
+            prefix: key,
+            is_one_key: true,
             ..self
         }
         .next()
@@ -143,7 +231,7 @@ impl<'a> Lister<'a> {
             ("list-type", "2")
         };
         // Most keys have few versions, and many other keys may begin with the same text.
-        let count = if self.only_key.is_empty() || !markers.is_empty() {
+        let count = if !self.is_one_key || !markers.is_empty() {
             "1000"
         } else {
             "10"
@@ -152,8 +240,9 @@ impl<'a> Lister<'a> {
             kind,
             ("encoding-type", "url"),
             ("max-keys", count),
-            ("prefix", self.only_key),
+            ("prefix", self.prefix),
         ];
+        query.extend(self.tags_parameter);
         if self.is_target {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
         }
@@ -181,40 +270,8 @@ impl<'a> Lister<'a> {
                 Element::Version(entry)
                 | Element::DeleteMarker(entry)
                 | Element::Contents(entry) => {
-                    let Entry {
-                        key,
-                        version_id,
-                        is_latest,
-                        last_modified,
-                        etag,
-                        size,
-                    } = entry;
-                    let modified_ms =
-                        parse_iso8601_ms(last_modified.as_bytes()).ok_or_else(|| {
-                            Failure::Invalid(format!(
-                                "a listing has the invalid time \"{last_modified}\""
-                            ))
-                        })?;
-                    let id = version_id
-                        .filter(|id| !id.is_empty())
-                        .unwrap_or_else(|| NULL.to_owned());
-                    let (size, etag) = if is_marker {
-                        (0, "")
-                    } else {
-                        (size, etag.trim_matches('"'))
-                    };
-                    let version = Version {
-                        id,
-                        modified_ms,
-                        size,
-                        etag: etag.to_owned(),
-                        is_marker,
-                    };
-                    self.listed.push_back(ListedVersion {
-                        key: decode_key(key, is_encoded)?,
-                        is_latest,
-                        version,
-                    });
+                    self.listed
+                        .push_back(entry.into_listed(is_marker, is_encoded)?);
                 }
                 Element::IsTruncated(value) => is_truncated = Some(value),
                 Element::NextKeyMarker(key) => {
@@ -238,7 +295,7 @@ impl<'a> Lister<'a> {
         let (Some(first), Some(last)) = (self.listed.front(), self.listed.back()) else {
             return true;
         };
-        let is_wanted = self.only_key.is_empty() || first.key == self.only_key;
+        let is_wanted = !self.is_one_key || first.key == self.prefix;
         is_wanted && first.key == last.key
     }
 }

@@ -8,42 +8,75 @@ mod client;
 mod compare;
 mod copy;
 mod key;
+mod lifecycle;
 mod listing;
+pub mod minio;
 mod report;
+mod server;
 mod settings;
+mod target;
+mod verify;
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
-use std::sync::OnceLock;
+use std::iter::Peekable;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 pub use client::Client;
-use client::{Failure, Outcome};
+use client::{Call, Failure, Outcome};
 use engine::FixedState;
-use listing::{History, Lister};
+use listing::{History, Lister, Version};
 pub use report::{Event, Summary};
 use report::{Finding, Severity};
+use server::ServerKind;
 
 use crate::error::{Error, Result};
 
-/// One run of an import.
-pub struct Importer {
-    /// The server that is read.
-    pub source: Client,
-    /// Hamster.
-    pub target: Client,
+/// What to import, and how.
+pub struct Options {
+    /// The names of the source's buckets; empty for all.
+    pub buckets: Vec<String>,
+    /// The name in Hamster of the only bucket, if it changes.
+    pub new_name: Option<String>,
+    /// Only the keys that begin with this are compared, copied and deleted.
+    pub prefix: String,
     /// The number of keys that are copied at the same time.
     pub jobs: usize,
     /// Whether versions and settings that the source lacks are deleted.
     pub deletes: bool,
+    /// Whether the objects are added to a bucket that has objects or settings of its own, whose settings then stay.
+    pub merges: bool,
+    /// Whether a version is taken as unchanged if the listings show no difference, although they lack its tags or its lock.
+    pub is_quick: bool,
+    /// Whether changes are only reported.
+    pub is_dry_run: bool,
+    /// Whether the source is listed a second time, to count its versions in advance.
+    pub counts_first: bool,
+}
+
+/// One run of an import.
+pub struct Importer {
+    /// The server that is read.
+    source: Client,
+    /// Hamster.
+    target: Client,
+    options: Options,
     /// Receives the progress and the findings.
-    pub events: flume::Sender<Event>,
+    events: flume::Sender<Event>,
+    /// The sentences that are said only once in a run.
+    said: Mutex<BTreeSet<&'static str>>,
 }
 
 /// The import of one bucket.
 struct Bucket<'a> {
     importer: &'a Importer,
+    /// The bucket's name at the source, and in Hamster.
     name: &'a str,
+    target_name: &'a str,
+    source_kind: ServerKind,
+    /// False in a dry run that would create the bucket.
+    exists_in_target: bool,
     /// Whether the source's bucket keeps or kept versions, and whether it has Object Lock.
     is_versioned: bool,
     has_lock: bool,
@@ -51,48 +84,141 @@ struct Bucket<'a> {
     is_incomplete: AtomicBool,
     /// The failure that stops the import, once a server no longer responds.
     outage: OnceLock<String>,
+    /// Set if Hamster keeps a version that the source lacks.
+    has_own_versions: AtomicBool,
     /// Set once the loss of encryption was reported.
     has_reported_encryption: AtomicBool,
+    /// Set once the source has shown an ETag that looks like an MD5, but is none.
+    has_opaque_etags: AtomicBool,
+}
+
+/// One of the two servers.
+#[derive(Clone, Copy)]
+enum Side {
+    Source,
+    Target,
 }
 
 impl Importer {
-    /// Imports the buckets with these names, or all. Blocks.
+    /// Prepares an import from `source` to `target`, which is Hamster.
+    pub fn new(
+        source: Client,
+        mut target: Client,
+        options: Options,
+        events: flume::Sender<Event>,
+    ) -> Importer {
+        if !options.is_dry_run {
+            target.allow_writes();
+        }
+        Importer {
+            source,
+            target,
+            options,
+            events,
+            said: Mutex::default(),
+        }
+    }
+
+    /// Imports the buckets. Blocks.
     ///
     /// # Errors
     /// A server does not respond, or the source does not list its buckets. Every other failure is a [`Finding`].
-    pub fn run(self, names: Vec<String>) -> Result<()> {
-        let names = if names.is_empty() {
+    pub fn run(self) -> Result<()> {
+        let names = if self.options.buckets.is_empty() {
             listing::buckets(&self.source)
                 .map_err(|why| Error::refused(format!("cannot list the buckets: {why}")))?
         } else {
-            names
+            self.options.buckets.clone()
         };
-        for name in &names {
-            self.send(Event::Bucket(name.clone()));
-            let mut bucket = Bucket {
-                importer: &self,
-                name,
-                is_versioned: false,
-                has_lock: false,
-                is_incomplete: AtomicBool::new(false),
-                outage: OnceLock::new(),
-                has_reported_encryption: AtomicBool::new(false),
-            };
-            match bucket.prepare().and_then(|()| bucket.import()) {
-                Err(why) if why.is_transient() => {
-                    return Err(Error::failed(format!(
-                        "the import of {name} has stopped ({why}): run it again to resume"
-                    )));
-                }
-                Err(why) => bucket.report(
-                    Severity::Failed,
-                    None,
-                    format!("cannot import the bucket: {why}"),
-                ),
-                Ok(()) => {}
+        let has_ended = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            if self.options.counts_first {
+                scope.spawn(|| self.count(&names, &has_ended));
             }
+            let result = names.iter().try_for_each(|name| self.import_bucket(name));
+            has_ended.store(true, Ordering::Relaxed);
+            result
+        })?;
+        if self.options.buckets.is_empty() {
+            self.note_other_buckets(&names);
         }
         Ok(())
+    }
+
+    /// Names the buckets that only Hamster has, which no run deletes.
+    fn note_other_buckets(&self, imported: &[String]) {
+        let note = match listing::buckets(&self.target) {
+            Ok(mut names) => {
+                let imported: BTreeSet<&String> = imported.iter().collect();
+                names.retain(|name| !imported.contains(name));
+                if names.is_empty() {
+                    return;
+                }
+                format!(
+                    "the source's key does not see these buckets of Hamster, which stay as they are: {}",
+                    names.join(", ")
+                )
+            }
+            Err(why) => format!("cannot list the buckets of Hamster: {why}"),
+        };
+        self.send(Event::Note(note));
+    }
+
+    /// Counts the source's versions, for the progress bar. If that fails, the bar only lacks its total: the import reports the
+    /// same failure when it reaches the bucket.
+    fn count(&self, names: &[String], has_ended: &AtomicBool) {
+        for name in names {
+            let mut bucket = Bucket::new(self, name);
+            if bucket.read_versioning().is_err() {
+                return;
+            }
+            for history in bucket.list_source() {
+                let Ok(History { versions, .. }) = history else {
+                    return;
+                };
+                if has_ended.load(Ordering::Relaxed) {
+                    return;
+                }
+                self.send(Event::Counted {
+                    versions: versions.len() as u64,
+                    bytes: total_bytes(&versions),
+                });
+            }
+        }
+        self.send(Event::CountEnded);
+    }
+
+    fn import_bucket(&self, name: &str) -> Result<()> {
+        self.send(Event::Bucket(name.to_owned()));
+        let mut bucket = Bucket::new(self, name);
+        match bucket.prepare().and_then(|()| bucket.import()) {
+            Err(why) if why.is_transient() => {
+                return Err(Error::failed(format!(
+                    "the import of {name} has stopped ({why}): run it again to resume"
+                )));
+            }
+            Err(why) => bucket.report(
+                Severity::Failed,
+                None,
+                format!("cannot import the bucket: {why}"),
+            ),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns true the first time that it is called with a sentence.
+    fn is_first_mention(&self, sentence: &'static str) -> bool {
+        self.said
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(sentence)
+    }
+
+    fn note_once(&self, sentence: &'static str) {
+        if self.is_first_mention(sentence) {
+            self.send(Event::Note(sentence.to_owned()));
+        }
     }
 
     fn send(&self, event: Event) {
@@ -101,31 +227,194 @@ impl Importer {
     }
 }
 
-impl Bucket<'_> {
-    fn import(&self) -> Outcome<()> {
-        let Importer { source, target, .. } = self.importer;
-        let mut source_key_hashes = BTreeSet::new();
-        let keys = Lister::new(source, self.name, self.is_versioned).inspect(|listed| {
-            if let Ok(history) = listed {
-                source_key_hashes.insert(FixedState.hash_one(&history.key));
-            }
-        });
-        self.for_each(keys, |history| {
-            self.import_key(&history.key, Some(history.versions))
-        })?;
-        // The source is asked again about each of these keys before anything is reported or deleted.
-        let target_only_keys = Lister::of_target(target, self.name).filter(|listed| {
+fn total_bytes(versions: &[Version]) -> u64 {
+    versions
+        .iter()
+        .fold(0, |sum, version| sum.saturating_add(version.size))
+}
+
+/// Reads Hamster's listing alongside the source's, so that an unchanged key costs no request of its own.
+///
+/// If the source lists its keys in another order, some copies are not found here. Those keys are then compared one by one.
+struct Copies<'a> {
+    listing: Peekable<Lister<'a>>,
+    /// Set if Hamster has a key that the source had not listed at that point.
+    has_passed_keys: bool,
+}
+
+impl Copies<'_> {
+    /// Returns the versions of a key; none if the listing does not have it next.
+    fn take(&mut self, key: &str) -> Outcome<Vec<Version>> {
+        let is_due = |listed: &Outcome<History>| {
             !listed
                 .as_ref()
-                .is_ok_and(|history| source_key_hashes.contains(&FixedState.hash_one(&history.key)))
-        });
-        self.for_each(target_only_keys, |history| {
-            self.import_key(&history.key, None)
+                .is_ok_and(|history| history.key.as_str() > key)
+        };
+        while let Some(listed) = self.listing.next_if(is_due) {
+            let history = listed?;
+            if history.key == key {
+                return Ok(history.versions);
+            }
+            self.has_passed_keys = true;
+        }
+        Ok(Vec::new())
+    }
+
+    fn may_have_other_keys(mut self) -> bool {
+        self.has_passed_keys || self.listing.next().is_some()
+    }
+}
+
+impl<'a> Bucket<'a> {
+    fn new(importer: &'a Importer, name: &'a str) -> Bucket<'a> {
+        Bucket {
+            importer,
+            name,
+            target_name: importer.options.new_name.as_deref().unwrap_or(name),
+            source_kind: ServerKind::Other,
+            exists_in_target: true,
+            is_versioned: false,
+            has_lock: false,
+            is_incomplete: AtomicBool::new(false),
+            outage: OnceLock::new(),
+            has_own_versions: AtomicBool::new(false),
+            has_reported_encryption: AtomicBool::new(false),
+            has_opaque_etags: AtomicBool::new(false),
+        }
+    }
+
+    /// Begins a request to the bucket, or to one of its keys.
+    fn call(
+        &self,
+        side: Side,
+        method: &'static str,
+        key: &str,
+        query: &[(&str, &str)],
+    ) -> Call<'a> {
+        match side {
+            Side::Source => self.importer.source.call(method, self.name, key, query),
+            Side::Target => self
+                .importer
+                .target
+                .call(method, self.target_name, key, query),
+        }
+    }
+
+    fn list_source(&self) -> Lister<'a> {
+        Lister::new(&self.importer.source, self.name, self.is_versioned)
+            .under(&self.importer.options.prefix)
+    }
+
+    fn list_target(&self) -> Lister<'a> {
+        let lister = Lister::of_target(&self.importer.target, self.target_name);
+        if !self.exists_in_target {
+            return lister.ended();
+        }
+        lister.under(&self.importer.options.prefix)
+    }
+
+    fn import(&self) -> Outcome<()> {
+        let options = &self.importer.options;
+        let mut source_key_hashes = BTreeSet::new();
+        let mut copies = Copies {
+            listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
+            has_passed_keys: false,
+        };
+        let mut keep_if_changed = |listed: Outcome<History>| {
+            let history = listed?;
+            source_key_hashes.insert(FixedState.hash_one(&history.key));
+            let is_skipped = self.skip_if_unchanged(&history.versions, &copies.take(&history.key)?);
+            Ok((!is_skipped).then_some(history))
+        };
+        let source_keys = self.list_source().with_tags(self.source_kind);
+        let changed_keys = source_keys.filter_map(|listed| keep_if_changed(listed).transpose());
+        self.for_each(changed_keys, |history| {
+            self.import_key(&history.key, Some(history.versions))
         })?;
-        if !self.is_incomplete.load(Ordering::Relaxed) {
+        if copies.may_have_other_keys() {
+            // The source is asked again about each of these keys before anything is reported or deleted.
+            let target_only_keys = self.list_target().filter(|listed| {
+                !listed.as_ref().is_ok_and(|history| {
+                    source_key_hashes.contains(&FixedState.hash_one(&history.key))
+                })
+            });
+            self.for_each(target_only_keys, |history| {
+                self.import_key(&history.key, None)
+            })?;
+        }
+        if !options.is_dry_run && !self.is_incomplete.load(Ordering::Relaxed) {
             self.abort_uploads()?;
         }
+        if self.source_kind == ServerKind::Minio && options.prefix.is_empty() {
+            self.report_beyond_s3(source_key_hashes.len() as u64);
+        }
+        if source_key_hashes.is_empty() && !options.prefix.is_empty() {
+            self.importer.send(Event::Note(format!(
+                "no key of {} begins with {}",
+                self.name, options.prefix
+            )));
+        }
         self.finish()
+    }
+
+    /// Counts a key as unchanged if the listings prove that, and returns whether they do. No listing has locks.
+    fn skip_if_unchanged(&self, source: &[Version], target: &[Version]) -> bool {
+        let needs_proof = !self.importer.options.is_quick;
+        if (self.has_lock && needs_proof) || !compare::is_same_history(source, target, needs_proof)
+        {
+            return false;
+        }
+        if self.has_lock {
+            self.importer.note_once("--quick has not compared the retention and the legal hold of the versions that Hamster has already");
+        }
+        let lacks_tags = |version: &Version| version.tags.is_none() && !version.is_marker;
+        if !needs_proof && source.iter().chain(target).any(lacks_tags) {
+            self.importer.note_once("--quick has not compared the tags of the versions that Hamster has already, because a listing lacks them");
+        }
+        if source
+            .iter()
+            .zip(target)
+            .any(|(original, copy)| original.etag != copy.etag)
+        {
+            self.importer.note_once("--quick has compared the versions whose ETag was not kept only by their time and size");
+        }
+        let versions = source.len() as u64;
+        self.importer.send(Event::Unchanged(versions));
+        self.importer.send(Event::KeyEnded {
+            versions,
+            unsent_bytes: total_bytes(source),
+        });
+        true
+    }
+
+    /// Reports what only MinIO's admin API shows: a quota, and more keys than the `listed` ones.
+    fn report_beyond_s3(&self, listed: u64) {
+        let info = match server::bucket_info(&self.importer.source, self.name) {
+            Ok(info) => info,
+            Err(why) => {
+                let note = format!(
+                    "cannot check whether {} has a quota, or objects that MinIO hides from listings: {why}",
+                    self.name
+                );
+                return self.importer.send(Event::Note(note));
+            }
+        };
+        if info.objects > listed {
+            let reason = format!(
+                "MinIO counts {} objects, but lists {listed}. Unless the others were deleted since its last scan, it hides them \
+                 below the name of another object, and no run can find them: see \"Hidden objects\" in docs/MIGRATING.md",
+                info.objects
+            );
+            self.report(Severity::Differs, None, reason);
+        }
+        if info.quota_bytes() > 0 {
+            let reason = format!(
+                "its quota is not copied: unless you have set it, run `hamster quota {} --bytes {}`",
+                self.target_name,
+                info.quota_bytes()
+            );
+            self.report(Severity::Differs, None, reason);
+        }
     }
 
     /// Calls `work` for each key, on several threads.
@@ -134,9 +423,9 @@ impl Bucket<'_> {
         keys: impl Iterator<Item = Outcome<History>>,
         work: impl Fn(History) + Sync,
     ) -> Outcome<()> {
-        let (queue, histories) = flume::bounded(self.importer.jobs);
+        let (queue, histories) = flume::bounded(self.importer.options.jobs);
         std::thread::scope(|scope| {
-            for _ in 0..self.importer.jobs {
+            for _ in 0..self.importer.options.jobs {
                 scope.spawn(|| {
                     for history in histories.iter() {
                         // After an outage the queue is still drained, so that the sender cannot block.
@@ -169,9 +458,14 @@ impl Bucket<'_> {
             .map(|(key, id)| (key.to_owned(), id.to_owned()))
             .unzip();
         let version_id = version_id.filter(|id| !id.is_empty());
+        let bucket = if severity == Severity::Deleted {
+            self.target_name
+        } else {
+            self.name
+        };
         self.importer.send(Event::Finding(Finding {
             severity,
-            bucket: self.name.to_owned(),
+            bucket: bucket.to_owned(),
             key,
             version_id,
             reason,

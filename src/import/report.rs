@@ -7,9 +7,18 @@ use serde::Serialize;
 use crate::text::{bytes, counted};
 
 /// One step of an import.
+#[allow(missing_docs)]
 pub enum Event {
     /// The import of this bucket begins.
     Bucket(String),
+    /// The source has this many more versions, of this total size in bytes.
+    Counted { versions: u64, bytes: u64 },
+    /// All versions of the source were counted.
+    CountEnded,
+    /// The work on a key has ended. It has this many versions, and this many of their bytes were not sent.
+    KeyEnded { versions: u64, unsent_bytes: u64 },
+    /// Something that the operator should know, but that is no difference.
+    Note(String),
     /// A server has given a definite response.
     Responded,
     /// A request has failed for this reason, and may succeed later.
@@ -18,8 +27,8 @@ pub enum Event {
     Sent(u64),
     /// A version or a delete marker was copied.
     Copied,
-    /// A version or a delete marker was there already.
-    Unchanged,
+    /// This many versions and delete markers were there already.
+    Unchanged(u64),
     /// The tags, retention or legal hold of a version that was there already were changed.
     Updated,
     /// Hamster differs from the source.
@@ -102,10 +111,16 @@ impl Summary {
     /// Counts an event.
     pub fn add(&mut self, event: &Event) {
         match event {
-            Event::Bucket(_) | Event::Responded | Event::Retrying(_) => {}
+            Event::Bucket(_)
+            | Event::Counted { .. }
+            | Event::CountEnded
+            | Event::KeyEnded { .. }
+            | Event::Note(_)
+            | Event::Responded
+            | Event::Retrying(_) => {}
             Event::Sent(bytes) => self.bytes += bytes,
             Event::Copied => self.copied += 1,
-            Event::Unchanged => self.unchanged += 1,
+            Event::Unchanged(versions) => self.unchanged += versions,
             Event::Updated => self.updated += 1,
             Event::Finding(finding) if finding.severity == Severity::Deleted => self.deleted += 1,
             Event::Finding(finding) if finding.severity == Severity::Failed => self.failures += 1,

@@ -1,23 +1,27 @@
-//! Creates a bucket in Hamster, and copies its settings. Their documents are passed on as the source sends them.
+//! Creates a bucket in Hamster, and copies its settings. Lifecycle rules and policies are adapted, and the other documents are
+//! passed on as the source sends them.
 
 use std::sync::atomic::Ordering;
 
 use s3::IMPORT_HEADER;
+use s3::iam::policy::{Holder, Policy, S3_ARN};
 use serde::Deserialize;
+use serde_json::Value;
 
-use super::client::{Client, Failure, Outcome, parse, retry};
-use super::{Bucket, Severity};
+use super::client::{Failure, Outcome, parse, retry};
+use super::server::{self, ServerKind};
+use super::{Bucket, Event, Severity, Side, lifecycle, minio};
 
 /// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
 /// policy is last, because it may deny the other requests.
 const SETTINGS: [(&str, &str); 7] = [
     ("tagging", "<Tag>"),
     ("cors", "<CORSRule>"),
-    ("encryption", "<SSEAlgorithm>"),
+    ENCRYPTION,
     ("ownershipControls", "<ObjectOwnership>"),
     ("publicAccessBlock", "<PublicAccessBlockConfiguration"),
-    ("lifecycle", "<Rule>"),
-    ("policy", "\"Statement\""),
+    LIFECYCLE,
+    POLICY,
 ];
 /// The settings that Hamster does not have, in the same form.
 const UNSUPPORTED: [(&str, &str); 5] = [
@@ -28,16 +32,34 @@ const UNSUPPORTED: [(&str, &str); 5] = [
     ("acl", "<URI>"),
 ];
 
-#[derive(Deserialize)]
+const ENCRYPTION: (&str, &str) = ("encryption", "<SSEAlgorithm>");
+pub(super) const LIFECYCLE: (&str, &str) = ("lifecycle", "<Rule>");
+pub(super) const POLICY: (&str, &str) = ("policy", "\"Statement\"");
+pub(super) const VERSIONING: (&str, &str) = ("versioning", "<Status>");
+pub(super) const OBJECT_LOCK: (&str, &str) = ("object-lock", "<ObjectLockEnabled>");
+
+#[derive(Deserialize, PartialEq)]
 #[serde(rename_all = "PascalCase")]
-struct Versioning {
-    status: Option<String>,
+pub(super) struct Versioning {
+    status: String,
+}
+
+/// A setting of the source, as Hamster gets it.
+pub(super) struct Adapted {
+    /// Its document; `None` if nothing of it is left.
+    pub(super) document: Option<String>,
+    /// A sentence for each way in which it differs.
+    pub(super) differences: Vec<String>,
 }
 
 impl Bucket<'_> {
     /// Returns the document of a setting; `None` if it is not set, or the server does not have it.
-    fn setting(&self, client: &Client, (name, mark): (&str, &str)) -> Outcome<Option<String>> {
-        match client.call("GET", self.name, "", &[(name, "")]).fetch() {
+    pub(super) fn setting(
+        &self,
+        side: Side,
+        (name, mark): (&str, &str),
+    ) -> Outcome<Option<String>> {
+        match self.call(side, "GET", "", &[(name, "")]).fetch() {
             // MinIO's document for a feature that it lacks has an example in a comment.
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),
             Ok((_, document)) => Ok(Some(document).filter(|document| document.contains(mark))),
@@ -52,65 +74,57 @@ impl Bucket<'_> {
     }
 
     fn set(&self, name: &str, document: &str) -> Outcome<()> {
+        if self.importer.options.is_dry_run {
+            let note = format!(
+                "the {name} setting of {} would be set as at the source",
+                self.target_name
+            );
+            self.importer.send(Event::Note(note));
+            return Ok(());
+        }
         retry(Failure::is_transient, || {
-            self.importer
-                .target
-                .call("PUT", self.name, "", &[(name, "")])
+            self.call(Side::Target, "PUT", "", &[(name, "")])
                 .send_document(document)
         })?;
         Ok(())
     }
 
+    /// Finds out whether the source's bucket has versions. Returns the document of that setting.
+    pub(super) fn read_versioning(&mut self) -> Outcome<Option<String>> {
+        let versioning = self.setting(Side::Source, VERSIONING)?;
+        self.is_versioned = versioning.is_some();
+        Ok(versioning)
+    }
+
     /// Creates the bucket, with the settings that its versions need.
     pub(super) fn prepare(&mut self) -> Outcome<()> {
-        let source = &self.importer.source;
-        let target = &self.importer.target;
-        let versioning = self.setting(source, ("versioning", "<Status>"))?;
-        if versioning
-            .as_ref()
-            .is_some_and(|xml| xml.contains("<Exclude"))
-        {
-            self.report(
-                Severity::Differs,
-                None,
-                "Hamster keeps the versions of all keys, including keys that the source excludes \
-                 from versioning"
-                    .to_owned(),
-            );
-        }
-        let status = versioning
-            .map(|xml| parse::<Versioning>(&xml))
-            .transpose()?
-            .and_then(|versioning| versioning.status);
-        let lock = self.setting(source, ("object-lock", "<ObjectLockEnabled>"))?;
-        self.is_versioned = status.is_some();
+        let versioning = self.read_versioning()?;
+        let lock = self.setting(Side::Source, OBJECT_LOCK)?;
         self.has_lock = lock.is_some();
-        match target.call("PUT", self.name, "", &[]).fetch() {
-            Err(failure) if !failure.is("BucketAlreadyOwnedByYou") => return Err(failure),
-            _ => {}
-        }
-        // Another server would ignore the header, and give every copy the present time.
-        match target
-            .call("HEAD", self.name, "", &[])
-            .headers([(IMPORT_HEADER, "check")])
-            .fetch()
+        self.source_kind = server::kind_of(&self.importer.source, self.name)?;
+        self.create()?;
+        self.check_target(versioning.as_deref(), lock.as_deref())?;
+        if self.source_kind != ServerKind::Hamster
+            && self
+                .setting(Side::Source, ENCRYPTION)
+                .is_ok_and(|setting| setting.is_some())
         {
-            Ok((headers, _)) if headers.contains_key(IMPORT_HEADER) => {}
-            Err(failure) if failure.is_transient() => return Err(failure),
-            Err(failure) if failure.status() == Some(403) => {
-                return Err(Failure::Invalid(
-                    "Hamster needs the root credential, or an admin key without a policy"
-                        .to_owned(),
-                ));
-            }
-            _ => {
-                return Err(Failure::Invalid(
-                    "--to must be a Hamster cluster whose nodes all support `hamster import`"
-                        .to_owned(),
-                ));
-            }
+            self.importer.note_once("the source encrypts a bucket, but its copies are encrypted only if `hamster encrypt` was run before");
         }
-        if let Some(status) = status {
+        if self.name != self.target_name && self.importer.options.merges {
+            self.report_difference("the policies of users still name this bucket, and its objects now fall under those for the new one: correct them by hand");
+        } else if self.name != self.target_name {
+            self.report_difference(format!(
+                "the policies of users still name this bucket, so their Allows and Denies miss the new one: give \
+                 `hamster key import-minio` --rename {}={}",
+                self.name, self.target_name
+            ));
+        }
+        if let Some(xml) = versioning {
+            if xml.contains("<Exclude") {
+                self.report_difference("Hamster keeps the versions of all keys, including keys that the source excludes from versioning");
+            }
+            let Versioning { status } = parse(&xml)?;
             self.set(
                 "versioning",
                 &format!(
@@ -124,8 +138,58 @@ impl Bucket<'_> {
         Ok(())
     }
 
+    /// Creates the bucket unless it exists, and checks that the target takes imports.
+    fn create(&mut self) -> Outcome<()> {
+        if s3::name::BucketName::parse(self.target_name).is_err() {
+            return Err(Failure::Invalid(
+                "Hamster takes only names that are valid at AWS: import it alone, with --to-bucket"
+                    .to_owned(),
+            ));
+        }
+        // Hamster refuses the header here, and any other server would get the bucket although it cannot be the target.
+        let probe = self
+            .importer
+            .target
+            .call("GET", "", "", &[("max-buckets", "1")]);
+        match probe.headers([(IMPORT_HEADER, "check")]).fetch_headers() {
+            Err(failure) if failure.is("InvalidArgument") => {}
+            response => return Err(unfit_target(response.err())),
+        }
+        let is_dry_run = self.importer.options.is_dry_run;
+        if !is_dry_run
+            && let Err(failure) = self.call(Side::Target, "PUT", "", &[]).fetch()
+            && !failure.is("BucketAlreadyOwnedByYou")
+        {
+            return Err(failure);
+        }
+        // Another server would ignore the header, and give every copy the present time.
+        let check = self
+            .call(Side::Target, "HEAD", "", &[])
+            .headers([(IMPORT_HEADER, "check")]);
+        match check.fetch_headers() {
+            Ok(headers) if headers.contains_key(IMPORT_HEADER) => Ok(()),
+            Err(failure) if is_dry_run && failure.status() == Some(404) => {
+                self.exists_in_target = false;
+                Ok(())
+            }
+            response => Err(unfit_target(response.err())),
+        }
+    }
+
+    fn report_difference(&self, reason: impl Into<String>) {
+        self.report(Severity::Differs, None, reason.into());
+    }
+
     /// Copies the other settings.
     pub(super) fn finish(&self) -> Outcome<()> {
+        if self.importer.options.merges {
+            self.report_difference("with --merge, its policy, lifecycle rules and other settings are not copied, and those in Hamster stay");
+            return Ok(());
+        }
+        if !self.importer.options.prefix.is_empty() {
+            self.importer.note_once("with --prefix, a bucket's policy, lifecycle rules and other settings are not copied, because they concern all its keys");
+            return Ok(());
+        }
         for setting @ (name, _) in UNSUPPORTED.into_iter().chain(SETTINGS) {
             let reason = match self.copy_setting(setting) {
                 Ok(None) => continue,
@@ -142,42 +206,166 @@ impl Bucket<'_> {
                 }
                 Err(failure) => failure.to_string(),
             };
-            self.report(
-                Severity::Differs,
-                None,
-                format!("its {name} setting was not carried over: {reason}"),
-            );
+            self.report_difference(format!("its {name} setting was not carried over: {reason}"));
+        }
+        self.report_implicit_cors()
+    }
+
+    /// Reports the cross-origin requests that the source allows without a rule of the bucket.
+    fn report_implicit_cors(&self) -> Outcome<()> {
+        const ANY_ORIGIN: &str = "the source allows browsers from any origin without a CORS rule, and Hamster does not; for \
+                                  this bucket and all others, run `hamster tune --default-cors '*'`, or name your origins there";
+        if self
+            .setting(Side::Source, ("cors", "<CORSRule>"))?
+            .is_some()
+            || server::has_cors_rules(&self.importer.target, self.target_name)?
+        {
+            return Ok(());
+        }
+        if server::allows_any_origin(&self.importer.source, self.name)? {
+            if self.importer.is_first_mention(ANY_ORIGIN) {
+                self.report_difference(ANY_ORIGIN);
+            }
+        } else if self.source_kind == ServerKind::Minio {
+            self.importer.note_once("MinIO has a list of CORS origins (cors_allow_origin) that the import cannot read: give it to `hamster tune --default-cors`");
         }
         Ok(())
     }
 
     /// Whether the bucket in Hamster has a setting that can be absent. Hamster reports a default for the others.
-    fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
-        Ok(["tagging", "cors", "lifecycle", "policy"].contains(&name)
-            && self.setting(&self.importer.target, setting)?.is_some())
+    pub(super) fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
+        Ok(self.exists_in_target
+            && ["tagging", "cors", "lifecycle", "policy"].contains(&name)
+            && self.setting(Side::Target, setting)?.is_some())
     }
 
     /// Copies one setting. Returns the reason if it is left out.
     fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<&'static str>> {
-        let source = &self.importer.source;
-        let target = &self.importer.target;
-        match self.setting(source, setting)? {
+        let original = self.setting(Side::Source, setting)?;
+        let is_set_at_source = original.is_some();
+        let document = match original {
             Some(_) if name == "acl" => {
-                Ok(Some("it has grants to groups; replace them with a policy"))
+                return Ok(Some("it has grants to groups; replace them with a policy"));
             }
             Some(_) if UNSUPPORTED.contains(&setting) => {
-                Ok(Some("Hamster does not have this feature"))
+                return Ok(Some("Hamster does not have this feature"));
             }
-            Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => Ok(
-                Some("its rules would treat the incomplete histories as complete"),
-            ),
-            Some(document) => self.set(name, &document).map(|()| None),
-            None if !self.target_has_setting(setting)? => Ok(None),
-            None if self.importer.deletes => target
-                .call("DELETE", self.name, "", &[(name, "")])
-                .fetch()
-                .map(|_| None),
-            None => Ok(Some("only Hamster has this setting; --delete removes it")),
+            Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => {
+                return Ok(Some(
+                    "its rules would treat the incomplete histories as complete",
+                ));
+            }
+            Some(original) => {
+                let adapted = self.adapt(name, original)?;
+                for difference in adapted.differences {
+                    self.report_difference(difference);
+                }
+                adapted.document
+            }
+            None => None,
+        };
+        if let Some(document) = document {
+            self.protect_own_versions(setting, Some(&document))?;
+            self.set(name, &document)?;
+            return Ok(None);
         }
+        if !self.target_has_setting(setting)? {
+            return Ok(None);
+        }
+        // If nothing of the source's setting is left, that replaces Hamster's setting as any other content would.
+        if !is_set_at_source && !self.importer.options.deletes {
+            return Ok(Some("only Hamster has this setting; --delete removes it"));
+        }
+        self.protect_own_versions(setting, None)?;
+        if !self.importer.options.is_dry_run {
+            self.call(Side::Target, "DELETE", "", &[(name, "")])
+                .fetch()?;
+        }
+        self.report(
+            Severity::Deleted,
+            None,
+            format!("the source has no {name} setting that Hamster can apply"),
+        );
+        Ok(None)
+    }
+
+    /// Returns the document of a setting that means the same in Hamster as the source's does there.
+    pub(super) fn adapt(&self, name: &str, original: String) -> Outcome<Adapted> {
+        match name {
+            "lifecycle" => lifecycle::keep_known(&original, self.source_kind),
+            "policy" => self.adapt_policy(original),
+            _ => Ok(Adapted {
+                document: Some(original),
+                differences: Vec::new(),
+            }),
+        }
+    }
+
+    fn adapt_policy(&self, original: String) -> Outcome<Adapted> {
+        let mut differences = Vec::new();
+        let document = if self.source_kind == ServerKind::Minio {
+            let translated = minio::bucket_policy(&original, self.name, self.target_name)
+                .map_err(Failure::Invalid)?;
+            differences = translated.differences;
+            translated.json
+        } else if self.name != self.target_name {
+            Some(rename_bucket(&original, self.name, self.target_name)?)
+        } else {
+            Some(original)
+        };
+        if let Some(text) = &document {
+            // Hamster makes the same check, but a dry run does not ask it.
+            let policy = Policy::parse(text, Holder::Bucket(self.target_name))
+                .map_err(|why| Failure::Invalid(format!("Hamster refuses it ({why})")))?;
+            differences.extend(policy.warnings());
+        }
+        Ok(Adapted {
+            document,
+            differences: differences
+                .iter()
+                .map(|difference| format!("in its policy, {difference}"))
+                .collect(),
+        })
+    }
+}
+
+/// Explains why the target has not answered a check as Hamster answers an administrator.
+fn unfit_target(failure: Option<Failure>) -> Failure {
+    match failure {
+        Some(failure) if failure.is_transient() || failure.status().is_none() => failure,
+        Some(failure) if failure.status() == Some(403) => Failure::Invalid(format!(
+            "Hamster needs the root credential, or an admin key without a policy: {failure}"
+        )),
+        _ => Failure::Invalid(
+            "--to must be a Hamster cluster whose nodes all support `hamster import`".to_owned(),
+        ),
+    }
+}
+
+/// Replaces the name of a bucket in the resources of its policy.
+fn rename_bucket(policy: &str, old: &str, new: &str) -> Outcome<String> {
+    let mut json: Value = serde_json::from_str(policy)
+        .map_err(|error| Failure::Invalid(format!("cannot parse it: {error}")))?;
+    for statement in items(json.get_mut("Statement")) {
+        for element in ["Resource", "NotResource"] {
+            for resource in items(statement.get_mut(element)) {
+                let path = resource.as_str().and_then(|arn| arn.strip_prefix(S3_ARN));
+                if let Some(rest) = path.and_then(|path| path.strip_prefix(old))
+                    && (rest.is_empty() || rest.starts_with(['/', '*']))
+                {
+                    *resource = format!("{S3_ARN}{new}{rest}").into();
+                }
+            }
+        }
+    }
+    Ok(json.to_string())
+}
+
+/// Returns the items of a list, or any other value as the only item.
+fn items(value: Option<&mut Value>) -> &mut [Value] {
+    match value {
+        Some(Value::Array(items)) => items,
+        Some(other) => std::slice::from_mut(other),
+        None => &mut [],
     }
 }

@@ -71,6 +71,7 @@ impl<'a> ListRequest<'a> {
             max: self.max,
             is_url_encoded: self.is_url_encoded,
             has_milliseconds: false,
+            has_tags: false,
         }
     }
 }

@@ -8,6 +8,7 @@ use super::params::ListRequest;
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
+use crate::iam::action::Action;
 use crate::pipeline::Exchange;
 use crate::pipeline::lookup::parse_version_id;
 use crate::xml::list;
@@ -38,11 +39,28 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     );
     let echo = list::ListEcho {
         has_milliseconds: query.has(crate::MILLISECONDS_PARAMETER),
+        has_tags: query.has(crate::TAGS_PARAMETER) && may_see_all_tags(ex),
         ..request.echo(bucket)
     };
     Ok(Reply::xml(|out| {
         list::versions(echo, markers, &page, OWNER, out)
     }))
+}
+
+/// Whether no policy can keep the tags of any object in the bucket from the caller.
+fn may_see_all_tags(ex: &Exchange<'_, '_>) -> bool {
+    let policy = ex
+        .access
+        .bucket
+        .as_ref()
+        .and_then(|bucket| bucket.borrowed().policy);
+    let actions = [
+        Action::GET_OBJECT_TAGGING,
+        Action::GET_OBJECT_TAGGING.of_version(),
+    ];
+    let may_be_denied =
+        policy.is_some_and(|policy| actions.into_iter().any(|action| policy.may_deny(action)));
+    ex.access.principal.is_administrator() && !may_be_denied
 }
 
 fn parse_version_marker(text: &str) -> S3Result<VersionMarker> {

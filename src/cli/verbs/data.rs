@@ -23,7 +23,9 @@ HAMSTER_SECRET_ACCESS_KEY.",
             "hamster import --from https://minio.example.com:9000 --to \
              https://hamster.example.com:9000",
             "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --delete \
-             photos backups",
+             --dry-run photos backups",
+            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --prefix 2026/ \
+             --to-bucket recent photos",
         ],
         flags: import::Flags::augment_args,
         run: |matches, out| import::run(flags(matches)?, out),

@@ -1,0 +1,170 @@
+//! The actions that MinIO checks where Hamster checks each of its own. The source is MinIO's
+//! RELEASE.2025-01-20, against which tests/cluster/test_import_minio.py compares the results.
+
+/// What MinIO matches the resources of a statement against.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target {
+    Service,
+    Bucket,
+    Object,
+    /// MinIO matches the bucket, and Hamster the object.
+    ObjectsOfBucket,
+}
+
+/// The way in which MinIO decides the requests for which Hamster checks `action`.
+pub(super) struct Gate {
+    pub(super) action: &'static str,
+    pub(super) target: Target,
+    /// An Allow of any of these allows, and a Deny of any denies. If empty, MinIO checks `action`.
+    minio_actions: &'static [&'static str],
+    pub(super) also_denied_by: Option<&'static str>,
+}
+
+impl Gate {
+    pub(super) const fn same(action: &'static str, target: Target) -> Gate {
+        Gate::by(action, target, &[])
+    }
+
+    pub(super) const fn by(
+        action: &'static str,
+        target: Target,
+        minio_actions: &'static [&'static str],
+    ) -> Gate {
+        Gate {
+            action,
+            target,
+            minio_actions,
+            also_denied_by: None,
+        }
+    }
+
+    pub(super) fn minio_actions(&self) -> &[&'static str] {
+        if self.minio_actions.is_empty() {
+            std::slice::from_ref(&self.action)
+        } else {
+            self.minio_actions
+        }
+    }
+}
+
+/// The actions that Hamster allows to every reader of an object unless they are denied. MinIO needs an Allow for each gate.
+pub(super) const IMPLIED_BY_READING: [Gate; 3] = [
+    Gate::same("s3:GetObjectAttributes", Target::Object),
+    Gate::same("s3:GetObjectVersionAttributes", Target::Object),
+    Gate::by(
+        "s3:GetObjectVersionAttributes",
+        Target::Object,
+        &["s3:GetObjectVersion"],
+    ),
+];
+
+/// The actions that a translation can allow.
+pub(super) const GATES: &[Gate] = &[
+    Gate::same("s3:ListAllMyBuckets", Target::Service),
+    Gate::same("s3:CreateBucket", Target::Bucket),
+    Gate::same("s3:DeleteBucket", Target::Bucket),
+    Gate::same("s3:DeleteBucketPolicy", Target::Bucket),
+    Gate::same("s3:GetBucketLocation", Target::Bucket),
+    Gate::same("s3:GetBucketNotification", Target::Bucket),
+    Gate::same("s3:GetBucketObjectLockConfiguration", Target::Bucket),
+    Gate::same("s3:GetBucketPolicy", Target::Bucket),
+    Gate::same("s3:GetBucketPolicyStatus", Target::Bucket),
+    Gate::same("s3:GetBucketTagging", Target::Bucket),
+    Gate::same("s3:GetBucketVersioning", Target::Bucket),
+    Gate::same("s3:GetEncryptionConfiguration", Target::Bucket),
+    Gate::same("s3:GetLifecycleConfiguration", Target::Bucket),
+    Gate::same("s3:GetReplicationConfiguration", Target::Bucket),
+    Gate::same("s3:ListBucket", Target::Bucket),
+    Gate::same("s3:ListBucketMultipartUploads", Target::Bucket),
+    Gate::same("s3:PutBucketNotification", Target::Bucket),
+    Gate::same("s3:PutBucketObjectLockConfiguration", Target::Bucket),
+    Gate::same("s3:PutBucketPolicy", Target::Bucket),
+    Gate::same("s3:PutBucketTagging", Target::Bucket),
+    Gate::same("s3:PutBucketVersioning", Target::Bucket),
+    Gate::same("s3:PutEncryptionConfiguration", Target::Bucket),
+    Gate::same("s3:PutLifecycleConfiguration", Target::Bucket),
+    Gate::same("s3:PutReplicationConfiguration", Target::Bucket),
+    Gate::same("s3:AbortMultipartUpload", Target::Object),
+    Gate::same("s3:BypassGovernanceRetention", Target::Object),
+    Gate::same("s3:DeleteObject", Target::Object),
+    Gate::same("s3:DeleteObjectTagging", Target::Object),
+    Gate::same("s3:GetObject", Target::Object),
+    Gate::same("s3:GetObjectLegalHold", Target::Object),
+    Gate::same("s3:GetObjectRetention", Target::Object),
+    Gate::same("s3:GetObjectTagging", Target::Object),
+    Gate::same("s3:ListMultipartUploadParts", Target::Object),
+    Gate::same("s3:PutObject", Target::Object),
+    Gate::same("s3:PutObjectLegalHold", Target::Object),
+    Gate::same("s3:PutObjectRetention", Target::Object),
+    Gate::same("s3:PutObjectTagging", Target::Object),
+    // MinIO decides a request with a version id by the plain action.
+    Gate::by("s3:GetObjectVersion", Target::Object, &["s3:GetObject"]),
+    Gate::by(
+        "s3:DeleteObjectVersionTagging",
+        Target::Object,
+        &["s3:DeleteObjectTagging"],
+    ),
+    Gate::by(
+        "s3:GetObjectVersionTagging",
+        Target::Object,
+        &["s3:GetObjectTagging"],
+    ),
+    Gate::by(
+        "s3:PutObjectVersionTagging",
+        Target::Object,
+        &["s3:PutObjectTagging"],
+    ),
+    Gate {
+        also_denied_by: Some("s3:DeleteObjectVersion"),
+        ..Gate::by(
+            "s3:DeleteObjectVersion",
+            Target::Object,
+            &["s3:DeleteObject"],
+        )
+    },
+    Gate::by(
+        "s3:ListBucketVersions",
+        Target::Bucket,
+        &["s3:ListBucketVersions", "s3:ListBucket"],
+    ),
+    // MinIO decides on the settings that it only pretends to have by the actions for policies.
+    Gate::by(
+        "s3:GetAccelerateConfiguration",
+        Target::Bucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    Gate::by("s3:GetBucketAcl", Target::Bucket, &["s3:GetBucketPolicy"]),
+    Gate::by(
+        "s3:GetBucketLogging",
+        Target::Bucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    Gate::by(
+        "s3:GetBucketRequestPayment",
+        Target::Bucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    Gate::by(
+        "s3:GetBucketWebsite",
+        Target::Bucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    Gate::by("s3:PutBucketAcl", Target::Bucket, &["s3:PutBucketPolicy"]),
+    Gate::by(
+        "s3:GetObjectAcl",
+        Target::ObjectsOfBucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    Gate::by(
+        "s3:GetObjectVersionAcl",
+        Target::ObjectsOfBucket,
+        &["s3:GetBucketPolicy"],
+    ),
+    // These have other names.
+    Gate::by("s3:GetBucketCORS", Target::Bucket, &["s3:GetBucketCors"]),
+    Gate::by("s3:TagResource", Target::Bucket, &["s3:PutBucketTagging"]),
+    Gate {
+        also_denied_by: Some("s3:DeleteBucketCors"),
+        ..Gate::by("s3:PutBucketCORS", Target::Bucket, &["s3:PutBucketCors"])
+    },
+];

@@ -1,0 +1,204 @@
+//! Keeps an import from harming a bucket of Hamster that has a life of its own, and from being harmed by it.
+//!
+//! Such a bucket's policy could publish the copies, and its lifecycle rules expire them at once, because they keep their age.
+//! Its own objects could be replaced, or come under the source's settings. The import keeps no state, so it takes a bucket for
+//! the result of an earlier run if one of its first keys has a copy of a version of the source.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+use s3::iam::policy::{Holder, Policy};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::client::{Failure, Outcome, parse};
+use super::compare::compare;
+use super::settings::{LIFECYCLE, OBJECT_LOCK, POLICY, VERSIONING, Versioning};
+use super::{Bucket, Severity, Side, lifecycle};
+
+/// The most keys that are looked up at the source to find a copy.
+const SAMPLE_KEYS: usize = 100;
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "PascalCase")]
+struct ObjectLock {
+    rule: Option<LockRule>,
+}
+
+#[derive(Deserialize, PartialEq)]
+#[serde(rename_all = "PascalCase")]
+struct LockRule {
+    default_retention: Option<BTreeMap<String, String>>,
+}
+
+/// What a bucket of Hamster holds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Contents {
+    Nothing,
+    Copies,
+    OtherObjects,
+}
+
+impl Bucket<'_> {
+    /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents.
+    pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Outcome<()> {
+        let options = &self.importer.options;
+        let is_partial = options.merges || !options.prefix.is_empty();
+        if !self.exists_in_target {
+            return Ok(());
+        }
+        // The operator has agreed that the whole bucket becomes a mirror.
+        if options.deletes && !is_partial {
+            return self.withdraw_stale_settings();
+        }
+        let contents = self.target_contents()?;
+        if contents != Contents::Copies && !options.merges {
+            for setting @ (name, _) in [POLICY, LIFECYCLE] {
+                if self.has_other_setting(setting)? {
+                    return Err(self.needs_consent(&format!(
+                        "a {name} setting of its own, which would apply to the copies"
+                    )));
+                }
+            }
+            if contents == Contents::OtherObjects && self.name != self.target_name {
+                return Err(self.needs_consent(
+                    "objects of its own, which newer ones of the same name would replace",
+                ));
+            }
+        }
+        let may_be_shared =
+            is_partial || self.name != self.target_name || contents == Contents::OtherObjects;
+        if may_be_shared && contents != Contents::Nothing {
+            self.require_same::<Versioning>(VERSIONING, versioning)?;
+            self.require_same::<ObjectLock>(OBJECT_LOCK, lock)?;
+        }
+        if is_partial {
+            return Ok(());
+        }
+        self.withdraw_stale_settings()
+    }
+
+    /// Removes a public policy and lifecycle rules that the source no longer has, before they can publish or expire new copies.
+    /// The source's present ones follow after the objects.
+    fn withdraw_stale_settings(&self) -> Outcome<()> {
+        let options = &self.importer.options;
+        for setting @ (name, _) in [POLICY, LIFECYCLE] {
+            if !self.has_other_setting(setting)?
+                || (setting == POLICY && !self.is_target_public()?)
+            {
+                continue;
+            }
+            let has_successor = self.setting(Side::Source, setting)?.is_some();
+            if !has_successor && !options.deletes {
+                if setting == POLICY {
+                    return Err(self.needs_consent("a public policy, but the source has none"));
+                }
+                continue;
+            }
+            if options.is_dry_run {
+                continue;
+            }
+            self.call(Side::Target, "DELETE", "", &[(name, "")])
+                .fetch()?;
+            self.report(
+                Severity::Deleted,
+                None,
+                format!("the source no longer has this {name} setting"),
+            );
+        }
+        Ok(())
+    }
+
+    fn is_target_public(&self) -> Outcome<bool> {
+        let policy = self.setting(Side::Target, POLICY)?;
+        Ok(policy.is_some_and(|text| {
+            Policy::stored(&text, Holder::Bucket(self.target_name)).is_public()
+        }))
+    }
+
+    fn needs_consent(&self, possession: &str) -> Failure {
+        Failure::Invalid(format!(
+            "{} in Hamster has {possession}: remove that, import into another bucket, make it a mirror with --delete, or keep it with --merge",
+            self.target_name
+        ))
+    }
+
+    fn target_contents(&self) -> Outcome<Contents> {
+        let mut contents = Contents::Nothing;
+        for history in self.list_target().under("").take(SAMPLE_KEYS) {
+            let history = history?;
+            let originals = match self.list_source().versions_of(&history.key) {
+                // MinIO refuses to look for a key that it could not store.
+                Err(failure) if matches!(failure.status(), Some(400 | 403)) => Vec::new(),
+                listed => listed?,
+            };
+            if !compare(&originals, &history.versions).pairs.is_empty() {
+                return Ok(Contents::Copies);
+            }
+            contents = Contents::OtherObjects;
+        }
+        Ok(contents)
+    }
+
+    /// Whether the bucket in Hamster has a setting that the import would not have given it.
+    fn has_other_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
+        let Some(current) = self.setting(Side::Target, setting)? else {
+            return Ok(false);
+        };
+        let adapted = self
+            .setting(Side::Source, setting)?
+            .and_then(|original| self.adapt(name, original).ok()?.document);
+        Ok(!adapted.is_some_and(|adapted| is_same(&current, &adapted)))
+    }
+
+    /// Fails if copying a setting would change the bucket in Hamster.
+    fn require_same<T: DeserializeOwned + PartialEq>(
+        &self,
+        setting @ (name, _): (&str, &str),
+        original: Option<&str>,
+    ) -> Outcome<()> {
+        let Some(original) = original else {
+            return Ok(());
+        };
+        let current = self.setting(Side::Target, setting)?;
+        if current.as_deref().map(parse::<T>).transpose()? == Some(parse(original)?) {
+            return Ok(());
+        }
+        Err(Failure::Invalid(format!(
+            "{} has objects already, and the source's {name} setting would change it for all of them: make that setting the \
+             same by hand, or import into an empty bucket",
+            self.target_name
+        )))
+    }
+
+    /// Fails if giving the bucket this document, or none, could expire or publish versions that the source lacks.
+    pub(super) fn protect_own_versions(
+        &self,
+        setting: (&str, &str),
+        document: Option<&str>,
+    ) -> Outcome<()> {
+        if ![POLICY, LIFECYCLE].contains(&setting) || !self.has_own_versions.load(Ordering::Relaxed)
+        {
+            return Ok(());
+        }
+        let current = self.setting(Side::Target, setting)?;
+        if current
+            .zip(document)
+            .is_some_and(|(current, document)| is_same(&current, document))
+        {
+            return Ok(());
+        }
+        Err(Failure::Invalid(
+            "the source's would also apply to the versions that only Hamster has; remove those with --delete, or set it by hand".to_owned(),
+        ))
+    }
+}
+
+/// Whether two policies, or two lifecycle configurations, are the same.
+fn is_same(first: &str, second: &str) -> bool {
+    let as_json = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
+    match as_json(first) {
+        Some(policy) => Some(policy) == as_json(second),
+        None => lifecycle::is_same(first, second),
+    }
+}
