@@ -9,7 +9,7 @@ use raft::state::record::WebIdentity;
 use super::remote::Remote;
 use super::status::page::Page;
 use super::tune::parse_time_ms;
-use super::Out;
+use super::{Out, key_import};
 use crate::admin::api::{
     CheckKey, CheckRequest, CreateKey, KeyName, KeyPage, KeyReport, KeyRequest, ListKeys, Pair,
     Permissions, RevokeKey, RotateAccessKey, RotateRequest, ShowKey, UpdateKey,
@@ -44,6 +44,8 @@ enum Action {
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
     },
+    /// Create keys for the users and service accounts in MinIO's IAM export, with their rights
+    ImportMinio(key_import::Flags),
     /// List the keys
     List,
     /// Show a key and its policies
@@ -292,6 +294,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             }
             remote.call::<UpdateKey>(&request)?
         }
+        Action::ImportMinio(flags) => return key_import::run(&remote, &flags, out),
         Action::Disable { name } => disable(&remote, name)?,
         Action::Enable { name } => remote.call::<UpdateKey>(&KeyRequest {
             name,

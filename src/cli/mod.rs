@@ -15,6 +15,7 @@ mod init;
 mod jobs;
 mod join;
 mod key;
+mod key_import;
 mod manual;
 mod master_keys;
 mod metrics;
