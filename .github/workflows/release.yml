@@ -70,13 +70,17 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Build the image, and save it for docker load
+      - name: Build the images, and save them for docker load
         run: |
           version="${GITHUB_REF_NAME#v}"
           docker build --file packaging/container/Containerfile --tag "hamster:$version" .
           docker run --rm "hamster:$version" version
           mkdir assets
           docker save "hamster:$version" | gzip >"assets/hamster-$version-image-$(uname -m).tar.gz"
+          docker build --file packaging/container/Containerfile --target minio --tag "hamster-minio:$version" .
+          docker run --rm "hamster-minio:$version" --version
+          docker run --rm --entrypoint sh "hamster-minio:$version" -c 'mc --version && curl --version'
+          docker save "hamster-minio:$version" | gzip >"assets/hamster-minio-$version-image-$(uname -m).tar.gz"
       - uses: actions/upload-artifact@v6
         with:
           name: image-${{ matrix.runner }}

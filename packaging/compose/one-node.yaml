@@ -1,4 +1,5 @@
-# One node, with S3 on 127.0.0.1:9000. Set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, then run:
+# One node, with S3 on 127.0.0.1:9000 and the console on 127.0.0.1:9001.
+# Set HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, then run:
 #
 #   docker compose -f packaging/compose/one-node.yaml up --detach
 
@@ -25,7 +26,8 @@ services:
       HAMSTER_ACCESS_KEY_ID: ${HAMSTER_ACCESS_KEY_ID:?set it to the access key id of your choice}
       HAMSTER_SECRET_ACCESS_KEY: ${HAMSTER_SECRET_ACCESS_KEY:?set it to a secret of at least 8 characters}
       HAMSTER_BUCKET: ${HAMSTER_BUCKET:-first-bucket}
-    ports: ["127.0.0.1:9000:9000"]
+      HAMSTER_ADMIN: 0.0.0.0:9001
+    ports: ["127.0.0.1:9000:9000", "127.0.0.1:9001:9001"]
     volumes: ["data:/var/lib/hamster"]
 
 volumes:

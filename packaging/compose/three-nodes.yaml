@@ -1,4 +1,5 @@
-# Three nodes on one machine, with S3 on 127.0.0.1:9000, 9010 and 9020. They form a cluster at their first start.
+# Three nodes on one machine, with S3 on 127.0.0.1:9000, 9010 and 9020, and consoles on 9001, 9011 and 9021.
+# They form a cluster at their first start.
 # Set HAMSTER_ACCESS_KEY_ID, HAMSTER_SECRET_ACCESS_KEY and HAMSTER_CLUSTER_SECRET, then run:
 #
 #   docker compose -f packaging/compose/three-nodes.yaml up --detach
@@ -26,6 +27,7 @@ x-node: &node
     HAMSTER_SECRET_ACCESS_KEY: ${HAMSTER_SECRET_ACCESS_KEY:?set it to a secret of at least 8 characters}
     HAMSTER_CLUSTER_SECRET: ${HAMSTER_CLUSTER_SECRET:?set it to a secret of at least 32 characters}
     HAMSTER_CORES: ${HAMSTER_CORES:-2}
+    HAMSTER_ADMIN: 0.0.0.0:9001
     HAMSTER_LISTEN: 0.0.0.0:7946
     HAMSTER_PEER: node1:7946,node2:7946,node3:7946
     # The id of a member whose volume is lost for good. Only the node with its name or address acts on it.
@@ -35,17 +37,17 @@ services:
   node1:
     <<: *node
     hostname: node1
-    ports: ["127.0.0.1:9000:9000"]
+    ports: ["127.0.0.1:9000:9000", "127.0.0.1:9001:9001"]
     volumes: ["node1:/var/lib/hamster"]
   node2:
     <<: *node
     hostname: node2
-    ports: ["127.0.0.1:9010:9000"]
+    ports: ["127.0.0.1:9010:9000", "127.0.0.1:9011:9001"]
     volumes: ["node2:/var/lib/hamster"]
   node3:
     <<: *node
     hostname: node3
-    ports: ["127.0.0.1:9020:9000"]
+    ports: ["127.0.0.1:9020:9000", "127.0.0.1:9021:9001"]
     volumes: ["node3:/var/lib/hamster"]
 
 volumes:

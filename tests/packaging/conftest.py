@@ -27,6 +27,18 @@ def image():
     return Image(temp_dir("image"))
 
 
+@pytest.fixture(scope="session")
+def minio_image():
+    require("buildah", "crun", "curl", "ip", "nsenter", "unshare", root=True)
+    return Image(temp_dir("minio-image"), "minio")
+
+
+@pytest.fixture
+def minio_network(minio_image, folder):
+    with Network(minio_image, folder) as network:
+        yield network
+
+
 @pytest.fixture
 def network(image, folder):
     with Network(image, folder) as network:

@@ -1,27 +1,30 @@
-"""Builds the image and runs it with an OCI runtime, without a container engine or a registry. Needs root.
+"""Builds the images and runs them with an OCI runtime, without a container engine or a registry. Needs root.
 
-Buildah builds the Containerfile's last stage. The binary under test and its licences take the place of the stage that
-compiles, and a few of this machine's programs take the place of the base image. Each container has its own namespaces, a
-read-only root, no capabilities and a seccomp profile. The containers find each other through DNS, and get a new address at
-every start.
+Buildah builds the Containerfile's final stages. The binary under test, its licences and this machine's mc take the place of
+the stages that compile, and a few of this machine's programs take the place of the base image and of its packages. Each
+container has its own namespaces, a seccomp profile, no capabilities and, by default, a read-only root. The containers find
+each other through DNS, and get a new address at every start.
 """
 
 import contextlib
 import ctypes
+import http.client
 import itertools
 import json
 import os
 import pathlib
 import re
+import shlex
 import shutil
 import socket
+import ssl
 import subprocess
 import threading
 
 import boto3
 from botocore.config import Config
 
-from programs import PACKAGING, attempt, run
+from programs import PACKAGING, attempt, require, run
 from support.lab import flaws, until
 from support.server import ACCESS_KEY, REGION, ROOT, SECRET_KEY, binary
 
@@ -31,30 +34,42 @@ GATEWAY = "10.78.0.254"
 CLONE_NEWNET = 0x40000000
 # Debian's smallest image has all of these. Only the tests use `unshare`.
 BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/unshare")
+# What the image for MinIO's users and its tests also need. It installs curl, and Debian's smallest image has the rest.
+MINIO_PROGRAMS = tuple(f"/usr/bin/{name}" for name in ("curl", "getent", "grep", "ln", "mkdir", "rm", "rmdir", "chmod", "sleep", "true"))
 
 
 class Image:
-    """`root` is the image's file system, and `config` its configuration in Docker's format."""
+    """`root` is the image's file system, and `config` its configuration in Docker's format. `target` is None or "minio"."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, target=None):
         # The namespace discards whatever Buildah leaves mounted.
         self.buildah = ["unshare", "--mount", "buildah", "--root", folder / "storage", "--runroot", folder / "run",
                         "--storage-driver", "vfs"]
         containerfile = PACKAGING / "container" / "Containerfile"
-        self._commit_base(folder / "base", re.findall(r"^FROM (\S+)", containerfile.read_text(), re.M)[-1])
+        (base,) = re.findall(r"^FROM (\S+) AS common$", containerfile.read_text(), re.M)
+        self._commit_base(folder / "base", base, MINIO_PROGRAMS if target else ())
         (folder / "build").mkdir()
         run("strip", "-o", folder / "build" / "hamster", binary())
         run(PACKAGING / "collect-licences", folder / "build" / "third-party-licences")
+        (folder / "mc" / "doc").mkdir(parents=True)
+        # Tests that run mc are skipped if it is missing.
+        shutil.copy(shutil.which("mc") or "/bin/false", folder / "mc" / "mc")
         run(*self.buildah, "build", "--format", "docker", "--isolation", "chroot", "--pull-never", "--tag", "hamster",
-            "--build-context", f"build={folder / 'build'}", "--file", containerfile, ROOT)
+            "--build-context", f"build={folder / 'build'}", "--build-context", f"mc={folder / 'mc'}",
+            *(["--target", target] if target else []), "--file", containerfile, ROOT)
         self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "hamster"))["Docker"]["config"]
         self.root = pathlib.Path(run(*self.buildah, "mount", run(*self.buildah, "from", "--pull-never", "hamster")))
 
-    def _commit_base(self, tree, name):
-        libraries = re.findall(r"(/\S+) \(0x", run("ldd", binary(), *BASE_PROGRAMS))
-        for path in {*BASE_PROGRAMS, *libraries}:
+    def _commit_base(self, tree, name, more_programs):
+        programs = (*BASE_PROGRAMS, *more_programs)
+        libraries = re.findall(r"(/\S+) \(0x", run("ldd", binary(), *programs))
+        for path in {*programs, *libraries}:
             (tree / path[1:]).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(path, tree / path[1:])
+        if more_programs:
+            (tree / "usr/bin/apt-get").symlink_to("true")
+        (tree / "tmp").mkdir()
+        (tree / "tmp").chmod(0o1777)
         base = run(*self.buildah, "from", "scratch")
         run(*self.buildah, "copy", base, tree, "/")
         run(*self.buildah, "config", "--env", "PATH=/usr/local/bin:/usr/bin:/bin", base)
@@ -77,6 +92,7 @@ class Network:
         # Otherwise the bridge's hardware address changes as containers come and go.
         run("ip", "link", "set", "nodes", "address", "02:00:00:00:00:01", "up")
         (self.folder / "resolv.conf").write_text(f"nameserver {GATEWAY}\n")
+        (self.folder / "hosts").write_text("127.0.0.1 localhost\n::1 localhost\n")
         self.dns = socket.socket(type=socket.SOCK_DGRAM)
         self.dns.bind((GATEWAY, 53))
         self.name_server = threading.Thread(target=self._serve_names, daemon=True)
@@ -115,28 +131,37 @@ class Network:
 
 class Container:
     """`name` is its name in DNS. `volume` is where its volume is mounted. `files` maps mount points to read-only directories.
-    With `fs_group`, the volume is prepared as Kubernetes does it, and otherwise as Docker does."""
+    `drives` are the mount points of further volumes. With `fs_group`, the volumes are prepared as Kubernetes does it, and
+    otherwise as Docker does."""
 
     def __init__(self, network, hostname, name=None, args=None, env=(), volume=None, files=(), user=None, fs_group=None,
-                 seccomp=SECCOMP, memlock=8 << 20, runtime="crun", no_new_privileges=True):
+                 seccomp=SECCOMP, memlock=8 << 20, runtime="crun", no_new_privileges=True, entrypoint=None, drives=(),
+                 read_only=True):
         config = network.image.config
         self.network, self.hostname, self.name = network, hostname, name or hostname
         self.folder = network.folder / hostname
         self.folder.mkdir()
-        self.volume, self.mount_point, self.fs_group = self.folder / "volume", volume or next(iter(config["Volumes"])), fs_group
+        self.volume, self.fs_group = self.folder / "volume", fs_group
+        self.volumes = {volume or next(iter(config["Volumes"])): self.volume,
+                        **{point: self.folder / f"drive-{number}" for number, point in enumerate(drives, 1)}}
+        for name in ("root", "changes", "work"):
+            (self.folder / name).mkdir()
         self.runtime = [runtime, "--root", self.folder / "state", *(["--cgroup-manager", "disabled"] * (runtime == "crun"))]
         self.id, self.process, self.address = f"{network.folder.name}-{hostname}", None, None
         # Several nodes share this machine, whatever its size.
         variables = {"HAMSTER_CORES": "1", **dict(entry.split("=", 1) for entry in config["Env"]), **dict(env)}
-        uid, gid = user or map(int, config["User"].split(":"))
-        binds = [(self.mount_point, self.volume, "rw"), ("/etc/resolv.conf", network.folder / "resolv.conf", "ro"),
+        uid, gid = user or map(int, (config.get("User") or "0:0").split(":"))
+        # An entry point of one's own also discards the image's command.
+        command = [*entrypoint, *(args or ())] if entrypoint else [*config["Entrypoint"], *(args or config.get("Cmd") or ())]
+        binds = [*((point, source, "rw") for point, source in self.volumes.items()),
+                 *((f"/etc/{name}", network.folder / name, "ro") for name in ("resolv.conf", "hosts")),
                  *((point, source, "ro") for point, source in dict(files).items())]
         (self.folder / "config.json").write_text(json.dumps({
             "ociVersion": "1.0.2",
             "hostname": hostname,
-            "root": {"path": str(network.image.root), "readonly": True},
+            "root": {"path": str(self.folder / "root"), "readonly": read_only},
             "process": {
-                "args": [*config["Entrypoint"], *(args or config["Cmd"])],
+                "args": command,
                 "env": [f"{variable}={value}" for variable, value in variables.items()],
                 "cwd": config.get("WorkingDir") or "/",
                 "user": {"uid": uid, "gid": gid, "additionalGids": [fs_group] if fs_group else []},
@@ -151,7 +176,6 @@ class Container:
                   for point, source, mode in binds),
             ],
             "linux": {
-                "namespaces": [{"type": kind} for kind in ("pid", "network", "ipc", "uts", "mount")],
                 "seccomp": json.loads(seccomp.read_text()),
             },
         }))
@@ -163,39 +187,61 @@ class Container:
         config["process"]["env"] = [*others, f"{name}={value}"]
         (self.folder / "config.json").write_text(json.dumps(config))
 
-    def _prepare_volume(self):
+    def _prepare_volume(self, point, volume):
         if self.fs_group is None:
-            if not self.volume.exists():
-                run("cp", "--archive", self.network.image.root / self.mount_point[1:], self.volume)
+            if not volume.exists() and (self.network.image.root / point[1:]).exists():
+                run("cp", "--archive", self.network.image.root / point[1:], volume)
+            volume.mkdir(exist_ok=True)
             return
-        (self.volume / "lost+found").mkdir(parents=True, exist_ok=True)
-        found = self.volume.stat()
+        (volume / "lost+found").mkdir(parents=True, exist_ok=True)
+        found = volume.stat()
         # fsGroupChangePolicy: OnRootMismatch
         if found.st_gid != self.fs_group or found.st_mode & 0o2770 != 0o2770:
-            run("chgrp", "--recursive", self.fs_group, self.volume)
-            run("chmod", "--recursive", "g+rwX", self.volume)
-            run("chmod", "g+s", self.volume)
+            run("chgrp", "--recursive", self.fs_group, volume)
+            run("chmod", "--recursive", "g+rwX", volume)
+            run("chmod", "g+s", volume)
 
-    def _command(self, *words):
+    def _command(self, *words, before=":"):
         # crun refuses a machine that mounts both versions of cgroups, even if it is to use neither.
-        hide = 'umount --quiet /sys/fs/cgroup/unified; exec "$@"'
-        return ["unshare", "--mount", "sh", "-c", hide, "sh", *map(str, [*self.runtime, *words])]
+        script = f'umount --quiet /sys/fs/cgroup/unified; {before} && exec "$@"'
+        return ["unshare", "--mount", "sh", "-c", script, "sh", *map(str, [*self.runtime, *words])]
+
+    @contextlib.contextmanager
+    def _network_namespace(self):
+        """Yields the path of a new namespace that is connected to the bridge. A container must have joined it by the end."""
+        number = next(self.network.numbers)
+        self.address = f"10.78.0.{number}"
+        with subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE,
+                              stdout=subprocess.PIPE) as holder:
+            holder.stdout.readline()
+            run("ip", "link", "add", f"node{number}", "type", "veth", "peer", "name", "eth0", "netns", holder.pid)
+            run("ip", "link", "set", f"node{number}", "master", "nodes", "up")
+            for command in ("link set lo up", f"address add {self.address}/24 dev eth0", "link set eth0 up"):
+                run("nsenter", "--target", holder.pid, "--net", "ip", *command.split())
+            yield f"/proc/{holder.pid}/ns/net"
 
     def start(self):
-        self._prepare_volume()
-        pid_file, number = self.folder / "pid", next(self.network.numbers)
+        for point, volume in self.volumes.items():
+            self._prepare_volume(point, volume)
+        pid_file, config = self.folder / "pid", json.loads((self.folder / "config.json").read_text())
         pid_file.unlink(missing_ok=True)
-        with open(self.folder / "log", "ab") as log:
-            self.process = subprocess.Popen(self._command("run", "--bundle", self.folder, "--pid-file", pid_file, self.id),
-                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        pid = until(lambda: self.assert_alive() or pid_file.exists() and pid_file.read_text(), what="the container's process")
-        self.pid, self.address = int(pid), f"10.78.0.{number}"
-        run("ip", "link", "add", f"node{number}", "type", "veth", "peer", "name", "eth0", "netns", pid)
-        run("ip", "link", "set", f"node{number}", "master", "nodes", "up")
-        for command in ("link set lo up", f"address add {self.address}/24 dev eth0", "link set eth0 up"):
-            run("nsenter", "--target", pid, "--net", "ip", *command.split())
+        # The overlay keeps the container's changes and mount points out of the image. It ends with the mount namespace.
+        layers = f"lowerdir={self.network.image.root},upperdir={self.folder / 'changes'},workdir={self.folder / 'work'}"
+        mount = shlex.join(["mount", "-t", "overlay", "-o", layers, "overlay", str(self.folder / "root")])
+        with self._network_namespace() as namespace, open(self.folder / "log", "ab") as log:
+            config["linux"]["namespaces"] = [{"type": "network", "path": namespace},
+                                             *({"type": kind} for kind in ("pid", "ipc", "uts", "mount"))]
+            (self.folder / "config.json").write_text(json.dumps(config))
+            command = self._command("run", "--bundle", self.folder, "--pid-file", pid_file, self.id, before=mount)
+            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.pid = int(until(lambda: pid_file.exists() and pid_file.read_text() or self.assert_alive(),
+                                 what="the container's process"))
         self.network.addresses[self.name] = self.address
         return self
+
+    def wait(self):
+        """Returns the exit code of a container that ends by itself."""
+        return self.process.wait(120)
 
     def assert_alive(self):
         assert self.process.poll() is None, f"{self.hostname} exited with {self.process.returncode}:\n{self.log()}"
@@ -232,10 +278,63 @@ class Container:
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
-    def s3(self, port=9000):
-        config = Config(retries={"max_attempts": 6, "mode": "standard"}, s3={"addressing_style": "path"}, proxies={})
-        return boto3.client("s3", endpoint_url=f"http://{self.address}:{port}", region_name=REGION, config=config,
-                            aws_access_key_id=ACCESS_KEY, aws_secret_access_key=SECRET_KEY)
+    def s3(self, port=9000, key=(ACCESS_KEY, SECRET_KEY), region=REGION, ca=None):
+        """`key` is an access key id, its secret and, optionally, a session token. With the certificate `ca`, it uses HTTPS."""
+        config = Config(retries={"max_attempts": 6, "mode": "standard"}, s3={"addressing_style": "path"}, proxies={},
+                        signature_version="s3v4")
+        return boto3.client("s3", endpoint_url=f"{'https' if ca else 'http'}://{self.address}:{port}", region_name=region,
+                            config=config, verify=ca and str(ca),
+                            **dict(zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key)))
+
+    def request(self, port, path, method="GET", body=None, headers=(), ca=None):
+        """Sends an unsigned request, and returns the response with its `body`."""
+        if ca:
+            connection = http.client.HTTPSConnection(self.address, port, timeout=30, context=ssl.create_default_context(cafile=ca))
+        else:
+            connection = http.client.HTTPConnection(self.address, port, timeout=30)
+        with contextlib.closing(connection):
+            connection.request(method, path, body, dict(headers))
+            response = connection.getresponse()
+            response.body = response.read()
+            return response
+
+    def check_console(self, port, key=(ACCESS_KEY, SECRET_KEY), host="127.0.0.1:9001", ca=None):
+        """Loads the console and signs in, as a browser does that reaches it under the name `host`."""
+        page = self.request(port, "/", headers={"Host": host}, ca=ca)
+        assert page.status == 200 and page.getheader("Content-Type").startswith("text/html")
+        headers = {"Host": host, "Origin": f"{'https' if ca else 'http'}://{host}", "Content-Type": "application/json"}
+        pair = json.dumps({"access_key_id": key[0], "secret_access_key": key[1]})
+        session = self.request(port, "/api/console/sign-in", "POST", pair, headers, ca)
+        assert session.status == 200, session.body
+
+
+def certificate(chain, key):
+    """Writes a self-signed certificate for the first addresses that containers get."""
+    require("openssl")
+    names = ",".join(f"IP:10.78.0.{number}" for number in range(1, 10))
+    run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
+        "-subj", "/CN=hamster", "-addext", f"subjectAltName={names}", "-keyout", key, "-out", chain)
+
+
+def like_docker(network):
+    """Returns the settings of a container as Docker runs it by default: with a writable root, and without io_uring."""
+    profile = network.folder / "no-io-uring.json"
+    profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ALLOW",
+                                   "syscalls": [{"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO"}]}))
+    return {"read_only": False, "seccomp": profile}
+
+
+def documented_example(image):
+    """Returns the variables with a value, the published ports and the command of this image's `docker run` in PACKAGES.md."""
+    text = (ROOT / "docs" / "PACKAGES.md").read_text().replace("\\\n", "")
+    (words,) = (line.split() for line in re.findall(r"^    docker run .*", text, re.M) if image in line.split())
+    pairs = list(itertools.pairwise(words))
+    env = dict(value.split("=") for flag, value in pairs if flag == "--env" and "=" in value)
+    return env, [value for flag, value in pairs if flag == "--publish"], words[words.index(image) + 1:]
+
+
+def bucket_names(s3):
+    return [bucket["Name"] for bucket in s3.list_buckets()["Buckets"]]
 
 
 def fill(s3, bucket):

@@ -33,6 +33,15 @@ def run(*command, **settings):
     return done.stdout.strip()
 
 
+def parse_compose(file, env=()):
+    """Runs `docker compose config`, which prints the file as JSON."""
+    for compose in (["docker", "compose"], ["docker-compose"]):
+        # Version 1 does not know this flag, and cannot read the files.
+        if shutil.which(compose[0]) and attempt(*compose, "version", "--format", "json").returncode == 0:
+            return attempt(*compose, "--file", file, "config", "--format", "json", env=env)
+    pytest.skip("no docker compose")
+
+
 def build_deb(binary, folder, *flags):
     """Returns the path of a new Debian package, which is compressed for speed."""
     command = [PACKAGING / "deb" / "build", "--binary", binary, "--out", folder, *flags]

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from containers import CLUSTER_SECRET, SECCOMP, check, fill
+from containers import CLUSTER_SECRET, SECCOMP, check, documented_example, fill
 from programs import require, run
 from support.lab import until
 from support.server import ACCESS_KEY, ROOT, SECRET_KEY
@@ -28,6 +28,12 @@ def test_the_image_serves_with_io_uring_and_without_privileges(network, runtime,
     objects = fill(node.s3(), "first-bucket")
     assert node.kill("TERM") == 0
     check(node.start().wait_healthy().s3(), "first-bucket", objects)
+
+
+def test_the_documented_example_publishes_the_console(network):
+    env, published, args = documented_example("hamster")
+    assert published == ["127.0.0.1:9000:9000", "127.0.0.1:9001:9001"]
+    network.container("node", args=args, env={**CREDENTIAL, **env}).start().wait_healthy().check_console(9001)
 
 
 def test_a_profile_without_io_uring_makes_the_node_use_epoll(network, folder):
