@@ -23,6 +23,22 @@ storage:
   # Prefer a class of local disks. Empty means the default class.
   className: ""
 
+# Further volumes of each pod, for object data. With any, the volume above holds only the metadata. Give each its own disk.
+# Kubernetes cannot change the volumes of an existing StatefulSet.
+drives:
+  count: 0
+  size: 1Ti
+  className: ""
+
+tls:
+  # The name of a Secret with the keys tls.crt and tls.key. With it, the pods serve S3 and the console over HTTPS.
+  existingSecret: ""
+
+masterKey:
+  # The name of a Secret with the key master-key: 32 bytes, raw, in hexadecimal or in base64. Keep a copy outside the cluster.
+  # Objects are encrypted only after you have run `hamster encrypt` in one pod.
+  existingSecret: ""
+
 # Worker threads per node. Change `resources` with it.
 cores: 2
 resources:
@@ -50,5 +66,21 @@ updateStrategy: OnDelete
 service:
   type: ClusterIP
   port: 9000
+
+console:
+  # Opens the console and the admin API to other pods, and adds the Service NAME-console. Without `tls`, passwords reach it
+  # over plain HTTP. Its /metrics needs no credential.
+  enabled: false
+
+ingress:
+  # The host name of S3. If it is empty, and consoleHost is too, the chart has no Ingress.
+  host: ""
+  # The host name of the console, which needs console.enabled.
+  consoleHost: ""
+  className: ""
+  # The name of a Secret with the certificate for these host names.
+  tlsSecret: ""
+  # Most controllers need annotations to lift their limit on the size of a request, and to reach pods that serve HTTPS.
+  annotations: {}
 
 clusterDomain: cluster.local

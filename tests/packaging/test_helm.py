@@ -1,14 +1,14 @@
 """Lints the chart, and runs the pods of its StatefulSet as `helm template` has rendered them."""
 
-import http.client
 import os
 import re
 
 import pytest
 import yaml
 
-from containers import CLUSTER_SECRET, SECCOMP, form_and_lose_the_first_disk
+from containers import CLUSTER_SECRET, SECCOMP, certificate, check, fill, form_and_lose_the_first_disk, one_cluster
 from programs import PACKAGING, attempt, require, run
+from support.lab import until
 from support.server import ACCESS_KEY, ROOT, SECRET_KEY
 
 CHART = PACKAGING / "helm"
@@ -17,6 +17,9 @@ REQUIRED = {"image.repository": "registry.example.com/hamster", "secret.accessKe
             "secret.secretAccessKey": SECRET_KEY, "secret.clusterSecret": CLUSTER_SECRET}
 OPTIONAL = {"image.repository": "hamster", "existingSecret": "mine", "seccompProfile": "hamster.json", "replicas": 5,
             "antiAffinity": "preferred", "storage.className": "local", "env.HAMSTER_REGION": "eu-west-1"}
+FEATURES = {**REQUIRED, "tls.existingSecret": "certificate", "masterKey.existingSecret": "key", "drives.count": 2,
+            "drives.className": "disks", "console.enabled": "true", "ingress.host": "s3.example.com",
+            "ingress.consoleHost": "console.example.com", "ingress.tlsSecret": "public", "ingress.className": "edge"}
 
 
 @pytest.fixture(autouse=True)
@@ -34,34 +37,49 @@ def render(values):
     return {(found["kind"], found["metadata"]["name"]): found for found in objects if found}
 
 
-def pods(network, objects):
-    """Does what the StatefulSet's controller, the cluster's DNS and the kubelet would."""
+def pods(network, objects, own_secrets=()):
+    """Does what the StatefulSet's controller, the cluster's DNS and the kubelet would. `own_secrets` has the contents of the
+    Secrets that the chart does not create."""
     stateful = objects["StatefulSet", "s3-hamster"]["spec"]
     pod, service = stateful["template"]["spec"], objects["Service", stateful["serviceName"]]["spec"]
     # Otherwise the first pod would wait for the others, and they for it.
     assert stateful["podManagementPolicy"] == "Parallel"
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]
-    (container,), (volume,), (claim,) = pod["containers"], pod["volumes"], stateful["volumeClaimTemplates"]
+    (container,), claims = pod["containers"], [claim["metadata"]["name"] for claim in stateful["volumeClaimTemplates"]]
     mounts, security = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}, pod["securityContext"]
     assert security["fsGroupChangePolicy"] == "OnRootMismatch"
-    secret = network.folder / "secret"
-    secret.mkdir()
-    for key, value in objects["Secret", volume["secret"]["secretName"]]["stringData"].items():
-        (secret / key).write_text(value)
-        os.chown(secret / key, 0, security["fsGroup"])
-        os.chmod(secret / key, volume["secret"]["defaultMode"])
+    assert mounts.keys() == {*claims, *(volume["name"] for volume in pod["volumes"])}
+    secrets = {name: found["stringData"] for (kind, name), found in objects.items() if kind == "Secret"} | dict(own_secrets)
+    files = {}
+    for volume in pod["volumes"]:
+        secret = files[mounts[volume["name"]]] = network.folder / volume["name"]
+        secret.mkdir()
+        for key, value in secrets[volume["secret"]["secretName"]].items():
+            (secret / key).write_text(value)
+            os.chown(secret / key, 0, security["fsGroup"])
+            os.chmod(secret / key, volume["secret"]["defaultMode"])
     for number in range(stateful["replicas"]):
         name, fields = f"s3-hamster-{number}", {"spec.nodeName": f"machine-{number}.example.com"}
         env = {entry["name"]: entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
                for entry in container["env"]}
         yield network.container(
             name, name=f"{name}.{stateful['serviceName']}.{NAMESPACE}.svc.cluster.local", args=container["args"], env=env,
-            volume=mounts[claim["metadata"]["name"]], files={mounts[volume["name"]]: secret},
+            volume=mounts[claims[0]], drives=[mounts[claim] for claim in claims[1:]], files=files,
             user=(security["runAsUser"], security["runAsGroup"]), fs_group=security["fsGroup"],
             seccomp=SECCOMP.parent / security["seccompProfile"]["localhostProfile"])
 
 
-@pytest.mark.parametrize("values", [REQUIRED, OPTIONAL], ids=["required", "optional"])
+def check_probes(node, objects):
+    """Returns the pod's ports by name."""
+    (container,) = objects["StatefulSet", "s3-hamster"]["spec"]["template"]["spec"]["containers"]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+        target = container[probe]["httpGet"]
+        assert node.request(ports[target["port"]], target["path"]).status == 200, probe
+    return ports
+
+
+@pytest.mark.parametrize("values", [REQUIRED, OPTIONAL, FEATURES], ids=["required", "optional", "features"])
 def test_the_chart_passes_lint_and_its_selectors_match_its_pods(values):
     run("helm", "lint", "--strict", CHART, *flags(values))
     objects = render(values)
@@ -71,6 +89,7 @@ def test_the_chart_passes_lint_and_its_selectors_match_its_pods(values):
     for kind in ("StatefulSet", "PodDisruptionBudget"):
         assert objects[kind, "s3-hamster"]["spec"]["selector"] == {"matchLabels": labels}
     assert (("Secret", "s3-hamster") in objects) == ("existingSecret" not in values)
+    assert (("Ingress", "s3-hamster") in objects) == (("Service", "s3-hamster-console") in objects) == (values is FEATURES)
 
 
 def test_the_chart_has_the_version_of_the_binary():
@@ -89,13 +108,51 @@ def test_the_pods_form_one_cluster_even_if_the_first_loses_its_volume(network):
     nodes = list(pods(network, objects))
     form_and_lose_the_first_disk(nodes)
 
-    (container,) = objects["StatefulSet", "s3-hamster"]["spec"]["template"]["spec"]["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
-        connection = http.client.HTTPConnection(nodes[0].address, ports[container[probe]["httpGet"]["port"]], timeout=10)
-        connection.request("GET", container[probe]["httpGet"]["path"])
-        assert connection.getresponse().status == 200, probe
-        connection.close()
+    ports = check_probes(nodes[0], objects)
     (port,) = objects["Service", "s3-hamster"]["spec"]["ports"]
     nodes[0].s3(ports[port["targetPort"]]).head_bucket(Bucket="kept")
     assert nodes[0].status()["io"] == "io_uring"
+    with pytest.raises(ConnectionRefusedError):
+        nodes[0].request(ports["console"], "/")
+
+
+def test_an_ingress_for_a_closed_console_is_refused():
+    done = attempt("helm", "template", CHART, *flags({**FEATURES, "console.enabled": "false"}))
+    assert done.returncode != 0 and "console.enabled" in done.stderr
+
+
+def test_the_pods_serve_https_encrypt_and_use_their_drives(network, folder):
+    objects, ca = render({**FEATURES, "seccompProfile": SECCOMP.name}), folder / "tls.crt"
+    certificate(ca, folder / "tls.key")
+    secrets = {"certificate": {name: (folder / name).read_text() for name in ("tls.crt", "tls.key")},
+               "key": {"master-key": "5a" * 32}}
+    nodes = [node.start() for node in pods(network, objects, secrets)]
+    first = nodes[0]
+    for node in nodes:
+        node.wait_healthy()
+    until(lambda: first.execute("hamster", "encrypt").returncode == 0, 60, "all members to confirm the key")
+    one_cluster(nodes)
+    ports = check_probes(first, objects)
+    for member in first.status()["members"]:
+        assert [drive["path"] for drive in member["drives"]] == ["/mnt/drive-1", "/mnt/drive-2"]
+
+    # Follow the Ingress through the Services to the ports of the first pod.
+    ingress, reached = objects["Ingress", "s3-hamster"]["spec"], {}
+    labels = {**objects["StatefulSet", "s3-hamster"]["spec"]["template"]["metadata"]["labels"],
+              "statefulset.kubernetes.io/pod-name": first.hostname}
+    for rule in ingress["rules"]:
+        backend = rule["http"]["paths"][0]["backend"]["service"]
+        service = objects["Service", backend["name"]]["spec"]
+        (port,) = (port for port in service["ports"] if port["name"] == backend["port"]["name"])
+        assert service["selector"].items() <= labels.items() and port["appProtocol"] == "https"
+        reached[rule["host"]] = ports[port["targetPort"]]
+    assert ingress["tls"] == [{"secretName": "public", "hosts": list(reached)}]
+    first.check_console(reached["console.example.com"], host="console.example.com", ca=ca)
+
+    s3 = first.s3(reached["s3.example.com"], ca=ca)
+    s3.create_bucket(Bucket="kept")
+    stored = fill(s3, "kept")
+    assert {s3.head_object(Bucket="kept", Key=key)["ServerSideEncryption"] for key in stored} == {"AES256"}
+    # A restart mounts the volumes again, and needs the key.
+    assert first.kill("TERM") == 0
+    check(first.start().wait_healthy().s3(ca=ca), "kept", stored)

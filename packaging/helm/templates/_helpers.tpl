@@ -17,3 +17,21 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ $name }}-{{ $index }}.{{ $name }}-peers.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}:7946
 {{- end -}}
 {{- end -}}
+
+{{/* An entry of volumeClaimTemplates. Takes a list of its name and of the values with its size and className. */}}
+{{- define "hamster.claim" -}}
+- metadata:
+    name: {{ first . }}
+  spec:
+    accessModes: [ReadWriteOnce]
+    {{- with (last .).className }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+    resources:
+      requests:
+        storage: {{ (last .).size }}
+{{- end -}}
+
+{{- define "hamster.scheme" -}}
+{{- if (.Values.tls).existingSecret }}https{{ else }}http{{ end -}}
+{{- end -}}

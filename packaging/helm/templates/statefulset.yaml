@@ -1,5 +1,12 @@
 {{- $name := include "hamster.name" . }}
 {{- $repository := required "set image.repository: there is no published image" .Values.image.repository }}
+{{- /* The parentheses allow for missing values, as after `helm upgrade --reuse-values` from an earlier chart. */}}
+{{- $drives := list }}
+{{- range $index := until (int (.Values.drives).count) }}
+{{- $drives = append $drives (printf "drive-%d" (add1 $index)) }}
+{{- end }}
+{{- /* The optional Secrets, by the name of their volume. */}}
+{{- $secrets := dict "tls" (.Values.tls).existingSecret "master-key" (.Values.masterKey).existingSecret }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -71,11 +78,27 @@ spec:
             - {name: HAMSTER_CLUSTER_SECRET_FILE, value: /etc/hamster/cluster-secret}
             # Shards are spread across machines, not just across pods.
             - {name: HAMSTER_HOST, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+            {{- if (.Values.console).enabled }}
+            - {name: HAMSTER_ADMIN, value: "0.0.0.0:9001"}
+            {{- end }}
+            {{- if (.Values.tls).existingSecret }}
+            - {name: HAMSTER_TLS_CERT, value: /etc/hamster-tls/tls.crt}
+            - {name: HAMSTER_TLS_KEY, value: /etc/hamster-tls/tls.key}
+            - {name: HAMSTER_ADMIN_TLS_CERT, value: /etc/hamster-tls/tls.crt}
+            - {name: HAMSTER_ADMIN_TLS_KEY, value: /etc/hamster-tls/tls.key}
+            {{- end }}
+            {{- if (.Values.masterKey).existingSecret }}
+            - {name: HAMSTER_MASTER_KEY_FILE, value: /etc/hamster-master-key/master-key}
+            {{- end }}
+            {{- if $drives }}
+            - {name: HAMSTER_DRIVE, value: "{{ range $index, $drive := $drives }}{{ if $index }},{{ end }}/mnt/{{ $drive }}{{ end }}"}
+            {{- end }}
             {{- range $variable, $value := .Values.env }}
             - {name: {{ $variable | quote }}, value: {{ $value | quote }}}
             {{- end }}
           ports:
             - {name: s3, containerPort: 9000}
+            - {name: console, containerPort: 9001}
             - {name: metrics, containerPort: 9002}
             - {name: cluster, containerPort: 7946}
           # The metrics port is closed while a node waits for its peers. This allows an hour.
@@ -99,20 +122,28 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/hamster}
             - {name: secret, mountPath: /etc/hamster, readOnly: true}
+            {{- range $volume, $secret := $secrets }}
+            {{- if $secret }}
+            - {name: {{ $volume }}, mountPath: /etc/hamster-{{ $volume }}, readOnly: true}
+            {{- end }}
+            {{- end }}
+            {{- range $drives }}
+            - {name: {{ . }}, mountPath: /mnt/{{ . }}}
+            {{- end }}
       volumes:
         - name: secret
           secret:
             secretName: {{ .Values.existingSecret | default $name | quote }}
             # 0440
             defaultMode: 288
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
-        storageClassName: {{ quote . }}
+        {{- range $volume, $secret := $secrets }}
+        {{- if $secret }}
+        - name: {{ $volume }}
+          secret: {secretName: {{ quote $secret }}, defaultMode: 288}
         {{- end }}
-        resources:
-          requests:
-            storage: {{ .Values.storage.size }}
+        {{- end }}
+  volumeClaimTemplates:
+    {{- include "hamster.claim" (list "data" .Values.storage) | nindent 4 }}
+    {{- range $drives }}
+    {{- include "hamster.claim" (list . $.Values.drives) | nindent 4 }}
+    {{- end }}
