@@ -59,6 +59,9 @@ impl Bucket<'_> {
         side: Side,
         (name, mark): (&str, &str),
     ) -> Outcome<Option<String>> {
+        if matches!(side, Side::Target) && self.assumed_removed.contains(&name) {
+            return Ok(None);
+        }
         match self.call(side, "GET", "", &[(name, "")]).fetch() {
             // MinIO's document for a feature that it lacks has an example in a comment.
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use s3::iam::policy::{Holder, Policy};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::client::{Failure, Outcome, parse};
 use super::compare::compare;
@@ -41,7 +42,11 @@ enum Contents {
 
 impl Bucket<'_> {
     /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents.
-    pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Outcome<()> {
+    pub(super) fn check_target(
+        &mut self,
+        versioning: Option<&str>,
+        lock: Option<&str>,
+    ) -> Outcome<()> {
         let options = &self.importer.options;
         let is_partial = options.merges || !options.prefix.is_empty();
         if !self.exists_in_target {
@@ -72,7 +77,7 @@ impl Bucket<'_> {
             self.require_same::<Versioning>(VERSIONING, versioning)?;
             self.require_same::<ObjectLock>(OBJECT_LOCK, lock)?;
         }
-        if is_partial {
+        if options.merges {
             return Ok(());
         }
         self.withdraw_stale_settings()
@@ -80,7 +85,7 @@ impl Bucket<'_> {
 
     /// Removes a public policy and lifecycle rules that the source no longer has, before they can publish or expire new copies.
     /// The source's present ones follow after the objects.
-    fn withdraw_stale_settings(&self) -> Outcome<()> {
+    fn withdraw_stale_settings(&mut self) -> Outcome<()> {
         let options = &self.importer.options;
         for setting @ (name, _) in [POLICY, LIFECYCLE] {
             if !self.has_other_setting(setting)?
@@ -89,17 +94,16 @@ impl Bucket<'_> {
                 continue;
             }
             let has_successor = self.setting(Side::Source, setting)?.is_some();
-            if !has_successor && !options.deletes {
-                if setting == POLICY {
-                    return Err(self.needs_consent("a public policy, but the source has none"));
-                }
-                continue;
+            let may_remove = options.prefix.is_empty() && (has_successor || options.deletes);
+            if !may_remove {
+                return Err(self.needs_consent(&format!("a {name} setting that the source lacks, and that could publish or expire the copies")));
             }
             if options.is_dry_run {
-                continue;
+                self.assumed_removed.push(name);
+            } else {
+                self.call(Side::Target, "DELETE", "", &[(name, "")])
+                    .fetch()?;
             }
-            self.call(Side::Target, "DELETE", "", &[(name, "")])
-                .fetch()?;
             self.report(
                 Severity::Deleted,
                 None,
@@ -196,9 +200,25 @@ impl Bucket<'_> {
 
 /// Whether two policies, or two lifecycle configurations, are the same.
 fn is_same(first: &str, second: &str) -> bool {
-    let as_json = |text: &str| serde_json::from_str::<serde_json::Value>(text).ok();
+    let as_json = |text: &str| serde_json::from_str(text).ok().map(with_sorted_lists);
     match as_json(first) {
         Some(policy) => Some(policy) == as_json(second),
         None => lifecycle::is_same(first, second),
+    }
+}
+
+/// Sorts all lists of a policy. Their order has no meaning, and MinIO gives another one each time.
+fn with_sorted_lists(json: Value) -> Value {
+    match json {
+        Value::Array(items) => {
+            let mut items: Vec<Value> = items.into_iter().map(with_sorted_lists).collect();
+            items.sort_by_cached_key(Value::to_string);
+            Value::Array(items)
+        }
+        Value::Object(members) => members
+            .into_iter()
+            .map(|(name, value)| (name, with_sorted_lists(value)))
+            .collect(),
+        other => other,
     }
 }

@@ -396,10 +396,17 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     s3.put_object(Bucket=BUCKET, Key="private")
     assert run_import(source, target, code=1)[0]["copied"] == 0
     publish("open")
-    assert run_import(source, target)[0]["copied"] == 1
+    assert run_import(source, target, "--prefix", "priv", code=1)[0]["copied"] == 0
+    predicted = run_import(source, target, "--dry-run")
+    assert run_import(source, target) == predicted and predicted[0]["copied"] == 1
     assert fetch(f"{target.endpoint}/{BUCKET}/private") == 403
     run_import(source, target, "--delete", "--yes")
     assert [fetch(f"{target.endpoint}/{BUCKET}/{key}") for key in ("open", "private")] == [200, 403]
+    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 90}}
+    s3.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [rule]})
+    run_import(source, target)
+    s3.delete_bucket_lifecycle(Bucket=BUCKET)
+    assert "lifecycle setting that the source lacks" in run_import(source, target, code=1)[1][0]["reason"]
     source.kill()
 
 

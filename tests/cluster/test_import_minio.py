@@ -309,6 +309,15 @@ def test_a_quota_is_reported_and_a_swapped_target_is_not_written_to(minio, lab, 
     until(lambda: any(f"--bytes {1 << 30}" in it["reason"] for it in run_import(minio, node)[1]))
 
 
+@needs_mc
+def test_an_unchanged_public_policy_is_never_withdrawn(minio, lab, tmp_path):
+    """Regression: MinIO writes the actions in another order each time, which counted as a change."""
+    node = lab.add()
+    minio.boto3().create_bucket(Bucket=BUCKET)
+    mc(minio, tmp_path, "anonymous", "set", "public", f"store/{BUCKET}")
+    assert [run_import(minio, node)[0]["deleted"] for _ in range(6)] == [0] * 6
+
+
 def test_etags_that_are_no_digests_are_reported_once(lab):
     minio, target = start_minio("--no-compat"), lab.add()
     s3 = minio.boto3(request_checksum_calculation="when_required")

@@ -91,6 +91,8 @@ impl<'de> Deserialize<'de> for Texts {
                 _ => return Err(serde::de::Error::custom("expected a string")),
             });
         }
+        // MinIO writes a list in another order each time.
+        texts.sort();
         Ok(Texts(texts))
     }
 }
