@@ -61,6 +61,9 @@ def build():
         if not target.exists() or target.read_bytes() != content:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.write_bytes(content)
+    for earlier in list(copy.rglob("*.rs")):
+        if not (ROOT / earlier.relative_to(copy)).exists():
+            earlier.unlink()
     # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target_dir()), "RUSTC_WORKSPACE_WRAPPER": shutil.which("env")}
     subprocess.run(["cargo", "build", "--quiet"], cwd=copy, env=env, check=True)
