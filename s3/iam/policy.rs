@@ -261,6 +261,11 @@ impl Policy {
         self.statements.iter().any(Statement::is_public)
     }
 
+    /// Whether a statement allows anonymous callers something, under any condition.
+    pub fn allows_everyone(&self) -> bool {
+        self.statements.iter().any(Statement::allows_everyone)
+    }
+
     /// The names of the keys that the policy lists as principals.
     pub fn key_names(&self) -> impl Iterator<Item = &str> {
         self.statements
@@ -437,10 +442,12 @@ impl Statement {
     /// Whether the statement allows something to everyone, without a condition that limits the
     /// callers.
     fn is_public(&self) -> bool {
+        self.allows_everyone() && !self.conditions.iter().any(Condition::limits_callers)
+    }
+
+    fn allows_everyone(&self) -> bool {
         let principals = self.principals.as_ref();
-        let names_everyone =
-            principals.is_some_and(|listed| listed.items.contains(&Grantee::Everyone));
-        self.allows && names_everyone && !self.conditions.iter().any(Condition::limits_callers)
+        self.allows && principals.is_some_and(|listed| listed.items.contains(&Grantee::Everyone))
     }
 
     /// Whether the statement covers the caller, the action and the resource, and all its conditions

@@ -6,7 +6,7 @@ use engine::io::unix_ms;
 use s3::http::time::{iso8601_string, parse_iso8601_ms};
 use serde::Deserialize;
 
-use super::client::{Call, DELETE_MARKER, Failure, Outcome, parse, retry};
+use super::client::{Call, DELETE_MARKER, Failure, Outcome, header, parse, retry};
 use super::compare::{Comparison, compare, may_differ_in_content};
 use super::listing::{NULL, Version};
 use super::{Bucket, Event, Severity, Side, total_bytes};
@@ -77,6 +77,8 @@ pub(super) struct Attempt {
     /// The severity, the version's id and the reason of each finding.
     pub(super) findings: Vec<(Severity, String, String)>,
     unchanged: u64,
+    /// Whether the attempt has seen that all of the key's versions in Hamster are copies.
+    has_only_copies: bool,
     /// The size of the versions that all attempts have copied, bytes.
     copied_bytes: u64,
 }
@@ -94,6 +96,7 @@ impl Bucket<'_> {
                     .findings
                     .retain(|(severity, ..)| *severity == Severity::Differs);
                 attempt.unchanged = 0;
+                attempt.has_only_copies = false;
                 // Only the first attempt uses the listing, because the key may have changed.
                 let versions = match listed.take() {
                     Some(versions) => versions,
@@ -104,8 +107,7 @@ impl Bucket<'_> {
         );
         if let Err(failure) = result {
             self.is_incomplete.store(true, Ordering::Relaxed);
-            // The source has not listed this key.
-            if listed_count == 0 {
+            if !attempt.has_only_copies {
                 self.has_own_versions.store(true, Ordering::Relaxed);
             }
             attempt
@@ -145,6 +147,21 @@ impl Bucket<'_> {
         }
     }
 
+    /// Whether Hamster's current version of a hidden key is the one that the source serves.
+    fn matches_hidden(&self, key: &str) -> Outcome<bool> {
+        let copies = self.list_copies(key)?;
+        let Some(copy) = copies.last().filter(|copy| !copy.is_marker) else {
+            return Ok(true);
+        };
+        match self.call(Side::Source, "HEAD", key, &[]).fetch_headers() {
+            Ok(headers) => Ok(
+                header(&headers, "etag").is_some_and(|etag| etag.trim_matches('"') == copy.etag)
+            ),
+            Err(failure) if failure.is(DELETE_MARKER) => Ok(false),
+            Err(failure) => Err(failure),
+        }
+    }
+
     /// Returns the versions of a key in Hamster, oldest first.
     fn list_copies(&self, key: &str) -> Outcome<Vec<Version>> {
         self.list_target().versions_of(key)
@@ -152,6 +169,9 @@ impl Bucket<'_> {
 
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
         if source.is_empty() && self.is_hidden(key)? {
+            if !self.matches_hidden(key)? {
+                self.has_own_versions.store(true, Ordering::Relaxed);
+            }
             let reason =
                 "the source has this key but does not list it, so Hamster's copy was left as it is";
             attempt
@@ -169,6 +189,7 @@ impl Bucket<'_> {
             gaps,
             mut extra,
         } = compare(source, &target);
+        attempt.has_only_copies = extra.is_empty();
         for (original, copy) in pairs {
             match self.update(key, original, copy, attempt) {
                 Ok(Update::ContentDiffers)

@@ -139,6 +139,21 @@ pub fn is_same(first: &str, second: &str) -> bool {
     first.is_ok() && first == parse(second)
 }
 
+/// Whether the configuration `current` has a rule that deletes versions, and that `original` lacks.
+pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
+    let Ok(rules) = parse(current) else {
+        return true;
+    };
+    let original_rules = original.and_then(|xml| parse(xml).ok()).unwrap_or_default();
+    rules.iter().any(|rule| {
+        let deletes_versions = rule.days.is_some()
+            || rule.date_ms.is_some()
+            || rule.noncurrent_days.is_some()
+            || rule.noncurrent_kept.is_some();
+        rule.is_enabled && deletes_versions && !original_rules.contains(rule)
+    })
+}
+
 /// Returns the XML of a rule, and adds the names of the actions that it leaves out to `left_out`.
 fn without_unknown_actions(parts: &[Child<'_>], left_out: &mut Vec<String>) -> Outcome<String> {
     let mut rule = String::new();

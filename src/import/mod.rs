@@ -77,8 +77,6 @@ struct Bucket<'a> {
     source_kind: ServerKind,
     /// False in a dry run that would create the bucket.
     exists_in_target: bool,
-    /// The names of Hamster's settings that a dry run would have removed by now.
-    assumed_removed: Vec<&'static str>,
     /// Whether the source's bucket keeps or kept versions, and whether it has Object Lock.
     is_versioned: bool,
     has_lock: bool,
@@ -275,7 +273,6 @@ impl<'a> Bucket<'a> {
             target_name: importer.options.new_name.as_deref().unwrap_or(name),
             source_kind: ServerKind::Other,
             exists_in_target: true,
-            assumed_removed: Vec::new(),
             is_versioned: false,
             has_lock: false,
             is_incomplete: AtomicBool::new(false),

@@ -19,7 +19,7 @@ const SETTINGS: [(&str, &str); 7] = [
     ("cors", "<CORSRule>"),
     ENCRYPTION,
     ("ownershipControls", "<ObjectOwnership>"),
-    ("publicAccessBlock", "<PublicAccessBlockConfiguration"),
+    PUBLIC_ACCESS_BLOCK,
     LIFECYCLE,
     POLICY,
 ];
@@ -33,6 +33,8 @@ const UNSUPPORTED: [(&str, &str); 5] = [
 ];
 
 const ENCRYPTION: (&str, &str) = ("encryption", "<SSEAlgorithm>");
+pub(super) const PUBLIC_ACCESS_BLOCK: (&str, &str) =
+    ("publicAccessBlock", "<PublicAccessBlockConfiguration");
 pub(super) const LIFECYCLE: (&str, &str) = ("lifecycle", "<Rule>");
 pub(super) const POLICY: (&str, &str) = ("policy", "\"Statement\"");
 pub(super) const VERSIONING: (&str, &str) = ("versioning", "<Status>");
@@ -59,9 +61,6 @@ impl Bucket<'_> {
         side: Side,
         (name, mark): (&str, &str),
     ) -> Outcome<Option<String>> {
-        if matches!(side, Side::Target) && self.assumed_removed.contains(&name) {
-            return Ok(None);
-        }
         match self.call(side, "GET", "", &[(name, "")]).fetch() {
             // MinIO's document for a feature that it lacks has an example in a comment.
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),
@@ -256,6 +255,13 @@ impl Bucket<'_> {
             Some(_) if name == "lifecycle" && self.is_incomplete.load(Ordering::Relaxed) => {
                 return Ok(Some(
                     "its rules would treat the incomplete histories as complete",
+                ));
+            }
+            Some(original)
+                if setting == PUBLIC_ACCESS_BLOCK && self.loosens_block(&original)? =>
+            {
+                return Ok(Some(
+                    "Hamster's blocks more, and an import never loosens it",
                 ));
             }
             Some(original) => {

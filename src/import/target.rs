@@ -14,8 +14,10 @@ use serde_json::Value;
 
 use super::client::{Failure, Outcome, parse};
 use super::compare::compare;
-use super::settings::{LIFECYCLE, OBJECT_LOCK, POLICY, VERSIONING, Versioning};
-use super::{Bucket, Severity, Side, lifecycle};
+use super::settings::{
+    LIFECYCLE, OBJECT_LOCK, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
+};
+use super::{Bucket, Side, lifecycle};
 
 /// The most keys that are looked up at the source to find a copy.
 const SAMPLE_KEYS: usize = 100;
@@ -32,6 +34,15 @@ struct LockRule {
     default_retention: Option<BTreeMap<String, String>>,
 }
 
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct PublicAccessBlock {
+    block_public_acls: bool,
+    ignore_public_acls: bool,
+    block_public_policy: bool,
+    restrict_public_buckets: bool,
+}
+
 /// What a bucket of Hamster holds.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Contents {
@@ -42,11 +53,7 @@ enum Contents {
 
 impl Bucket<'_> {
     /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents.
-    pub(super) fn check_target(
-        &mut self,
-        versioning: Option<&str>,
-        lock: Option<&str>,
-    ) -> Outcome<()> {
+    pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Outcome<()> {
         let options = &self.importer.options;
         let is_partial = options.merges || !options.prefix.is_empty();
         if !self.exists_in_target {
@@ -54,7 +61,7 @@ impl Bucket<'_> {
         }
         // The operator has agreed that the whole bucket becomes a mirror.
         if options.deletes && !is_partial {
-            return self.withdraw_stale_settings();
+            return self.refuse_stale_settings();
         }
         let contents = self.target_contents()?;
         if contents != Contents::Copies && !options.merges {
@@ -80,49 +87,45 @@ impl Bucket<'_> {
         if options.merges {
             return Ok(());
         }
-        self.withdraw_stale_settings()
+        self.refuse_stale_settings()
     }
 
-    /// Removes a public policy and lifecycle rules that the source no longer has, before they can publish or expire new copies.
-    /// The source's present ones follow after the objects.
-    fn withdraw_stale_settings(&mut self) -> Outcome<()> {
-        let options = &self.importer.options;
-        for setting @ (name, _) in [POLICY, LIFECYCLE] {
-            if !self.has_other_setting(setting)?
-                || (setting == POLICY && !self.is_target_public()?)
-            {
-                continue;
-            }
-            let has_successor = self.setting(Side::Source, setting)?.is_some();
-            let may_remove = options.prefix.is_empty() && (has_successor || options.deletes);
-            if !may_remove {
-                return Err(self.needs_consent(&format!("a {name} setting that the source lacks, and that could publish or expire the copies")));
-            }
-            if options.is_dry_run {
-                self.assumed_removed.push(name);
-            } else {
-                self.call(Side::Target, "DELETE", "", &[(name, "")])
-                    .fetch()?;
-            }
-            self.report(
-                Severity::Deleted,
-                None,
-                format!("the source no longer has this {name} setting"),
-            );
+    /// Fails if the bucket has a setting that could publish or expire copies in a way that the source's does not.
+    ///
+    /// The import does not remove such a setting itself. Its successor can be set only after the objects, and may never be, so
+    /// the bucket would lose its Denies for an unknown time.
+    fn refuse_stale_settings(&self) -> Outcome<()> {
+        if let Some(current) = self.setting(Side::Target, POLICY)?
+            && Policy::stored(&current, Holder::Bucket(self.target_name)).allows_everyone()
+            && self.has_other_setting(POLICY)?
+        {
+            return Err(self.stale_setting(
+                "a policy that differs from the source's, and that opens objects to anonymous callers",
+                "remove those Allows, or the whole policy",
+            ));
+        }
+        if let Some(current) = self.setting(Side::Target, LIFECYCLE)?
+            && lifecycle::expires_more(&current, self.adapted_setting(LIFECYCLE)?.as_deref())
+        {
+            return Err(self.stale_setting(
+                "lifecycle rules that the source lacks, and that go on deleting objects",
+                "remove those rules",
+            ));
         }
         Ok(())
     }
 
-    fn is_target_public(&self) -> Outcome<bool> {
-        let policy = self.setting(Side::Target, POLICY)?;
-        Ok(policy.is_some_and(|text| {
-            Policy::stored(&text, Holder::Bucket(self.target_name)).is_public()
-        }))
+    fn stale_setting(&self, possession: &str, remedy: &str) -> Failure {
+        Failure::Invalid(format!(
+            "{} in Hamster has {possession}, so nothing was copied: {remedy} in Hamster and run the import again, or keep \
+             Hamster's settings with --merge",
+            self.target_name
+        ))
     }
 
     fn needs_consent(&self, possession: &str) -> Failure {
         Failure::Invalid(format!(
-            "{} in Hamster has {possession}: remove that, import into another bucket, make it a mirror with --delete, or keep it with --merge",
+            "{} in Hamster has {possession}: remove that, import into another bucket, or keep it with --merge",
             self.target_name
         ))
     }
@@ -145,14 +148,34 @@ impl Bucket<'_> {
     }
 
     /// Whether the bucket in Hamster has a setting that the import would not have given it.
-    fn has_other_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
+    fn has_other_setting(&self, setting: (&str, &str)) -> Outcome<bool> {
         let Some(current) = self.setting(Side::Target, setting)? else {
             return Ok(false);
         };
-        let adapted = self
-            .setting(Side::Source, setting)?
-            .and_then(|original| self.adapt(name, original).ok()?.document);
+        let adapted = self.adapted_setting(setting)?;
         Ok(!adapted.is_some_and(|adapted| is_same(&current, &adapted)))
+    }
+
+    /// Returns the source's setting as the import would give it to Hamster; `None` if it would give none.
+    fn adapted_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<String>> {
+        let original = self.setting(Side::Source, setting)?;
+        Ok(original.and_then(|original| self.adapt(name, original).ok()?.document))
+    }
+
+    /// Whether this public access block lacks a protection that the bucket in Hamster has.
+    pub(super) fn loosens_block(&self, document: &str) -> Outcome<bool> {
+        if !self.exists_in_target {
+            return Ok(false);
+        }
+        let Some(current) = self.setting(Side::Target, PUBLIC_ACCESS_BLOCK)? else {
+            return Ok(false);
+        };
+        let current: PublicAccessBlock = parse(&current)?;
+        let new: PublicAccessBlock = parse(document)?;
+        Ok((current.block_public_acls && !new.block_public_acls)
+            || (current.ignore_public_acls && !new.ignore_public_acls)
+            || (current.block_public_policy && !new.block_public_policy)
+            || (current.restrict_public_buckets && !new.restrict_public_buckets))
     }
 
     /// Fails if copying a setting would change the bucket in Hamster.

@@ -382,7 +382,7 @@ def test_a_bucket_with_a_life_of_its_own_is_not_imported_into_unasked(lab):
 @pytest.mark.short
 def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dropped(lab):
     source, target = Lab().add(), lab.add()
-    s3 = source.s3()
+    s3, ours = source.s3(), target.s3()
 
     def publish(prefix):
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("GetObject", f"{BUCKET}/{prefix}*", Principal="*")))
@@ -397,8 +397,16 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     assert run_import(source, target, code=1)[0]["copied"] == 0
     publish("open")
     assert run_import(source, target, "--prefix", "priv", code=1)[0]["copied"] == 0
-    predicted = run_import(source, target, "--dry-run")
-    assert run_import(source, target) == predicted and predicted[0]["copied"] == 1
+    # Regression: the import removed the policy with its Denies, and then could not set the successor.
+    stale = ours.get_bucket_policy(Bucket=BUCKET)["Policy"]
+    for flags in ([], ["--dry-run"], ["--delete", "--yes"]):
+        assert "remove those Allows" in run_import(source, target, *flags, code=1)[1][0]["reason"]
+    assert ours.get_bucket_policy(Bucket=BUCKET)["Policy"] == stale
+    near = statement("GetObject", f"{BUCKET}/*", Principal="*", Condition={"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}})
+    ours.put_bucket_policy(Bucket=BUCKET, Policy=policy(near))
+    assert run_import(source, target, code=1)[0]["copied"] == 0
+    ours.delete_bucket_policy(Bucket=BUCKET)
+    assert run_import(source, target)[0]["copied"] == 1
     assert fetch(f"{target.endpoint}/{BUCKET}/private") == 403
     run_import(source, target, "--delete", "--yes")
     assert [fetch(f"{target.endpoint}/{BUCKET}/{key}") for key in ("open", "private")] == [200, 403]
@@ -406,7 +414,25 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     s3.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [rule]})
     run_import(source, target)
     s3.delete_bucket_lifecycle(Bucket=BUCKET)
-    assert "lifecycle setting that the source lacks" in run_import(source, target, code=1)[1][0]["reason"]
+    assert "lifecycle rules that the source lacks" in run_import(source, target, code=1)[1][0]["reason"]
+    ours.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [{**rule, "Status": "Disabled"}]})
+    run_import(source, target)
+    source.kill()
+
+
+def test_an_import_never_publishes_what_only_hamster_has(lab):
+    """Regression: it did after the copy of the same key had failed, and by replacing the public access block."""
+    source, target = Lab().add(), lab.add()
+    s3, ours = source.s3(), target.s3()
+    ours.put_object(Bucket=BUCKET, Key="k", Body=b"own")
+    s3.put_object(Bucket=BUCKET, Key="k", Body=bytes(5000))
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("GetObject", f"{BUCKET}/*", Principal="*")))
+    s3.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"BlockPublicAcls": True})
+    ours.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"IgnorePublicAcls": True})
+    target.does("quota", BUCKET, "--bytes", "1000")
+    reasons = [it["reason"] for it in run_import(source, target, code=1)[1]]
+    assert fetch(f"{target.endpoint}/{BUCKET}/k") == 403 and any("never loosens" in reason for reason in reasons)
+    assert ours.get_public_access_block(Bucket=BUCKET)["PublicAccessBlockConfiguration"]["IgnorePublicAcls"]
     source.kill()
 
 
