@@ -191,16 +191,16 @@ macro_rules! operations {
             DeleteBucketTagging Bucket Delete ["tagging"] "s3:PutBucketTagging" Other [] bucket::tagging::delete;
             GetBucketVersioning Bucket Get ["versioning"] "s3:GetBucketVersioning" Other [] bucket::versioning::get;
             PutBucketVersioning Bucket Put ["versioning"] "s3:PutBucketVersioning" Other [] bucket::versioning::put;
-            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] bucket::unconfigured::website;
-            PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] not_implemented::not_implemented;
-            DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] not_implemented::not_implemented;
+            GetBucketWebsite Bucket Get ["website"] "s3:GetBucketWebsite" Other [] bucket::website::get;
+            PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] bucket::website::put;
+            DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] bucket::website::delete;
             GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] bucket::location;
             ListMultipartUploads Bucket Get ["uploads"] "s3:ListBucketMultipartUploads" List [] list::uploads::uploads;
             ListObjectVersions Bucket Get ["versions"] "s3:ListBucketVersions" List [] list::versions::list;
             ListObjectsV2 Bucket Get ["list-type=2"] "s3:ListBucket" List [] list::objects::v2;
             ListObjects Bucket Get [] "s3:ListBucket" List [] list::objects::v1;
             DeleteObjects Bucket Post ["delete"] "s3:DeleteObject" Delete [] object::delete::many;
-            PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::post::post;
+            PostObject Bucket Post [] "in the handler" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] object::post::post;
             CreateBucket Bucket Put [] "s3:CreateBucket" Other [Acl, BucketLock, ObjectOwnership] bucket::create;
             HeadBucket Bucket Head [] "s3:ListBucket" Other [] bucket::head;
             DeleteBucket Bucket Delete [] "s3:DeleteBucket" Delete [] bucket::delete;
@@ -224,7 +224,7 @@ macro_rules! operations {
             PutObjectTagging Object Put ["tagging"] "s3:PutObjectTagging" Other [] object::tagging::put;
             DeleteObjectTagging Object Delete ["tagging"] "s3:DeleteObjectTagging" Other [] object::tagging::delete;
             GetObjectTorrent Object Get ["torrent"] "s3:GetObjectTorrent" Other [] not_implemented::not_implemented;
-            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [Acl, CustomerKey, Encryption, ObjectLock, Tags] multipart::create;
+            CreateMultipartUpload Object Post ["uploads"] "s3:PutObject" Other [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] multipart::create;
             GetPart Object Get ["uploadId", "part"] "s3:GetObject" Other [] not_implemented::not_implemented;
             ListParts Object Get ["uploadId"] "s3:ListMultipartUploadParts" List [CustomerKey] list::uploads::parts;
             UploadPartCopy Object Put ["uploadId", "partNumber", "x-amz-copy-source"] "s3:PutObject" Put [CustomerKey] object::copy::part;
@@ -234,8 +234,8 @@ macro_rules! operations {
             AppendObject Object Put ["append"] "s3:PutObject" Other [] not_implemented::not_implemented;
             GetObject Object Get [] "s3:GetObject" Get [CustomerKey] object::get::get;
             HeadObject Object Head [] "s3:GetObject" Get [CustomerKey] object::get::head;
-            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::copy::object;
-            PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags] object::put::put;
+            CopyObject Object Put ["x-amz-copy-source"] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] object::copy::object;
+            PutObject Object Put [] "s3:PutObject" Put [Acl, CustomerKey, Encryption, ObjectLock, Tags, WebsiteRedirect] object::put::put;
             DeleteObject Object Delete [] "s3:DeleteObject" Delete [] object::delete::one;
         }
     };

@@ -61,7 +61,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             credentials: Credentials::single(ACCESS_KEY, Secret::new(SECRET)),
             auth_failures: Arc::default(),
             keys: Arc::default(),
-            tls: Box::new(|| None),
+            tls: Box::new(|_| None),
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
             has_wrong_credential: Default::default(),
@@ -71,7 +71,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
         let service = Service::new(config, metadata, bytes.clone(), cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
-        serve(&service, vec![listener], inbox);
+        serve(&service, vec![(crate::service::Port::S3, listener)], inbox);
         let made = Client::connect(address)
             .await
             .request("PUT /bucket", &[], "")

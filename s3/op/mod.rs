@@ -10,7 +10,7 @@ pub(crate) mod bucket;
 mod list;
 mod multipart;
 mod not_implemented;
-mod object;
+pub(crate) mod object;
 mod sts;
 
 use crate::conn::Reply;

@@ -23,6 +23,11 @@ pub const STORED_HEADERS_BYTES_MAX: usize = 8192;
 /// The type with which an object without a Content-Type is served, as at AWS.
 pub const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
+/// The header with the address to which the website port redirects a request for the object.
+pub const WEBSITE_REDIRECT: &str = "x-amz-website-redirect-location";
+/// AWS's limit on that header, in bytes.
+const WEBSITE_REDIRECT_BYTES_MAX: usize = 2048;
+
 const USER_PREFIX: &str = "x-amz-meta-";
 
 /// Extracts the headers to store with an object. Fails with MetadataTooLarge above the limits.
@@ -38,6 +43,7 @@ pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
         content_language: joined(head, "content-language"),
         expires: joined(head, "expires"),
         user_metadata: user_metadata(head)?,
+        website_redirect: website_redirect(head)?,
     };
     let system = [
         &stored.content_type,
@@ -52,6 +58,23 @@ pub fn stored_headers(head: &RequestHead) -> Result<ObjectHeaders, S3Error> {
         return Err(too_large(bytes, STORED_HEADERS_BYTES_MAX));
     }
     Ok(stored)
+}
+
+/// Parses [`WEBSITE_REDIRECT`]. Fails with InvalidRedirectLocation unless it is a path or an HTTP URL.
+pub fn website_redirect(head: &RequestHead) -> Result<Option<String>, S3Error> {
+    let Some(target) = joined(head, WEBSITE_REDIRECT) else {
+        return Ok(None);
+    };
+    if target.len() > WEBSITE_REDIRECT_BYTES_MAX {
+        return Err(too_large(target.len(), WEBSITE_REDIRECT_BYTES_MAX));
+    }
+    if !["/", "http://", "https://"]
+        .iter()
+        .any(|start| target.starts_with(start))
+    {
+        return Err(Code::InvalidRedirectLocation.into());
+    }
+    Ok(Some(target))
 }
 
 /// Returns the stored headers except user metadata, with the request's `response-*` overrides
@@ -86,6 +109,9 @@ pub fn write_headers(
 ) {
     for (name, value) in system_headers(stored, overrides) {
         response.header(name, value);
+    }
+    if let Some(target) = &stored.website_redirect {
+        response.header(WEBSITE_REDIRECT, target);
     }
     for entry in &stored.user_metadata {
         response.client_header(
@@ -321,7 +347,10 @@ fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> R
         b"bucket-object-lock-enabled" => {
             Err(Code::InvalidArgument.field("ArgumentName", "x-amz-bucket-object-lock-enabled"))
         }
-        b"website-redirect-location" => require(Feature::WebsiteRedirect, "Website redirection is"),
+        b"website-redirect-location" => require(
+            Feature::WebsiteRedirect,
+            "A website redirect in this operation is",
+        ),
         b"write-offset-bytes" => require(Feature::Append, "Appending is"),
         b"mfa" => require(Feature::Mfa, "Multi-factor authentication is"),
         b"if-match-size" | b"if-match-last-modified-time" | b"if-match-initiated-time" => require(

@@ -14,17 +14,17 @@ use super::{probe, serve_connection};
 use crate::limits;
 use crate::service::balancer::{Assigned, Destination, Inbox};
 use crate::service::deadline::Deadline;
-use crate::service::{Peer, Service};
+use crate::service::{Peer, Port, Service};
 
 /// The pause after a failure to accept (for example, when no descriptors are left).
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 
 /// Serves S3 on this core until the service drains: its share of the connections that arrive at
 /// `listeners`, and the connections that other cores hand over.
-pub fn serve(service: &Rc<Service>, listeners: Vec<Listener>, inbox: Inbox) {
+pub fn serve(service: &Rc<Service>, listeners: Vec<(Port, Listener)>, inbox: Inbox) {
     service.deadlines.start();
-    for listener in listeners {
-        io::spawn(accept(service.clone(), listener));
+    for (port, listener) in listeners {
+        io::spawn(accept(service.clone(), port, listener));
     }
     io::spawn(receive(service.clone(), inbox));
 }
@@ -59,9 +59,9 @@ pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwar
 }
 
 /// Accepts connections, and assigns each to a core.
-async fn accept(service: Rc<Service>, listener: Listener) {
+async fn accept(service: Rc<Service>, port: Port, listener: Listener) {
     while let Some(accepted) = unless_draining(&service, listener.accept_unbound()).await {
-        match accepted.map(|connection| service.balancer.assign(connection)) {
+        match accepted.map(|connection| service.balancer.assign(connection, port)) {
             Ok(Destination::Local(assigned)) => admit(&service, assigned),
             Ok(Destination::OtherCore) => {}
             Ok(Destination::Refused) => {
@@ -109,14 +109,36 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
 }
 
 /// Counts a connection, and starts the task that serves it.
-fn admit(service: &Rc<Service>, Assigned { connection, permit }: Assigned) {
+fn admit(
+    service: &Rc<Service>,
+    Assigned {
+        connection,
+        port,
+        permit,
+    }: Assigned,
+) {
+    if port == Port::Website {
+        // The website port may be open to strangers who cannot reach the S3 port. They must not take all connections.
+        if service.website_connections.get() >= service.balancer.connections_max().div_ceil(2) {
+            service
+                .counters
+                .connections_refused
+                .update(|count| count + 1);
+            return;
+        }
+        service.website_connections.update(|open| open + 1);
+    }
     service.counters.connections.update(|open| open + 1);
     let service = service.clone();
     io::spawn(async move {
         let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
-        if let Some((stream, peer)) = handshake(&service, connection.into_stream(), &deadline).await
+        if let Some((stream, peer)) =
+            handshake(&service, port, connection.into_stream(), &deadline).await
         {
             serve_connection(service.clone(), stream, peer, deadline).await;
+        }
+        if port == Port::Website {
+            service.website_connections.update(|open| open - 1);
         }
         service.counters.connections.update(|open| open - 1);
     });
@@ -126,6 +148,7 @@ fn admit(service: &Rc<Service>, Assigned { connection, permit }: Assigned) {
 /// client's address, or `None` if the connection failed.
 async fn handshake(
     service: &Service,
+    port: Port,
     mut stream: Stream,
     deadline: &Deadline,
 ) -> Option<(Stream, Peer)> {
@@ -133,7 +156,7 @@ async fn handshake(
     if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
         peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
     }
-    if let Some(config) = service.tls() {
+    if let Some(config) = service.tls(port) {
         stream = match timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await {
             Ok(Ok(encrypted)) => encrypted,
             Ok(Err(_)) | Err(_) => {
@@ -146,6 +169,7 @@ async fn handshake(
         };
     }
     let peer = Peer {
+        port,
         address: peer,
         tls_version: stream.tls_version(),
     };

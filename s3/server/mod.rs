@@ -8,6 +8,7 @@
 mod accept;
 mod other_clients;
 mod probe;
+mod website;
 
 use std::io::ErrorKind;
 use std::pin::pin;
@@ -34,7 +35,7 @@ use crate::service::admission::account;
 use crate::service::deadline::Deadline;
 use crate::service::scheduler::Turns;
 use crate::service::stages::{Stage, Stopwatch};
-use crate::service::{Peer, RequestId, RequestRecord, Service};
+use crate::service::{Peer, Port, RequestId, RequestRecord, Service};
 use crate::{limits, op, xml};
 
 pub use accept::{Forwarded, serve, serve_forwarded};
@@ -230,7 +231,9 @@ async fn serve_request(
     peer: Peer,
     out: &mut Vec<u8>,
 ) -> Next {
-    if let Some(probe) = service.probe(head) {
+    if peer.port == Port::S3
+        && let Some(probe) = service.probe(head)
+    {
         return probe::respond(service, wire, head, probe, out).await;
     }
     let turns = service.admission.scheduler.begin();
@@ -301,6 +304,7 @@ async fn answer(
                 service,
                 head,
                 request_id: &request_id,
+                port: peer.port,
                 close,
                 cors: &early_reply.cors,
             };
@@ -356,10 +360,14 @@ async fn handle(
     early_reply: &mut EarlyReply,
     turns: &Turns<'_>,
 ) -> S3Result<Reply> {
-    if let Some(answer) = other_clients::answer(&service.settings, head) {
+    let is_website = access.peer.port == Port::Website;
+    let route = if is_website {
+        website::route(head, &service.settings.website_domains)
+    } else if let Some(answer) = other_clients::answer(&service.settings, head) {
         return answer;
-    }
-    let route = service.route(head);
+    } else {
+        service.route(head)
+    };
     record.operation = route.as_ref().ok().map(|route| route.operation);
     let now_ms = io::unix_ms();
     // An operation without an action authenticates its requests in its handler.
@@ -368,7 +376,7 @@ async fn handle(
         .is_none_or(|operation| operation.row().action.is_some());
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
-        None if is_checked_here => {
+        None if is_checked_here && !is_website => {
             authenticate(service, head, record.operation, access, now_ms).await
         }
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
@@ -395,12 +403,11 @@ async fn handle(
             return Err(error);
         }
     };
-    let route = match route {
-        Ok(route) => route,
-        // Routing errors are hidden from anonymous callers.
-        Err(_) if access.principal == Principal::Anonymous => return Err(Code::AccessDenied.into()),
-        Err(error) => return Err(error),
-    };
+    // The S3 port hides routing errors from anonymous callers.
+    if route.is_err() && !is_website && access.principal == Principal::Anonymous {
+        return Err(Code::AccessDenied.into());
+    }
+    let route = route?;
     let holder = wire.holder().clone();
     holder.set_account(account(&access.principal, record.peer));
     let (mut body, payload) = Body::new(wire, head, payload)?;
@@ -417,7 +424,11 @@ async fn handle(
         body: &mut body,
         turns,
     };
-    let mut result = run_handler(&mut exchange).await;
+    let mut result = if is_website && class == Class::Get {
+        Box::pin(website::serve(&mut exchange, &mut record.error)).await
+    } else {
+        run_handler(&mut exchange).await
+    };
     if exchange.must_confirm_before(&result) {
         result = Box::pin(exchange.confirm()).await.and(result);
     }
@@ -507,6 +518,7 @@ struct ReplySender<'a> {
     service: &'a Service,
     head: &'a RequestHead,
     request_id: &'a RequestId,
+    port: Port,
     close: bool,
     cors: &'a [u8],
 }
@@ -518,6 +530,9 @@ impl ReplySender<'_> {
         error.log_if_internal(request_id);
         let error = with_region(error, self.head, self.service);
         record.error = Some(error.code());
+        if self.port == Port::Website {
+            return website::error_page(&error, self.request_id);
+        }
         if record.operation == Some(Operation::SecurityTokenService) {
             return Reply {
                 status: error.status(),

@@ -17,6 +17,7 @@ use crate::service::health::Probe;
 use crate::test_support::{Client, on_a_node};
 
 const PEER: Peer = Peer {
+    port: Port::S3,
     address: None,
     tls_version: None,
 };
@@ -26,7 +27,7 @@ async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap();
     let (client, accepted) = future::zip(Client::connect(address), listener.accept_unbound()).await;
-    let Destination::Local(assigned) = service.balancer.assign(accepted.unwrap()) else {
+    let Destination::Local(assigned) = service.balancer.assign(accepted.unwrap(), Port::S3) else {
         panic!("there is one core")
     };
     let slot = service.deadlines.register(stall, assigned.permit);

@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::io::{Accepted, Receiver, Sender, mailboxes};
 
+use super::Port;
 use crate::limits::HANDED_CONNECTIONS;
 
 /// The maximum weight of a connection on core 0. On the other cores its weight is 1.
@@ -130,6 +131,7 @@ impl Drop for ConnectionPermit {
 /// A connection that has been assigned to a core, with its permit.
 pub(crate) struct Assigned {
     pub(crate) connection: Accepted,
+    pub(crate) port: Port,
     pub(crate) permit: ConnectionPermit,
 }
 
@@ -177,6 +179,11 @@ impl Balancer {
         balancers
     }
 
+    /// The maximum number of connections of each core.
+    pub(crate) fn connections_max(&self) -> usize {
+        self.loads.connections_max
+    }
+
     /// Counts a connection on this core, if it has room.
     pub(crate) fn acquire_own(&self) -> Option<ConnectionPermit> {
         self.loads.acquire(|loads| {
@@ -185,16 +192,23 @@ impl Balancer {
     }
 
     /// Finds a core for a connection that this core accepted.
-    pub(crate) fn assign(&self, connection: Accepted) -> Destination {
+    pub(crate) fn assign(&self, connection: Accepted, port: Port) -> Destination {
         let max = self.loads.connections_max;
         let Some(permit) = self.loads.acquire(|loads| choose(loads, self.core, max)) else {
             return Destination::Refused;
         };
         if permit.core == self.core {
-            return Destination::Local(Assigned { connection, permit });
+            return Destination::Local(Assigned {
+                connection,
+                port,
+                permit,
+            });
         }
-        let Err(refused) = self.inboxes[permit.core].try_send(Assigned { connection, permit })
-        else {
+        let Err(refused) = self.inboxes[permit.core].try_send(Assigned {
+            connection,
+            port,
+            permit,
+        }) else {
             return Destination::OtherCore;
         };
         // The chosen core's inbox is full or closed: serve the connection here if this core has
@@ -202,6 +216,7 @@ impl Balancer {
         match self.acquire_own() {
             Some(permit) => Destination::Local(Assigned {
                 connection: refused.connection,
+                port,
                 permit,
             }),
             None => Destination::Refused,

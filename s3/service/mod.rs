@@ -48,8 +48,8 @@ use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::route::{Route, bucket_of_host};
 
-/// Returns the current TLS configuration of a core; `None` if the port is plain.
-pub type TlsSource = Box<dyn Fn() -> Option<Arc<rustls::ServerConfig>>>;
+/// Returns the current TLS configuration of a port; `None` if the port is plain.
+pub type TlsSource = Box<dyn Fn(Port) -> Option<Arc<rustls::ServerConfig>>>;
 /// Receives each finished request, for the access log.
 pub type LogSink = Box<dyn Fn(&RequestRecord<'_>)>;
 
@@ -67,6 +67,8 @@ pub struct Settings {
     pub console: ConsoleLink,
     /// Domains whose subdomains name buckets.
     pub domains: Vec<String>,
+    /// Domains whose subdomains name buckets on the website port.
+    pub website_domains: Vec<String>,
     /// The proxies that are trusted to state the address of a client.
     pub proxies: TrustedProxies,
     /// The path of the health checks, if they are enabled.
@@ -141,6 +143,8 @@ pub struct Service {
     policies: RefCell<LruCache<LoadedBucket>>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
+    /// The number of this core's connections that came through the website port.
+    pub(crate) website_connections: Cell<usize>,
     dates: RefCell<DateCache>,
     request_prefix: u64,
     requests: Cell<u64>,
@@ -154,9 +158,20 @@ pub struct Service {
     pub(crate) is_traced: Arc<AtomicBool>,
 }
 
+/// What a listener serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// The S3 API.
+    S3,
+    /// The public objects of buckets with a website configuration.
+    Website,
+}
+
 /// The other end of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
+    /// The port to which the peer has connected.
+    pub port: Port,
     /// The peer's address, if known.
     pub address: Option<SocketAddr>,
     /// The connection's version of TLS; `None` if it is not encrypted.
@@ -194,6 +209,7 @@ impl Service {
             policies: RefCell::new(LruCache::new(POLICY_CACHE_BYTES)),
             settings: config.settings,
             balancer: config.balancer,
+            website_connections: Cell::new(0),
             dates: RefCell::default(),
             // Within a process, ids differ by core and count; between processes, by the random
             // part.
@@ -252,8 +268,8 @@ impl Service {
         self.drain.notify();
     }
 
-    pub(crate) fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        (self.tls)()
+    pub(crate) fn tls(&self, port: Port) -> Option<Arc<rustls::ServerConfig>> {
+        (self.tls)(port)
     }
 
     /// Whether SSE-C keys are accepted from a peer.

@@ -2,7 +2,7 @@
 //!
 //! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses.
 //! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`],
-//! [`object_lock`] and [`tags`] do both. A short document that belongs to one sub-resource, such as
+//! [`object_lock`], [`tags`] and [`website`] do both. A short document that belongs to one sub-resource, such as
 //! `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
 //!
 //! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`.
@@ -27,6 +27,7 @@ pub mod parse;
 pub mod request;
 pub mod tags;
 pub(crate) mod tree;
+pub mod website;
 pub mod write;
 
 impl Owner<'_> {

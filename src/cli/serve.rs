@@ -76,7 +76,7 @@ pub struct Flags {
     /// Do not serve S3; the node still stores data for the cluster
     #[arg(
         long,
-        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key"],
+        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key", "website"],
         help_heading = "S3"
     )]
     no_s3: bool,
@@ -178,6 +178,8 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = "S3")]
     tls_key: Option<PathBuf>,
     #[command(flatten)]
+    website: WebsiteFlags,
+    #[command(flatten)]
     keys: KeyFlags,
     /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
     #[arg(long, help_heading = "Encryption")]
@@ -219,6 +221,24 @@ pub struct Flags {
     /// Append the access log to this file [default: standard output]
     #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
     access_log_file: Option<PathBuf>,
+}
+
+/// The flags of the website port.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Websites")]
+struct WebsiteFlags {
+    /// Address of a port that serves the public objects of buckets as websites; repeatable
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    website: Vec<SocketAddr>,
+    /// Serve each bucket at BUCKET.DOMAIN; repeatable. Any other host name is the name of a bucket
+    #[arg(long, value_name = "DOMAIN", requires = "website")]
+    website_domain: Vec<String>,
+    /// Serve websites over HTTPS with this certificate chain (PEM); reloaded when the file changes
+    #[arg(long, value_name = "FILE", requires_all = ["website", "website_tls_key"])]
+    website_tls_cert: Option<PathBuf>,
+    /// Private key for --website-tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "website_tls_cert")]
+    website_tls_key: Option<PathBuf>,
 }
 
 /// Runs the node.
@@ -366,11 +386,6 @@ pub fn config(flags: Flags) -> Result<Config> {
             is_tls: flags.admin_tls_cert.is_some(),
         },
     };
-    let domains = flags
-        .domain
-        .iter()
-        .map(|domain| config::check_domain(domain))
-        .collect::<Result<Vec<_>>>()?;
     if flags.access_log == LogFormat::Off && flags.access_log_file.is_some() {
         return Err(Error::usage(
             "--access-log-file needs --access-log text or --access-log json",
@@ -381,14 +396,17 @@ pub fn config(flags: Flags) -> Result<Config> {
         .map(|path| config::check_health(path, flags.s3_health_over_bucket))
         .transpose()?;
     let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
+    let website = flags.website;
     let mut ports: Vec<_> = s3.iter().map(|address| ("--s3", *address)).collect();
+    ports.extend(
+        website
+            .website
+            .iter()
+            .map(|address| ("--website", *address)),
+    );
     ports.push(("--admin", flags.admin));
-    if let Some(address) = flags.metrics {
-        ports.push(("--metrics", address));
-    }
-    if let Some(address) = flags.listen {
-        ports.push(("--listen", address));
-    }
+    ports.extend(flags.metrics.map(|address| ("--metrics", address)));
+    ports.extend(flags.listen.map(|address| ("--listen", address)));
     config::check_ports(ports.into_iter())?;
     let proxies = TrustedProxies::new(flags.trust_proxy);
     Ok(Config {
@@ -396,6 +414,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         drives: flags.drive,
         replaces_drives: flags.replaces_drive,
         s3,
+        website: website.website,
         listen: flags.listen,
         advertise: flags.advertise,
         admin: flags.admin,
@@ -404,7 +423,8 @@ pub fn config(flags: Flags) -> Result<Config> {
             region,
             accepts_any_region,
             console,
-            domains,
+            domains: checked_domains("--domain", &flags.domain)?,
+            website_domains: checked_domains("--website-domain", &website.website_domain)?,
             proxies,
             health,
             sse_c_without_tls: flags.sse_c_without_tls,
@@ -412,14 +432,9 @@ pub fn config(flags: Flags) -> Result<Config> {
         cores: flags.cores,
         cpus: flags.cpus,
         io: flags.io,
-        tls: flags
-            .tls_cert
-            .zip(flags.tls_key)
-            .map(|(certificate, key)| TlsFiles { certificate, key }),
-        admin_tls: flags
-            .admin_tls_cert
-            .zip(flags.admin_tls_key)
-            .map(|(certificate, key)| TlsFiles { certificate, key }),
+        tls: tls_files(flags.tls_cert, flags.tls_key),
+        website_tls: tls_files(website.website_tls_cert, website.website_tls_key),
+        admin_tls: tls_files(flags.admin_tls_cert, flags.admin_tls_key),
         access_log: AccessLog {
             format: flags.access_log,
             file: flags.access_log_file,
@@ -431,6 +446,20 @@ pub fn config(flags: Flags) -> Result<Config> {
         memory: flags.memory,
         repair_rate: flags.repair_rate,
         keys: flags.keys.sources(),
+    })
+}
+
+fn checked_domains(flag: &str, domains: &[String]) -> Result<Vec<String>> {
+    domains
+        .iter()
+        .map(|domain| config::check_domain(flag, domain))
+        .collect()
+}
+
+fn tls_files(certificate: Option<PathBuf>, key: Option<PathBuf>) -> Option<TlsFiles> {
+    Some(TlsFiles {
+        certificate: certificate?,
+        key: key?,
     })
 }
 
@@ -456,8 +485,13 @@ fn ready_line(addresses: &Addresses) -> String {
         .metrics
         .map(|address| format!(", metrics {address}"))
         .unwrap_or_default();
+    let websites: String = addresses
+        .website
+        .iter()
+        .map(|address| format!(", website {address}"))
+        .collect();
     format!(
-        "ready: s3 {s3}, cluster {}, admin {}{metrics}",
+        "ready: s3 {s3}, cluster {}, admin {}{metrics}{websites}",
         addresses.listen, addresses.admin
     )
 }

@@ -48,6 +48,8 @@ pub struct Config {
     pub replaces_drives: Vec<u16>,
     /// The S3 ports; none with `--no-s3`.
     pub s3: Vec<SocketAddr>,
+    /// The website ports.
+    pub website: Vec<SocketAddr>,
     /// The cluster port; `None` uses the address that `init` recorded.
     pub listen: Option<SocketAddr>,
     /// The address that other nodes connect to; `None` keeps the recorded address.
@@ -68,6 +70,8 @@ pub struct Config {
     pub io: IoMode,
     /// Certificate and key of the S3 port.
     pub tls: Option<TlsFiles>,
+    /// Certificate and key of the website port.
+    pub website_tls: Option<TlsFiles>,
     /// Certificate and key of the admin port.
     pub admin_tls: Option<TlsFiles>,
     /// The event log.
@@ -87,6 +91,7 @@ impl Default for Config {
             drives: Vec::new(),
             replaces_drives: Vec::new(),
             s3: vec![S3_ADDRESS],
+            website: Vec::new(),
             listen: None,
             advertise: None,
             admin: ADMIN_ADDRESS,
@@ -100,6 +105,7 @@ impl Default for Config {
             memory: None,
             io: IoMode::Auto,
             tls: None,
+            website_tls: None,
             admin_tls: None,
             event_log: event_log::Settings::default(),
             access_log: AccessLog {
@@ -160,7 +166,8 @@ pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
 
 fn is_host_name(host: &str) -> bool {
     // Container runtimes assign names with underscores.
-    check_domain(&host.replace('_', "x")).is_ok() && host.contains(char::is_alphabetic)
+    check_domain("--advertise", &host.replace('_', "x")).is_ok()
+        && host.contains(char::is_alphabetic)
 }
 
 /// Parses a number of bytes: `1000`, `500GB`, `10TiB`.
@@ -214,15 +221,15 @@ pub fn check_region(region: &str) -> Result<()> {
     }
 }
 
-/// Validates a domain and converts it to lower case.
-pub fn check_domain(domain: &str) -> Result<String> {
+/// Validates the domain that was given with `flag`, and converts it to lower case.
+pub fn check_domain(flag: &str, domain: &str) -> Result<String> {
     let domain = domain.trim_matches('.').to_ascii_lowercase();
     if domain.len() <= 253 && domain.split('.').all(is_valid_label) {
         return Ok(domain);
     }
-    Err(Error::usage(
-        "--domain takes a host name without a port, such as s3.example.com",
-    ))
+    Err(Error::usage(format!(
+        "{flag} takes a host name without a port, such as s3.example.com"
+    )))
 }
 
 fn is_valid_label(label: &str) -> bool {
@@ -337,9 +344,12 @@ mod tests {
 
     #[test]
     fn domains_and_regions_are_checked() {
-        assert_eq!(check_domain("S3.Example.com.").unwrap(), "s3.example.com");
+        assert_eq!(
+            check_domain("--domain", "S3.Example.com.").unwrap(),
+            "s3.example.com"
+        );
         for bad in ["", "a..b", "-a.b", "a b", "a:9000"] {
-            assert!(check_domain(bad).is_err(), "{bad}");
+            assert!(check_domain("--domain", bad).is_err(), "{bad}");
         }
         assert!(check_region("eu-1").is_ok());
         assert!(check_region("EU").is_err());

@@ -85,6 +85,9 @@ pub struct Addresses {
     /// The S3 ports, unless they are off. Older nodes recorded one, or none.
     #[serde(deserialize_with = "one_or_more")]
     pub s3: Vec<SocketAddr>,
+    /// The website ports.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub website: Vec<SocketAddr>,
     /// The cluster port.
     pub listen: SocketAddr,
     /// The admin port.

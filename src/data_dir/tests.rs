@@ -25,6 +25,7 @@ fn addresses_are_read_back_by_another_command() {
     assert_eq!(addresses(dir.path()).unwrap(), None);
     let data = DataDir::lock(dir.path()).unwrap();
     let recorded = Addresses {
+        website: Vec::new(),
         s3: vec![],
         listen: "127.0.0.1:1".parse().unwrap(),
         admin: "[::1]:2".parse().unwrap(),
@@ -160,6 +161,7 @@ fn the_drives_are_never_guessed_if_there_is_data() {
 #[test]
 fn leftover_small_files_do_not_prevent_a_start() {
     let recorded = Addresses {
+        website: Vec::new(),
         s3: vec![],
         listen: "127.0.0.1:1".parse().unwrap(),
         admin: "[::1]:2".parse().unwrap(),

@@ -14,9 +14,10 @@ use super::{Bucket, Event, Severity, Side, lifecycle, minio};
 
 /// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
 /// policy is last, because it may deny the other requests.
-const SETTINGS: [(&str, &str); 7] = [
+const SETTINGS: [(&str, &str); 8] = [
     ("tagging", "<Tag>"),
     ("cors", "<CORSRule>"),
+    ("website", "<WebsiteConfiguration"),
     ENCRYPTION,
     ("ownershipControls", "<ObjectOwnership>"),
     PUBLIC_ACCESS_BLOCK,
@@ -24,10 +25,9 @@ const SETTINGS: [(&str, &str); 7] = [
     POLICY,
 ];
 /// The settings that Hamster does not have, in the same form.
-const UNSUPPORTED: [(&str, &str); 5] = [
+const UNSUPPORTED: [(&str, &str); 4] = [
     ("replication", "<Rule>"),
     ("notification", "<Event>"),
-    ("website", "<WebsiteConfiguration"),
     ("logging", "<LoggingEnabled>"),
     ("acl", "<URI>"),
 ];
@@ -237,7 +237,7 @@ impl Bucket<'_> {
     /// Whether the bucket in Hamster has a setting that can be absent. Hamster reports a default for the others.
     pub(super) fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
         Ok(self.exists_in_target
-            && ["tagging", "cors", "lifecycle", "policy"].contains(&name)
+            && ["tagging", "cors", "website", "lifecycle", "policy"].contains(&name)
             && self.setting(Side::Target, setting)?.is_some())
     }
 

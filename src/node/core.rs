@@ -16,7 +16,7 @@ use futures_lite::future;
 use raft::error::METADATA_MISSING;
 use raft::state::command::{ChangeSettings, CommandKind, CreateBucket, Outcome};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
-use s3::service::{RequestRecord, Service, ServiceConfig};
+use s3::service::{Port, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::{check_rescued, stats};
@@ -433,14 +433,22 @@ fn open_s3(
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
     let credentials = plan.ports.credentials.clone()?;
-    let listeners: Vec<_> = plan
-        .ports
-        .addresses
-        .s3
-        .iter()
-        .map(|address| bind("S3", *address))
-        .collect();
-    let tls = plan.ports.s3_tls.clone();
+    let mut listeners = Vec::new();
+    for address in &plan.ports.addresses.s3 {
+        listeners.push((Port::S3, bind("S3", *address)));
+    }
+    for address in &plan.ports.addresses.website {
+        listeners.push((Port::Website, bind("websites", *address)));
+    }
+    let s3_tls = plan.ports.s3_tls.clone();
+    let website_tls = plan.ports.website_tls.clone();
+    let tls = move |port| {
+        let files = match port {
+            Port::S3 => &s3_tls,
+            Port::Website => &website_tls,
+        };
+        files.as_ref().map(|tls| tls.current())
+    };
     let logger = plan.telemetry.access_log.clone();
     let health = plan.telemetry.health.clone();
     let tracer = shared.tracer.clone();
@@ -456,7 +464,7 @@ fn open_s3(
         credentials,
         auth_failures: shared.auth_failures.clone(),
         keys: plan.keys.clone(),
-        tls: Box::new(move || tls.as_ref().map(|tls| tls.current())),
+        tls: Box::new(tls),
         log: Box::new(log),
         ready: Box::new(move || health.is_ready()),
         has_wrong_credential: shared.has_wrong_credential.clone(),

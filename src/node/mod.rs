@@ -86,6 +86,8 @@ pub struct Ports {
     pub credentials: Option<Credentials>,
     /// TLS of the S3 port, if it is on.
     pub s3_tls: Option<Arc<FileTls>>,
+    /// TLS of the website port, if it is on.
+    pub website_tls: Option<Arc<FileTls>>,
     /// Carries the requests of the admin port to the cores.
     pub gateway: Gateway,
 }

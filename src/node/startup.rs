@@ -86,6 +86,7 @@ pub fn prepare(
         Box::new(move |identity| identity::save(&data_dir, identity)),
     )?;
     let s3_tls = config.tls.as_ref().map(FileTls::load).transpose()?;
+    let website_tls = config.website_tls.as_ref().map(FileTls::load).transpose()?;
     let admin_tls = config.admin_tls.as_ref().map(FileTls::load).transpose()?;
     let registry = StatsRegistry::new(cores);
     let (logger, log_writer) = access_log::start(&config.access_log, &registry)?.unzip();
@@ -93,7 +94,7 @@ pub fn prepare(
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
     let shutdown = signals::watch()?;
-    for tls in s3_tls.iter().chain(&admin_tls) {
+    for tls in s3_tls.iter().chain(&website_tls).chain(&admin_tls) {
         FileTls::watch(tls)?;
     }
 
@@ -125,6 +126,7 @@ pub fn prepare(
             addresses,
             credentials: serves_s3.then(|| signers(credentials)),
             s3_tls,
+            website_tls,
             gateway: Default::default(),
         },
         telemetry: Telemetry {
@@ -169,6 +171,10 @@ fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<Un
     for address in &config.s3 {
         s3.push(claim_port("--s3", *address, &mut claims)?);
     }
+    let mut website = Vec::new();
+    for address in &config.website {
+        website.push(claim_port("--website", *address, &mut claims)?);
+    }
     let listen = claim_port("--listen", listen, &mut claims)?;
     let admin = claim_port("--admin", config.admin, &mut claims)?;
     let metrics = match config.metrics {
@@ -177,6 +183,7 @@ fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<Un
     };
     let addresses = Addresses {
         s3,
+        website,
         listen,
         admin,
         metrics,

@@ -16,7 +16,7 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use s3::Forwarded;
 use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
-use s3::service::Peer;
+use s3::service::{Peer, Port};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -223,6 +223,7 @@ async fn send(
     let (local_end, core_end) = UnixStream::pair().map_err(s3_failed)?;
     let client = Client::of(&original.extensions);
     let peer = Peer {
+        port: Port::S3,
         address: client.map(|client| client.address),
         tls_version: client.and_then(|client| client.tls_version),
     };

@@ -13,6 +13,7 @@ fn serve(health: Arc<NodeHealth>) -> SocketAddr {
         .local_addr()
         .unwrap();
     let addresses = Addresses {
+        website: Vec::new(),
         s3: Vec::new(),
         listen: admin,
         admin,

@@ -206,7 +206,7 @@ def test_the_no_op_acls_are_taken_and_others_are_not(s3, bucket, refused):
         s3.put_object(Bucket=bucket, Key="k", Body=b"x", ACL=acl)
     for extra, status, code in (
             ({"ACL": "public-read"}, 400, "AccessControlListNotSupported"), ({"GrantRead": 'id="x"'}, 400, "AccessControlListNotSupported"),
-            ({"WebsiteRedirectLocation": "/x"}, 501, "NotImplemented"),
+            ({"WebsiteRedirectLocation": "x"}, 400, "InvalidRedirectLocation"),
             ({"StorageClass": "OUTPOSTS"}, 400, "InvalidStorageClass")):
         with refused(status, code):
             s3.put_object(Bucket=bucket, Key="refused", Body=b"x", **extra)

@@ -461,6 +461,7 @@ impl Machine {
 
     fn addresses(&self) -> Addresses {
         Addresses {
+            website: Vec::new(),
             s3: vec![self.address()],
             listen: address(self.id, CLUSTER),
             admin: address(self.id, ADMIN),
@@ -522,6 +523,7 @@ impl Machine {
                 addresses,
                 credentials: Some(credentials),
                 s3_tls: None,
+                website_tls: None,
                 gateway: Default::default(),
             },
             telemetry: node::Telemetry {

@@ -16,6 +16,7 @@ pub use super::catalog::access_key::record::{KeyPair, KeyRecord, WebIdentity};
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
+pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
 pub use super::catalog::encryption::record::{EncryptionRecord, WrappedKey};
 pub use super::catalog::lifecycle::record::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position,

@@ -48,6 +48,7 @@ fn full_headers() -> ObjectHeaders {
         content_encoding: text("gzip"),
         content_language: text("de"),
         expires: text("0"),
+        website_redirect: None,
         user_metadata: vec![UserMetadata {
             name: "k".into(),
             value: "ü".into(),
@@ -599,7 +600,7 @@ prop_compose! {
         let text = |at: usize| texts[at].clone();
         let headers = ObjectHeaders {
             content_type: text(0), cache_control: text(1), content_disposition: text(2), content_encoding: text(3),
-            content_language: text(4), expires: text(5),
+            content_language: text(4), expires: text(5), website_redirect: text(0),
             user_metadata: names.into_iter().map(|(name, value)| UserMetadata { name, value }).collect(),
         };
         VersionRecord {

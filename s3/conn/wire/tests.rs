@@ -14,7 +14,7 @@ const STALL: Duration = Duration::from_secs(60);
 
 fn register(deadlines: &Deadlines, accepted: Accepted) -> (Rc<Deadline>, Stream) {
     let (balancer, _inbox) = Balancer::for_cores(1, 1).pop().unwrap();
-    let Destination::Local(assigned) = balancer.assign(accepted) else {
+    let Destination::Local(assigned) = balancer.assign(accepted, crate::service::Port::S3) else {
         panic!("there is one core")
     };
     (

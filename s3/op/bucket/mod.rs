@@ -10,6 +10,7 @@ pub(super) mod policy;
 pub(super) mod tagging;
 pub(super) mod unconfigured;
 pub(super) mod versioning;
+pub(super) mod website;
 
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
 use raft::state::generation::TENANCY_GENERATION;

@@ -49,11 +49,6 @@ pub(crate) async fn replication(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     not_found(ex, Code::ReplicationConfigurationNotFoundError).await
 }
 
-/// Handles GetBucketWebsite.
-pub(crate) async fn website(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    not_found(ex, Code::NoSuchWebsiteConfiguration).await
-}
-
 /// Handles the operations that read one analytics, tiering, inventory or metrics configuration by
 /// its id.
 pub(crate) async fn by_id(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {

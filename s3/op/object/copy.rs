@@ -14,7 +14,9 @@ use raft::state::command::{
     ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
 };
 use raft::state::generation::SAFEGUARD_GENERATION;
-use raft::state::record::{BucketRecord, Bytes16, ObjectLock, Tags, VersionRecord, Versioning};
+use raft::state::record::{
+    BucketRecord, Bytes16, ObjectHeaders, ObjectLock, Tags, VersionRecord, Versioning,
+};
 
 use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply};
@@ -53,7 +55,8 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         || encryption::is_requested(ex.head)
         || ex.customer_key(&encryption::SOURCE_KEY_HEADERS)?.is_some();
     let changes_metadata = request.directive == MetadataDirective::Replace
-        || ex.head.header("x-amz-storage-class").is_some();
+        || ex.head.header("x-amz-storage-class").is_some()
+        || ex.head.header(object_headers::WEBSITE_REDIRECT).is_some();
     let changes_object =
         changes_metadata || reencrypts || request.bucket.is_encryption_configured();
     if !changes_object && request.source.version_id.is_none() {
@@ -70,6 +73,21 @@ pub(crate) async fn object(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Ok(reply);
     }
     request.copy_bytes(ex).await
+}
+
+/// Returns the headers of a copy's source. As at AWS, its website redirect is not copied: the request must give one.
+fn copied_headers(
+    ex: &Exchange<'_, '_>,
+    source: &VersionRecord,
+) -> S3Result<Option<ObjectHeaders>> {
+    let website_redirect = object_headers::website_redirect(ex.head)?;
+    if source.headers.is_none() && website_redirect.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(ObjectHeaders {
+        website_redirect,
+        ..source.headers.clone().unwrap_or_default()
+    }))
 }
 
 /// The parameters of a CopyObject.
@@ -109,7 +127,7 @@ impl CopyRequest {
         source: &VersionRecord,
     ) -> S3Result<NewMetadata> {
         let headers = match self.directive {
-            MetadataDirective::Copy => source.headers.clone(),
+            MetadataDirective::Copy => copied_headers(ex, source)?,
             MetadataDirective::Replace => Some(object_headers::stored_headers(ex.head)?),
         };
         let tags = self.new_tags.as_ref().unwrap_or(&source.tags).clone();

@@ -16,6 +16,7 @@ use crate::http::head::RequestHead;
 use crate::http::response::ResponseHead;
 use crate::http::time::http_date_string;
 use crate::iam::action::Action;
+use crate::operation::Operation;
 use crate::pipeline::lookup::{FoundObject, Lookup, accept, find, version_selector};
 use crate::pipeline::{Exchange, expiry, headers};
 use crate::request::condition::{Conditions, if_range_holds};
@@ -41,6 +42,37 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         let head = read.reply_head(ex, &object, &selection);
         if let Some(body) = open_body(ex, &read, object, &selection, &mut reclaimed).await? {
             return Ok(Reply { body, ..head });
+        }
+    }
+}
+
+/// An object, as a website shows it.
+pub(crate) enum Page {
+    /// The reply with the object.
+    Content(Reply),
+    /// The object stands for a redirect to this path or URL.
+    Moved(String),
+}
+
+/// Like [`get`] or [`head`], for the website port.
+pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
+    let read = ReadRequest::parse(ex)?;
+    let mut reclaimed = Reclaimed::default();
+    loop {
+        let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
+        let headers = object.version.headers.as_ref();
+        if let Some(target) = headers.and_then(|headers| headers.website_redirect.clone()) {
+            return Ok(Page::Moved(target));
+        }
+        let selection = read.select(&object)?;
+        let head = read.reply_head(ex, &object, &selection);
+        let body = if ex.route.operation == Operation::HeadObject {
+            Some(ReplyBody::LengthOnly(selection.length))
+        } else {
+            open_body(ex, &read, object, &selection, &mut reclaimed).await?
+        };
+        if let Some(body) = body {
+            return Ok(Page::Content(Reply { body, ..head }));
         }
     }
 }

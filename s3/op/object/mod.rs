@@ -3,7 +3,7 @@
 pub(super) mod attributes;
 pub(super) mod copy;
 pub(super) mod delete;
-pub(super) mod get;
+pub(crate) mod get;
 pub(super) mod lock;
 pub(super) mod post;
 pub(super) mod put;

@@ -101,7 +101,7 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
             address: listener.local_addr().unwrap(),
             upload_id: String::new(),
         };
-        s3::serve(&service, vec![listener], inbox);
+        s3::serve(&service, vec![(s3::service::Port::S3, listener)], inbox);
         node.populate().await;
         test(&node).await;
         bytes.close().await;
@@ -125,7 +125,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         credentials: credentials(),
         auth_failures: Arc::default(),
         keys: Arc::default(),
-        tls: Box::new(|| None),
+        tls: Box::new(|_| None),
         log: Box::new(|_| {}),
         ready: Box::new(|| true),
         has_wrong_credential: Arc::default(),

@@ -5,3 +5,4 @@ pub(crate) mod command;
 pub(crate) mod plain;
 pub(crate) mod record;
 pub(crate) mod sharing;
+pub(crate) mod website;

@@ -12,7 +12,7 @@ use std::mem::{discriminant, take};
 
 use crate::state::command::Setting;
 use crate::state::generation::SAFEGUARD_GENERATION;
-use crate::state::record::{BucketRecord, Cors, Tags};
+use crate::state::record::{BucketRecord, Cors, Tags, Website};
 
 /// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
@@ -26,13 +26,16 @@ pub enum PlainSetting {
     /// Whether a client has configured the bucket's default encryption.
     #[prost(bool, tag = "3")]
     EncryptionConfigured(bool),
+    /// The bucket's website configuration.
+    #[prost(message, boxed, tag = "4")]
+    Website(Box<Website>),
 }
 
 /// The form of a [`PlainSetting`] in a command and in the bucket record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct StoredSetting {
     /// The setting; `None` if only a later version knows it.
-    #[prost(oneof = "PlainSetting", tags = "1, 2, 3")]
+    #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4")]
     pub setting: Option<PlainSetting>,
 }
 
@@ -50,7 +53,8 @@ impl PlainSetting {
         match self {
             PlainSetting::Tags(_)
             | PlainSetting::Cors(_)
-            | PlainSetting::EncryptionConfigured(_) => SAFEGUARD_GENERATION,
+            | PlainSetting::EncryptionConfigured(_)
+            | PlainSetting::Website(_) => SAFEGUARD_GENERATION,
         }
     }
 
@@ -60,6 +64,7 @@ impl PlainSetting {
             PlainSetting::Tags(_) => "tags",
             PlainSetting::Cors(_) => "CORS rules",
             PlainSetting::EncryptionConfigured(_) => "default encryption",
+            PlainSetting::Website(_) => "website configuration",
         }
     }
 
@@ -68,6 +73,7 @@ impl PlainSetting {
             PlainSetting::Tags(tags) => tags.all.is_empty(),
             PlainSetting::Cors(cors) => cors.rules.is_empty(),
             PlainSetting::EncryptionConfigured(is_configured) => !is_configured,
+            PlainSetting::Website(website) => **website == Website::default(),
         }
     }
 
@@ -114,6 +120,16 @@ impl BucketRecord {
             }
         }
         self.legacy_encryption
+    }
+
+    /// Returns the bucket's website configuration.
+    pub fn website(&self) -> Option<&Website> {
+        for setting in self.plain_settings() {
+            if let PlainSetting::Website(website) = setting {
+                return Some(website);
+            }
+        }
+        None
     }
 
     fn plain_settings(&self) -> impl Iterator<Item = &PlainSetting> {

@@ -7,7 +7,9 @@ use crate::state::generation::{
     FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
 };
 use crate::state::kv::Reader;
-use crate::state::record::{BlobRecord, Bytes16, Checksum, PartRecord, UploadRecord};
+use crate::state::record::{
+    BlobRecord, Bytes16, Checksum, ObjectHeaders, PartRecord, UploadRecord,
+};
 
 /// Starts an upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -19,7 +21,10 @@ pub struct CreateUpload {
 
 impl CommandSpec for CreateUpload {
     fn generation(&self) -> u32 {
-        if self.upload.is_conditional || self.upload.policy_headers.is_some() {
+        if self.upload.is_conditional
+            || self.upload.policy_headers.is_some()
+            || ObjectHeaders::has_redirect(self.upload.headers.as_ref())
+        {
             SAFEGUARD_GENERATION
         } else if self.upload.grants != 0 {
             TENANCY_GENERATION

@@ -68,7 +68,9 @@ pub struct PutVersion {
 
 impl CommandSpec for PutVersion {
     fn generation(&self) -> u32 {
-        if Precondition::import_of(self.precondition.as_ref()).is_some() {
+        if ObjectHeaders::has_redirect(self.version.headers.as_ref()) {
+            SAFEGUARD_GENERATION
+        } else if Precondition::import_of(self.precondition.as_ref()).is_some() {
             IMPORT_GENERATION
         } else if self.version.grants != 0 {
             TENANCY_GENERATION

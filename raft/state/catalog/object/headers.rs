@@ -36,4 +36,14 @@ pub struct ObjectHeaders {
     /// x-amz-meta-…, in the order given.
     #[prost(message, repeated, tag = "8")]
     pub user_metadata: Vec<UserMetadata>,
+    /// x-amz-website-redirect-location. Since generation 8.
+    #[prost(string, optional, tag = "9")]
+    pub website_redirect: Option<String>,
+}
+
+impl ObjectHeaders {
+    /// Whether a command that stores these headers needs generation 8.
+    pub(crate) fn has_redirect(headers: Option<&ObjectHeaders>) -> bool {
+        headers.is_some_and(|headers| headers.website_redirect.is_some())
+    }
 }

@@ -1,0 +1,275 @@
+//! Serves buckets as static websites (AWS, "Hosting a static website using Amazon S3").
+//!
+//! The host name picks the bucket. Every caller is anonymous, whatever it sends: each object is read by an equivalent GetObject
+//! that has only a few of the request's headers and none of its query. So the port serves exactly what is public, and never an
+//! older version.
+
+mod redirect;
+
+use std::pin::pin;
+
+use quick_xml::escape::escape;
+use raft::state::record::Website;
+
+use self::redirect::Location;
+use crate::auth::sigv4::PayloadMode;
+use crate::conn::reply::{Reply, ReplyBody};
+use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::{CONDITIONS, Method, RequestHead};
+use crate::http::response::reason;
+use crate::http::uri::{self, Plus};
+use crate::name::{BucketName, ObjectKey};
+use crate::op::object::get::{self, Page};
+use crate::operation::{Class, Operation};
+use crate::pipeline::{Exchange, HeadValues, check_head};
+use crate::route::{Route, bucket_of_host};
+use crate::service::RequestId;
+
+/// The headers that policies can test.
+const CLIENT_HEADERS: [&str; 3] = ["referer", "user-agent", "x-forwarded-proto"];
+
+/// Routes a request to the website port. The route has no key, because [`serve`] may try several.
+///
+/// The host is `BUCKET.DOMAIN` for one of `domains`, or else the name of the bucket itself.
+pub(super) fn route(head: &RequestHead, domains: &[String]) -> S3Result<Route> {
+    let operation = match head.method() {
+        Method::Get => Operation::GetObject,
+        Method::Head => Operation::HeadObject,
+        Method::Options => Operation::PreflightRequest,
+        _ => {
+            return Err(S3Error::from(Code::MethodNotAllowed).header("Allow", "GET, HEAD, OPTIONS"));
+        }
+    };
+    let host = String::from_utf8_lossy(head.host()).to_ascii_lowercase();
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => &host,
+    };
+    let name = name.strip_suffix('.').unwrap_or(name);
+    let name = bucket_of_host(name.as_bytes(), domains).unwrap_or(name);
+    let bucket = BucketName::parse(name)
+        .map_err(|_| Code::NoSuchBucket.with("The host name of the request names no bucket."))?;
+    Ok(Route {
+        bucket: Some(bucket),
+        key: None,
+        operation,
+        virtual_host: true,
+    })
+}
+
+/// Answers a GET or a HEAD. If the reply is an error document, `logged_error` is set to the error.
+pub(super) async fn serve(
+    ex: &mut Exchange<'_, '_>,
+    logged_error: &mut Option<Code>,
+) -> S3Result<Reply> {
+    let admission = &ex.service.admission;
+    let admitted = admission.admit(&ex.access.principal, Class::Get).await?;
+    admitted
+        .run(ex.holder, pin!(serve_admitted(ex, logged_error)))
+        .await
+}
+
+async fn serve_admitted(
+    ex: &mut Exchange<'_, '_>,
+    logged_error: &mut Option<Code>,
+) -> S3Result<Reply> {
+    let bucket = ex.bucket_record().await?;
+    let Some(website) = bucket.website() else {
+        return Err(Code::NoSuchWebsiteConfiguration.field("BucketName", ex.bucket()?));
+    };
+    let head = ex.head;
+    let path = head.path().strip_prefix(b"/").ok_or(Code::InvalidURI)?;
+    let key = uri::decode_str(path, Plus::Literal)?;
+    let location = Location {
+        is_secure: ex.service.is_secure(ex.access.peer, head),
+        host: head.host(),
+        key: &key,
+        query: head.query().raw(),
+    };
+    if let Some(reply) = location.apply_rules(website, None) {
+        return Ok(reply);
+    }
+    let error = match requested_page(ex, website, &location).await {
+        Ok(reply) => return Ok(reply),
+        Err(error) => error,
+    };
+    if let Some(reply) = location.apply_rules(website, Some(error.status())) {
+        return Ok(reply);
+    }
+    let Some(reply) = error_document(ex, website, &error).await? else {
+        return Err(error);
+    };
+    *logged_error = Some(error.code());
+    Ok(reply)
+}
+
+/// Returns the object at a location, the index of its folder, or a redirect.
+async fn requested_page(
+    ex: &mut Exchange<'_, '_>,
+    website: &Website,
+    location: &Location<'_>,
+) -> S3Result<Reply> {
+    let suffix = website.index_suffix.as_deref().unwrap_or_default();
+    let is_folder = location.key.is_empty() || location.key.ends_with('/');
+    let key = if is_folder {
+        ObjectKey::parse([location.key, suffix].concat())?
+    } else {
+        ObjectKey::parse(location.key)?
+    };
+    ex.route.key = Some(key.clone());
+    let error = match read(ex, key, Purpose::Page).await {
+        Ok(Page::Content(reply)) => return Ok(reply),
+        Ok(Page::Moved(target)) => return Ok(redirect::reply(301, target.as_bytes())),
+        Err(error) => error,
+    };
+    if !is_folder
+        && is_not_public(&error)
+        && let Ok(index) = ObjectKey::parse(format!("{}/{suffix}", location.key))
+        && read_if_public(ex, index, Purpose::Probe).await?.is_some()
+    {
+        return Ok(location.with_slash());
+    }
+    Err(error)
+}
+
+/// Returns the bucket's own page for an error, if it has one that is public.
+async fn error_document(
+    ex: &mut Exchange<'_, '_>,
+    website: &Website,
+    error: &S3Error,
+) -> S3Result<Option<Reply>> {
+    let Some(key) = &website.error_key else {
+        return Ok(None);
+    };
+    // The other errors answer a condition or a range, or say that the page exists and cannot be sent now.
+    if !is_not_public(error) {
+        return Ok(None);
+    }
+    let key = ObjectKey::parse(key.as_str())?;
+    let Some(Page::Content(mut reply)) = read_if_public(ex, key, Purpose::ErrorDocument).await?
+    else {
+        return Ok(None);
+    };
+    reply.status = error.status();
+    reply
+        .lines()
+        .header("x-amz-error-code", error.code().name());
+    Ok(Some(reply))
+}
+
+/// Whether an error says that no public object has the key.
+fn is_not_public(error: &S3Error) -> bool {
+    matches!(error.code(), Code::NoSuchKey | Code::AccessDenied)
+}
+
+/// Why an object is read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// It was asked for, so the request's range and conditions apply.
+    Page,
+    /// It is sent whole in place of another.
+    ErrorDocument,
+    /// Only its existence matters.
+    Probe,
+}
+
+/// Like [`read`], for an object that the client has not asked for. Its absence does not reach the access log.
+async fn read_if_public(
+    ex: &mut Exchange<'_, '_>,
+    key: ObjectKey,
+    purpose: Purpose,
+) -> S3Result<Option<Page>> {
+    let denial = ex.access.denial.take();
+    let audit = ex.access.audit.take();
+    let result = read(ex, key, purpose).await;
+    ex.access.denial.replace(denial);
+    ex.access.audit.replace(audit);
+    match result {
+        Ok(page) => Ok(Some(page)),
+        Err(error) if error.status() < 500 => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads an object as an anonymous GetObject or HeadObject would. The request must have passed the read barrier.
+async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3Result<Page> {
+    let head = equivalent_head(ex.head, purpose)?;
+    let operation = if purpose == Purpose::Probe {
+        Operation::HeadObject
+    } else {
+        ex.route.operation
+    };
+    ex.access.is_fresh.set(true);
+    ex.access.depends_on_object = false;
+    let mut get = Exchange {
+        service: ex.service,
+        head: &head,
+        head_values: HeadValues::default(),
+        access: &mut *ex.access,
+        route: Route {
+            bucket: ex.route.bucket.clone(),
+            key: Some(key),
+            operation,
+            virtual_host: true,
+        },
+        now_ms: ex.now_ms,
+        payload: PayloadMode::Unsigned,
+        holder: ex.holder,
+        early_reply: &mut *ex.early_reply,
+        body: &mut *ex.body,
+        turns: ex.turns,
+    };
+    check_head(&mut get, operation).await?;
+    Box::pin(get::page(&get)).await
+}
+
+/// Builds a head without a query, and with only the headers that a read for this purpose may see.
+fn equivalent_head(original: &RequestHead, purpose: Purpose) -> S3Result<RequestHead> {
+    let mut text = b"GET / HTTP/1.0\r\n".to_vec();
+    let mut copy = |name: &str| {
+        for value in original.header_all(name) {
+            text.extend([name.as_bytes(), b": ", value, b"\r\n"].concat());
+        }
+    };
+    CLIENT_HEADERS.into_iter().for_each(&mut copy);
+    if purpose == Purpose::Page {
+        CONDITIONS
+            .into_iter()
+            .chain(["range", "if-range"])
+            .for_each(&mut copy);
+    }
+    text.extend_from_slice(b"\r\n");
+    let mut head = RequestHead::new();
+    head.parse(&text)?.ok_or(Code::BadRequest)?;
+    Ok(head)
+}
+
+/// Returns the page for an error, in the form that AWS's website endpoints use.
+pub(super) fn error_page(error: &S3Error, request_id: &RequestId) -> Reply {
+    let mut reply = Reply::empty(error.status());
+    for (name, value) in error.headers() {
+        reply.lines().header(name, value);
+    }
+    if !error.has_body() {
+        return reply;
+    }
+    let title = format!("{} {}", error.status(), reason(error.status()));
+    let mut html = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<title>{title}</title>\n<h1>{title}</h1>\n<ul>\n"
+    );
+    let code = error.code().name();
+    let facts = [("Code", code), ("Message", error.message())]
+        .into_iter()
+        .chain(error.fields());
+    for (name, value) in facts.chain([("RequestId", request_id.as_str())]) {
+        html.push_str(&format!("<li>{name}: {}</li>\n", escape(value)));
+    }
+    html.push_str("</ul>\n</html>\n");
+    reply.body = ReplyBody::Bytes(html.into_bytes());
+    reply
+        .lines()
+        .header("Content-Type", "text/html; charset=utf-8")
+        .header("Content-Security-Policy", "default-src 'none'")
+        .header("x-amz-error-code", code);
+    reply
+}
