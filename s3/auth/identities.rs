@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 use super::secrets;
 use super::sigv4::keys::{CredentialTable, Credentials, Secret, Snapshot, sign};
 use crate::error::{Code, S3Error, S3Result};
+use crate::iam::person::Person;
 use crate::iam::policy::{Holder, Policy};
 use crate::iam::principal::{Identity, Principal, Session};
 
@@ -63,6 +64,23 @@ pub struct SessionToken {
     /// The subject of the web identity token.
     #[prost(string, optional, tag = "8")]
     pub subject: Option<String>,
+    /// The names in that token. Since generation 8, because it changes the value of `aws:userid`.
+    #[prost(message, optional, tag = "9")]
+    pub person: Option<Person>,
+}
+
+impl SessionToken {
+    /// Describes a new session of the key with the access key id `key_id`.
+    pub fn new(key_id: &str, name: &str, now_ms: u64, duration_s: u64) -> SessionToken {
+        SessionToken {
+            access_key_id: format!("ASIA{:016X}", engine::io::random_u128() as u64),
+            key_id: key_id.to_owned(),
+            name: name.to_owned(),
+            issued_ms: now_ms,
+            expires_ms: (now_ms / 1000 + duration_s) * 1000,
+            ..SessionToken::default()
+        }
+    }
 }
 
 /// The holder of an access key id.
@@ -206,6 +224,21 @@ impl Identities {
         Ok(URL_SAFE_NO_PAD.encode([&bytes[..], &mac[..MAC_BYTES]].concat()))
     }
 
+    /// Returns the credentials of a new session, and the text of its token.
+    ///
+    /// # Errors
+    /// A key of the session is unknown, has expired or cannot be decrypted.
+    pub fn begin_session(&mut self, token: &SessionToken) -> S3Result<(Signer, String)> {
+        self.refresh();
+        let text = self.issue(token)?;
+        let signer = self.find(
+            &token.access_key_id,
+            Some(text.as_bytes()),
+            token.issued_ms / 1000,
+        )?;
+        Ok((signer, text))
+    }
+
     /// Returns the secret of a root credential or a key, and the salt of its sessions.
     fn secret(&self, access_key: &str) -> S3Result<(Secret, Vec<u8>)> {
         if let Some((_, secret)) = self.snapshot.table.get(access_key) {
@@ -316,6 +349,7 @@ impl Identities {
             issued_ms: token.issued_ms,
             policy: token.policy.map(|text| Policy::stored(&text, Holder::Key)),
             web_identity: trust.map(|trust| (trust.issuer, trust.audience)),
+            person: token.person,
         });
         if let Some(caller) = assuming_key {
             identity.records.extend(caller.records);

@@ -4,6 +4,7 @@
 //! Only public-key algorithms are accepted, so a token cannot turn the issuer's public key into an
 //! HMAC secret.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
@@ -12,15 +13,18 @@ use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, DecodingKeyKind, Validation, signature,
 };
-use raft::state::record::WebIdentity;
+use raft::state::record::{ClaimRule, WebIdentity};
 use ring::signature::{
     self as algorithms, RsaParameters, RsaPublicKeyComponents, UnparsedPublicKey,
     VerificationAlgorithm,
 };
 use serde::Deserialize;
+use serde_json::{Map, Value};
 
 use crate::error::{Code, S3Error, S3Result};
+use crate::iam::context::VALUE_BYTES_MAX;
 use crate::iam::pattern::matches_wildcard;
+use crate::iam::person::Person;
 
 /// The maximum number of keys in a key set.
 const KEYS_MAX: usize = 32;
@@ -122,28 +126,31 @@ impl fmt::Display for KeySetError {
 
 impl std::error::Error for KeySetError {}
 
+/// The claims of a verified token.
 #[derive(Deserialize)]
-struct Claims {
+pub struct Claims {
     /// Requires the issuer to be one string. The library would also accept a list.
     #[allow(dead_code)]
     iss: String,
     sub: String,
     exp: f64,
     nbf: Option<f64>,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 /// Returns the public signature keys of a JSON Web Key Set. Others are left out.
 fn public_keys(jwks: &str) -> Result<Vec<(Jwk, DecodingKey)>, KeySetError> {
     #[derive(Deserialize)]
     struct Set {
-        keys: Vec<serde_json::Value>,
+        keys: Vec<Value>,
     }
     let set: Set = serde_json::from_str(jwks).map_err(KeySetError::Malformed)?;
     Ok(set.keys.into_iter().filter_map(public_key).collect())
 }
 
 /// Parses one key of a set; `None` unless it is a public key for signatures.
-fn public_key(json: serde_json::Value) -> Option<(Jwk, DecodingKey)> {
+fn public_key(json: Value) -> Option<(Jwk, DecodingKey)> {
     let jwk: Jwk = serde_json::from_value(json).ok()?;
     let key = DecodingKey::from_jwk(&jwk).ok()?;
     let is_public = key.family() != AlgorithmFamily::Hmac;
@@ -171,50 +178,212 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     Ok(serde_json::json!({ "keys": keys }).to_string())
 }
 
-/// Verifies a token against a role's trust, and returns its subject.
+/// Verifies a token against a role's trust.
 ///
 /// # Errors
-/// The token is invalid, expired or for another issuer or audience, or the role does not accept its
-/// subject.
-pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<String> {
-    // Installing fails only if the provider is installed already.
-    let _ = PROVIDER.install_default();
+/// Those of [`Claims::verify`], or the role does not accept the token's subject or its other claims.
+pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims> {
+    let claims = Claims::verify(&trust.issuer, &trust.audience, &trust.jwks, token, now_ms)?;
+    if !claims.meet(trust) {
+        return Err(Code::AccessDenied.with(format!(
+            "The role does not accept the subject \"{}\", or its claims.",
+            claims.sub
+        )));
+    }
+    Ok(claims)
+}
 
-    let header = jsonwebtoken::decode_header(token).map_err(invalid)?;
-    let mut validation = Validation::new(header.alg);
-    // The library would read the system's clock.
-    validation.validate_exp = false;
-    validation.validate_nbf = false;
-    validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-    validation.set_issuer(&[&trust.issuer]);
-    validation.set_audience(&[&trust.audience]);
-    let mut claims = Err(invalid(
-        "its key id (kid) matches none of the issuer's known keys",
-    ));
-    for (jwk, key) in public_keys(&trust.jwks).map_err(invalid)? {
-        if claims.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
-            claims = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(invalid);
+impl Claims {
+    /// Verifies a token with the keys in the JSON Web Key Set `jwks`.
+    ///
+    /// # Errors
+    /// The token is invalid, expired, or for another issuer or audience.
+    pub fn verify(
+        issuer: &str,
+        audience: &str,
+        jwks: &str,
+        token: &str,
+        now_ms: u64,
+    ) -> S3Result<Claims> {
+        // Installing fails only if the provider is installed already.
+        let _ = PROVIDER.install_default();
+
+        let header = jsonwebtoken::decode_header(token).map_err(invalid)?;
+        let mut validation = Validation::new(header.alg);
+        // The library would read the system's clock.
+        validation.validate_exp = false;
+        validation.validate_nbf = false;
+        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_issuer(&[issuer]);
+        validation.set_audience(&[audience]);
+        let mut decoded = Err(invalid(
+            "its key id (kid) matches none of the issuer's known keys",
+        ));
+        for (jwk, key) in public_keys(jwks).map_err(invalid)? {
+            if decoded.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
+                decoded = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(invalid);
+            }
         }
+        let claims = decoded?.claims;
+        let now_s = now_ms as f64 / 1000.0;
+        if claims.exp + LEEWAY_S < now_s {
+            return Err(Code::ExpiredTokenException.into());
+        }
+        if claims.nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
+            return Err(invalid("its not-before time (nbf) is in the future"));
+        }
+        Ok(claims)
     }
-    let Claims { sub, exp, nbf, .. } = claims?.claims;
-    let now_s = now_ms as f64 / 1000.0;
-    if exp + LEEWAY_S < now_s {
-        return Err(Code::ExpiredTokenException.into());
+
+    /// The issuer's permanent id of the token's holder.
+    pub fn subject(&self) -> &str {
+        &self.sub
     }
-    if nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
-        return Err(invalid("its not-before time (nbf) is in the future"));
+
+    /// Returns a claim that is a string.
+    pub fn text(&self, name: &str) -> Option<&str> {
+        self.others.get(name)?.as_str()
     }
-    let mut patterns = trust.subjects.iter();
-    let is_accepted = (1..=SUBJECT_BYTES_MAX).contains(&sub.len())
-        && patterns.any(|pattern| matches_wildcard(pattern, &sub));
-    if !is_accepted {
-        return Err(
-            Code::AccessDenied.with(format!("The role does not accept the subject \"{sub}\"."))
-        );
+
+    /// Returns the names of the token's holder.
+    pub fn person(&self) -> Person {
+        Person::new(
+            self.text("email"),
+            self.has_verified_email(),
+            self.text("preferred_username"),
+        )
     }
-    Ok(sub)
+
+    /// Whether a role accepts the subject and the other claims.
+    pub fn meet(&self, trust: &WebIdentity) -> bool {
+        let has_subject = if trust.subjects.is_empty() {
+            !trust.claims.is_empty()
+        } else {
+            trust
+                .subjects
+                .iter()
+                .any(|pattern| matches_wildcard(pattern, &self.sub))
+        };
+        let matched: BTreeSet<&str> = trust
+            .claims
+            .iter()
+            .filter(|rule| self.matches(rule))
+            .map(|rule| rule.name.as_str())
+            .collect();
+        (1..=SUBJECT_BYTES_MAX).contains(&self.sub.len())
+            && has_subject
+            && trust
+                .claims
+                .iter()
+                .all(|rule| matched.contains(rule.name.as_str()))
+    }
+
+    /// Some providers let people enter any address, and some write the flag as a string.
+    fn has_verified_email(&self) -> bool {
+        self.others
+            .get("email_verified")
+            .is_some_and(|flag| *flag == true || *flag == "true")
+    }
+
+    fn matches(&self, rule: &ClaimRule) -> bool {
+        if rule.name == "sub" {
+            return matches_wildcard(&rule.pattern, &self.sub);
+        }
+        if rule.name == "email" && !self.has_verified_email() {
+            return false;
+        }
+        let values = match self.find(&rule.name) {
+            Some(Value::Array(items)) => items.as_slice(),
+            Some(value) => std::slice::from_ref(value),
+            None => &[],
+        };
+        values.iter().any(|value| match value {
+            Value::String(text) => {
+                text.len() <= VALUE_BYTES_MAX && matches_wildcard(&rule.pattern, text)
+            }
+            Value::Bool(_) | Value::Number(_) => {
+                matches_wildcard(&rule.pattern, &value.to_string())
+            }
+            Value::Null | Value::Array(_) | Value::Object(_) => false,
+        })
+    }
+
+    /// Returns the claim with this name, or else the one at this path of names and dots. A name can be a URL, with dots.
+    fn find(&self, name: &str) -> Option<&Value> {
+        if let Some(value) = self.others.get(name) {
+            return Some(value);
+        }
+        let (first, rest) = name.split_once('.')?;
+        rest.split('.')
+            .try_fold(self.others.get(first)?, |object, step| object.get(step))
+    }
 }
 
 fn invalid(why: impl fmt::Display) -> S3Error {
     Code::InvalidIdentityToken.with(format!("The web identity token is not valid: {why}."))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn accepts(rules: &[(&str, &str)], mut claims: Value) -> bool {
+        for (name, value) in [("iss", json!("i")), ("sub", json!("s")), ("exp", json!(1))] {
+            claims[name] = value;
+        }
+        let rule = |(name, pattern): &(&str, &str)| ClaimRule {
+            name: name.to_string(),
+            pattern: pattern.to_string(),
+        };
+        let trust = WebIdentity {
+            claims: rules.iter().map(rule).collect(),
+            ..WebIdentity::default()
+        };
+        serde_json::from_value::<Claims>(claims)
+            .unwrap()
+            .meet(&trust)
+    }
+
+    #[test]
+    fn a_role_needs_one_value_of_each_claim_that_it_names() {
+        let rules = [
+            ("groups", "ops"),
+            ("groups", "dev-*"),
+            ("org.staff", "true"),
+        ];
+        assert!(accepts(
+            &rules,
+            json!({"groups": ["x", "dev-a"], "org": {"staff": true}})
+        ));
+        assert!(accepts(
+            &rules,
+            json!({"groups": "ops", "org.staff": "true"})
+        ));
+        assert!(!accepts(&rules, json!({"groups": ["ops"]})));
+        assert!(!accepts(
+            &rules,
+            json!({"groups": ["ops2", ["ops"]], "org": {"staff": true}})
+        ));
+        assert!(!accepts(&[("groups", "*")], json!({"groups": null})));
+        assert!(
+            !accepts(&[], json!({})),
+            "a role without conditions accepts nobody"
+        );
+    }
+
+    #[test]
+    fn only_a_verified_address_selects_a_role() {
+        let rules = [("email", "*@example.com")];
+        assert!(accepts(
+            &rules,
+            json!({"email": "a@example.com", "email_verified": true})
+        ));
+        assert!(!accepts(
+            &rules,
+            json!({"email": "a@example.com", "email_verified": false})
+        ));
+        assert!(!accepts(&rules, json!({"email": "a@example.com"})));
+    }
 }

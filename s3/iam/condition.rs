@@ -198,7 +198,7 @@ impl Condition {
             Value::Deferred => return allows,
             Value::Unknown => return !allows,
             Value::Absent => &[],
-            Value::One(value) => std::slice::from_ref(value),
+            Value::One(value) | Value::Aliased(value, _) => std::slice::from_ref(value),
             Value::Many(values) => values.as_slice(),
         };
         if let Test::Null(must_be_absent) = &self.test {
@@ -209,14 +209,29 @@ impl Condition {
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
+        let alias_passes =
+            matches!(value, Value::Aliased(_, alias) if self.test.passes(alias, context));
         let mut results = values
             .iter()
-            .map(|value| self.test.passes(value, context) != self.is_negated);
+            .map(|value| (alias_passes || self.test.passes(value, context)) != self.is_negated);
         match (self.quantifier, self.is_negated) {
             _ if values.is_empty() && self.if_exists => true,
             (Some(Quantifier::All), _) | (None, true) => results.all(|passes| passes),
             (Some(Quantifier::Any), _) | (None, false) => results.any(|passes| passes),
         }
+    }
+
+    /// Returns the patterns with which the condition compares its key.
+    pub(super) fn patterns(&self) -> &[Pattern] {
+        match &self.test {
+            Test::Like(patterns) | Test::EqualsIgnoringCase(patterns) => patterns,
+            Test::Number(..) | Test::Date(..) | Test::Address(_) | Test::Null(_) => &[],
+        }
+    }
+
+    /// Whether the condition tests this key, or has it as a variable.
+    pub(super) fn uses(&self, key: &Key) -> bool {
+        self.key == *key || self.patterns().iter().any(|pattern| pattern.uses(key))
     }
 
     /// See [`Pattern::cost`].

@@ -63,6 +63,8 @@ pub enum CallerKey {
     Issuer,
     Audience,
     Subject,
+    Email,
+    Username,
 }
 
 const KEYS: &[(&str, Key)] = &[
@@ -81,6 +83,8 @@ const KEYS: &[(&str, Key)] = &[
     ("aws:userid", Key::Caller(CallerKey::Id)),
     ("aws:username", Key::Caller(CallerKey::Name)),
     ("jwt:aud", Key::Caller(CallerKey::Audience)),
+    ("jwt:email", Key::Caller(CallerKey::Email)),
+    ("jwt:preferred_username", Key::Caller(CallerKey::Username)),
     ("jwt:iss", Key::Caller(CallerKey::Issuer)),
     ("jwt:sub", Key::Caller(CallerKey::Subject)),
     ("s3:authType", Key::AuthType),
@@ -277,6 +281,8 @@ pub enum Value<'a> {
     Unknown,
     /// One value.
     One(Cow<'a, str>),
+    /// One value, and another name for it. A variable has the value, and a condition accepts either.
+    Aliased(Cow<'a, str>, &'a str),
     /// Several values.
     Many(Vec<Cow<'a, str>>),
 }

@@ -9,6 +9,7 @@ mod error;
 mod fit;
 pub(crate) mod json;
 pub mod pattern;
+pub mod person;
 pub mod policy;
 pub mod principal;
 mod warnings;

@@ -28,7 +28,7 @@ struct Variable {
 impl Variable {
     fn value<'a>(&'a self, context: &'a dyn Context) -> Option<Cow<'a, str>> {
         match context.get(&self.key) {
-            Value::One(value) => Some(value),
+            Value::One(value) | Value::Aliased(value, _) => Some(value),
             _ => self.default.as_deref().map(Cow::Borrowed),
         }
     }
@@ -127,6 +127,12 @@ impl Pattern {
             Some(Token::Text(text)) => text.push_str(more),
             _ => self.tokens.push(Token::Text(more.to_owned())),
         }
+    }
+
+    /// Whether the pattern has this key as a variable.
+    pub(super) fn uses(&self, key: &Key) -> bool {
+        let mut tokens = self.tokens.iter();
+        tokens.any(|token| matches!(token, Token::Variable(variable) if variable.key == *key))
     }
 
     /// Whether the pattern has neither wildcards nor variables.

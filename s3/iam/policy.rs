@@ -11,7 +11,7 @@ use raft::state::generation::SAFEGUARD_GENERATION;
 
 use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
-use super::context::{Context, Key};
+use super::context::{CallerKey, Context, Key};
 use super::json::{Json, Members};
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
@@ -419,9 +419,26 @@ impl Statement {
 
     /// Returns an element that only generation 8 accepts.
     fn newest_element(&self) -> Option<&str> {
-        let mut keys = self.conditions.iter().map(|condition| &condition.key);
-        if keys.any(|key| *key == Key::TlsVersion) {
+        if self
+            .conditions
+            .iter()
+            .any(|condition| condition.key == Key::TlsVersion)
+        {
             return Some("s3:TlsVersion");
+        }
+        for (name, key) in [
+            ("jwt:email", Key::Caller(CallerKey::Email)),
+            ("jwt:preferred_username", Key::Caller(CallerKey::Username)),
+        ] {
+            if self
+                .resources
+                .items
+                .iter()
+                .any(|pattern| pattern.uses(&key))
+                || self.conditions.iter().any(|condition| condition.uses(&key))
+            {
+                return Some(name);
+            }
         }
         self.ignored.as_deref()
     }

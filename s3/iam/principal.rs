@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::ACCOUNT_ID;
 use super::context::{CallerKey, Value};
+use super::person::{self, Person};
 use super::policy::{Holder, Policy, PolicySource, S3_ARN};
 use crate::http::time::iso8601_string;
 
@@ -99,6 +100,8 @@ pub struct Session {
     pub policy: Option<Policy>,
     /// The issuer and the audience of the web identity token.
     pub web_identity: Option<(String, String)>,
+    /// The names in the web identity token; `None` if the session has none, or began before generation 8.
+    pub person: Option<Person>,
 }
 
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
@@ -188,6 +191,12 @@ impl Identity {
         }
     }
 
+    /// Whether the key is an admin key without a policy of its own.
+    pub fn is_unrestricted_admin(&self) -> bool {
+        let mut sources = self.policies.iter().map(|(source, _)| source);
+        self.is_admin && !sources.any(|source| *source == PolicySource::Key)
+    }
+
     /// Returns the identity of a root credential, as the base of a session.
     pub fn of_root(access_key: Arc<str>) -> Identity {
         let key = KeyRecord {
@@ -215,13 +224,7 @@ impl Principal {
         match self {
             Principal::Anonymous => false,
             Principal::Root(_) => true,
-            Principal::Key(key) => {
-                let has_own_policy = key
-                    .policies
-                    .iter()
-                    .any(|(source, _)| *source == PolicySource::Key);
-                key.is_admin && key.session.is_none() && !has_own_policy
-            }
+            Principal::Key(key) => key.is_unrestricted_admin() && key.session.is_none(),
         }
     }
 
@@ -276,15 +279,10 @@ impl Principal {
         let name = self.name();
         let session = self.session();
         let web_identity = session.and_then(|session| session.web_identity.as_ref());
+        let person = session.and_then(|session| session.person.as_ref());
         match key {
             CallerKey::Name => name.into(),
-            // A session must not escape a Deny that names its key.
-            CallerKey::Id => Some(match name {
-                None => "anonymous",
-                Some(ROOT_NAME) => ACCOUNT_ID,
-                Some(name) => name,
-            })
-            .into(),
+            CallerKey::Id => self.user_id(),
             CallerKey::Arn => self.arn().into(),
             CallerKey::Kind => Some(match (name, session) {
                 (None, _) => "Anonymous",
@@ -301,8 +299,36 @@ impl Principal {
                 .into(),
             CallerKey::Issuer => web_identity.map(|(issuer, _)| issuer).into(),
             CallerKey::Audience => web_identity.map(|(_, audience)| audience).into(),
-            CallerKey::Subject if web_identity.is_none() => Value::Absent,
+            CallerKey::Subject | CallerKey::Email | CallerKey::Username
+                if web_identity.is_none() =>
+            {
+                Value::Absent
+            }
             CallerKey::Subject => session.map(|session| &session.caller).into(),
+            CallerKey::Email => {
+                person.map_or(Value::Unknown, |it| person::name_value(it.email.as_deref()))
+            }
+            CallerKey::Username => person.map_or(Value::Unknown, |it| {
+                person::name_value(it.username.as_deref())
+            }),
         }
+    }
+
+    /// Returns `aws:userid`. The name of a session's key always matches it, so that no session escapes a Deny of its key.
+    fn user_id(&self) -> Value<'_> {
+        match (self.name(), self.session()) {
+            (None, _) => Some("anonymous").into(),
+            (Some(ROOT_NAME), _) => Some(ACCOUNT_ID).into(),
+            (Some(role), Some(session)) if session.person.is_some() => {
+                Value::Aliased(person::user_id(role, &session.caller).into(), role)
+            }
+            (name, _) => name.into(),
+        }
+    }
+
+    /// The name of the person who has obtained the credentials with a web identity token.
+    pub fn person_name(&self) -> Option<&str> {
+        let session = self.session()?;
+        Some(session.person.as_ref()?.name(&session.caller))
     }
 }

@@ -426,6 +426,7 @@ fn a_session_has_what_both_its_key_and_its_policy_allow() {
         issued_ms: 0,
         policy,
         web_identity: None,
+        person: None,
     });
     let own = identity(
         "ann",

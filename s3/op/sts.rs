@@ -7,9 +7,9 @@
 
 use std::fmt::Display;
 
-use engine::io::random_u128;
+use raft::state::generation::SAFEGUARD_GENERATION;
 
-use crate::auth::identities::{SessionToken, Signer};
+use crate::auth::identities::SessionToken;
 use crate::auth::web_identity;
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -129,7 +129,7 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     Ok(reply(action, |xml| {
         xml.optional("Arn", verified.principal.arn().as_deref());
-        if let Value::One(id) = verified.principal.get(CallerKey::Id) {
+        if let Value::One(id) | Value::Aliased(id, _) = verified.principal.get(CallerKey::Id) {
             xml.text("UserId", &id);
         }
         xml.text("Account", ACCOUNT_ID);
@@ -181,16 +181,11 @@ fn new_session(
         ));
     }
     Ok(SessionToken {
-        access_key_id: format!("ASIA{:016X}", random_u128() as u64),
-        key_id: key_id.to_owned(),
-        name,
-        issued_ms: ex.now_ms,
-        expires_ms: (ex.now_ms / 1000 + duration_s) * 1000,
         policy: parameters
             .get("Policy")?
             .map(|text| session_policy(&text, ex.service.metadata.generation()))
             .transpose()?,
-        ..SessionToken::default()
+        ..SessionToken::new(key_id, &name, ex.now_ms, duration_s)
     })
 }
 
@@ -283,30 +278,26 @@ async fn session_for_web_identity(
         return Err(no_such_role(&name));
     };
     let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
-    let subject = ex
+    let claims = ex
         .service
         .throttled(ex.access.client, None, engine::io::now(), verified)?;
+    let knows_people = ex.service.metadata.generation() >= SAFEGUARD_GENERATION;
     Ok(SessionToken {
-        subject: Some(subject),
+        subject: Some(claims.subject().to_owned()),
+        person: knows_people.then(|| claims.person()),
         ..new_session(ex, parameters, &key.pairs[0].access_key_id)?
     })
 }
 
-/// Returns the credentials of a new session, and the text of its token.
-fn sign_session(ex: &Exchange<'_, '_>, token: &SessionToken) -> S3Result<(Signer, String)> {
-    let identities = &mut ex.service.verifier.borrow_mut().identities;
-    let text = identities.issue(token)?;
-    let signer = identities.find(
-        &token.access_key_id,
-        Some(text.as_bytes()),
-        ex.now_ms / 1000,
-    )?;
-    Ok((signer, text))
-}
-
 /// Replies with the credentials of a new session.
 fn issue(ex: &mut Exchange<'_, '_>, action: StsAction, token: &SessionToken) -> S3Result<Reply> {
-    let (signer, text) = sign_session(ex, token).map_err(|_| {
+    let issued = ex
+        .service
+        .verifier
+        .borrow_mut()
+        .identities
+        .begin_session(token);
+    let (signer, text) = issued.map_err(|_| {
         Code::AccessDenied
             .with("The role has expired or is disabled, or the server cannot decrypt its secret.")
     })?;

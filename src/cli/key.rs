@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use engine::io::unix_ms;
-use raft::state::record::WebIdentity;
+use raft::state::record::{ClaimRule, WebIdentity};
 
 use super::remote::Remote;
 use super::status::page::Page;
@@ -104,6 +104,7 @@ enum Action {
 }
 
 #[derive(clap::Args)]
+#[command(group = clap::ArgGroup::new("oidc_condition").args(["oidc_subject", "oidc_claim"]).multiple(true))]
 struct Settings {
     /// Name of the key
     name: String,
@@ -124,7 +125,7 @@ struct Settings {
     /// Allow read-only admin commands and viewing the console; this gives no access to objects
     #[arg(
         long,
-        conflicts_with_all = ["admin", "policy", "oidc_issuer"],
+        conflicts_with_all = ["admin", "policy"],
         help_heading = "Permissions"
     )]
     read_only_admin: bool,
@@ -135,7 +136,7 @@ struct Settings {
     #[arg(
         long,
         value_name = "URL",
-        requires_all = ["oidc_audience", "oidc_subject"],
+        requires_all = ["oidc_audience", "oidc_condition"],
         help_heading = "Web identity"
     )]
     oidc_issuer: Option<String>,
@@ -155,6 +156,10 @@ struct Settings {
         help_heading = "Web identity"
     )]
     oidc_subject: Vec<String>,
+    /// Claim that a token must have, such as groups=admins, with * and ? as wildcards; repeatable.
+    /// One value must match for each name
+    #[arg(long, value_name = "NAME=PATTERN", value_parser = parse_claim, requires = "oidc_issuer", help_heading = "Web identity")]
+    oidc_claim: Vec<ClaimRule>,
     /// CA certificates (PEM) for the issuer's HTTPS [default: those of the system]
     #[arg(
         long,
@@ -190,6 +195,16 @@ fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
         Some(time_ms) => Ok(time_ms.max(1)),
         None => Err("expected a time such as 90d, a date such as 2030-01-31, or never"),
     }
+}
+
+fn parse_claim(text: &str) -> std::result::Result<ClaimRule, &'static str> {
+    let (name, pattern) = text
+        .split_once('=')
+        .ok_or("expected NAME=PATTERN, such as groups=admins")?;
+    Ok(ClaimRule {
+        name: name.to_owned(),
+        pattern: pattern.to_owned(),
+    })
 }
 
 /// Reads a file that goes into a request; `-` is standard input.
@@ -235,6 +250,7 @@ impl Settings {
             issuer,
             audience,
             subjects: self.oidc_subject,
+            claims: self.oidc_claim,
             jwks,
             is_static: false,
             ca,
@@ -254,12 +270,14 @@ impl Settings {
 /// Runs the action and prints its result.
 pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     let shows_policies = matches!(action, Action::Show { .. });
-    let wants_read_only_admin = match &action {
+    let settings = match &action {
         Action::Create(settings)
         | Action::Import { settings, .. }
-        | Action::Update { settings, .. } => settings.read_only_admin,
-        _ => false,
+        | Action::Update { settings, .. } => Some(settings),
+        _ => None,
     };
+    let wants_read_only_admin = settings.is_some_and(|settings| settings.read_only_admin);
+    let wants_claims = settings.is_some_and(|settings| !settings.oidc_claim.is_empty());
     let key = match action {
         Action::Create(settings) => remote.call::<CreateKey>(&settings.request()?)?,
         Action::Import {
@@ -329,24 +347,36 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             return check(&remote, &request, out);
         }
     };
-    let mut text = describe(&key);
-    if shows_policies {
-        text.push_str(&policies(&key));
+    // An earlier version ignores these fields in the request.
+    if wants_claims && key.oidc_claims.is_empty() {
+        return Err(Error::failed(format!(
+            "the role {0} was stored without --oidc-claim, which the node does not support, and so accepts \
+             more tokens: run `hamster key revoke {0}`, and upgrade all nodes",
+            key.name
+        )));
     }
-    if key.secret_access_key.is_some() {
-        text.push_str("\nSave the secret now: it is not shown again.");
-    }
-    remote.print(out, &key, &text)?;
-    for warning in &key.warnings {
-        note(format_args!("warning: {warning}"));
-    }
-    // An earlier version ignores the field in the request.
+    print_key(&remote, &key, shows_policies, out)?;
     if wants_read_only_admin && !key.read_only_admin {
         return Err(Error::failed(format!(
             "the key {} was stored without --read-only-admin, which the node does not support: \
              upgrade all nodes, and run `hamster key update`",
             key.name
         )));
+    }
+    Ok(())
+}
+
+fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_>) -> Result<()> {
+    let mut text = describe(key);
+    if shows_policies {
+        text.push_str(&policies(key));
+    }
+    if key.secret_access_key.is_some() {
+        text.push_str("\nSave the secret now: it is not shown again.");
+    }
+    remote.print(out, key, &text)?;
+    for warning in &key.warnings {
+        note(format_args!("warning: {warning}"));
     }
     Ok(())
 }
@@ -427,11 +457,14 @@ fn describe(key: &KeyReport) -> String {
         ),
         ("issuer", key.oidc_issuer.clone()),
         ("audience", key.oidc_audience.clone()),
+        ("subjects", joined(key.oidc_subjects.iter().cloned())),
         (
-            "subjects",
-            key.oidc_issuer
-                .as_ref()
-                .map(|_| key.oidc_subjects.join(", ")),
+            "claims",
+            joined(
+                key.oidc_claims
+                    .iter()
+                    .map(|rule| format!("{}={}", rule.name, rule.pattern)),
+            ),
         ),
         ("permissions", Some(permissions(key))),
         ("state", Some(key.state.clone())),
@@ -448,6 +481,10 @@ fn describe(key: &KeyReport) -> String {
         }
     }
     text
+}
+
+fn joined(items: impl Iterator<Item = String>) -> Option<String> {
+    items.reduce(|all, next| format!("{all}, {next}"))
 }
 
 /// Formats the key's own policy, and the policy that `--read` and `--write` generate.

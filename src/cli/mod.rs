@@ -27,6 +27,7 @@ mod remote;
 mod rotate_ca;
 mod rotate_key;
 mod serve;
+mod sso;
 mod status;
 mod token;
 mod topology;

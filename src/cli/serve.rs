@@ -12,6 +12,7 @@ use super::environment::environment;
 use super::init::Labels;
 use super::join::JoinFlags;
 use super::master_keys::KeyFlags;
+use super::sso::SsoFlags;
 use super::{Out, print_line};
 use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::forming;
@@ -76,7 +77,7 @@ pub struct Flags {
     /// Do not serve S3; the node still stores data for the cluster
     #[arg(
         long,
-        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key", "website"],
+        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key", "website", "sso_issuer"],
         help_heading = "S3"
     )]
     no_s3: bool,
@@ -129,7 +130,7 @@ pub struct Flags {
         help_heading = "Admin port"
     )]
     admin_tls_key: Option<PathBuf>,
-    /// URL of the console to which a browser on the S3 port is pointed [default: the admin port]
+    /// URL of the console, for single sign-on and for browsers on the S3 port [default: the admin port]
     #[arg(long, value_name = "URL", value_parser = parse_console_url, help_heading = "Admin port")]
     console_url: Option<String>,
     /// Region that clients must sign requests for [default: any is accepted, and buckets are in
@@ -177,6 +178,8 @@ pub struct Flags {
     /// Private key for --tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = "S3")]
     tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    sso: SsoFlags,
     #[command(flatten)]
     website: WebsiteFlags,
     #[command(flatten)]
@@ -379,6 +382,7 @@ pub fn config(flags: Flags) -> Result<Config> {
     let accepts_any_region = flags.region.is_none();
     let region = flags.region.unwrap_or_else(|| config::REGION.to_owned());
     config::check_region(&region)?;
+    let sso = flags.sso.config(flags.console_url.as_deref())?;
     let console = match flags.console_url {
         Some(url) => ConsoleLink::Url(url),
         None => ConsoleLink::Port {
@@ -419,6 +423,7 @@ pub fn config(flags: Flags) -> Result<Config> {
         advertise: flags.advertise,
         admin: flags.admin,
         metrics: flags.metrics,
+        sso,
         settings: Arc::new(Settings {
             region,
             accepts_any_region,

@@ -17,6 +17,7 @@ use s3::service::health::HealthPath;
 
 use crate::data_dir::CORES_MAX;
 use crate::error::{Error, Result};
+use crate::net::oidc::SsoConfig;
 use crate::telemetry::access_log::{AccessLog, LogFormat};
 use crate::telemetry::event_log;
 
@@ -58,6 +59,8 @@ pub struct Config {
     pub admin: SocketAddr,
     /// The port that serves only metrics and health checks, if there is one.
     pub metrics: Option<SocketAddr>,
+    /// The provider through which people sign in to the console, if there is one.
+    pub sso: Option<SsoConfig>,
     /// The settings of the S3 front end.
     pub settings: Arc<Settings>,
     /// The number of cores, if one was given.
@@ -96,6 +99,7 @@ impl Default for Config {
             advertise: None,
             admin: ADMIN_ADDRESS,
             metrics: None,
+            sso: None,
             settings: Arc::new(Settings {
                 region: REGION.to_owned(),
                 ..Settings::default()

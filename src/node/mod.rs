@@ -354,6 +354,7 @@ pub fn run(startup: Startup) -> Result<()> {
     web::start(web::Port {
         addresses: plan.ports.addresses.clone(),
         tls: admin_tls,
+        sso: plan.config.sso.clone(),
         s3_has_tls: plan.ports.s3_tls.is_some(),
         settings: plan.config.settings.clone(),
         registry: plan.telemetry.registry.clone(),

@@ -219,6 +219,7 @@ pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
         copy_source_version_id: source.as_ref().and_then(|(_, id)| id.as_deref()),
         bypasses_governance: request.bypasses_governance(),
         claimed_access_key_id: claimed_access_key.as_deref(),
+        person: request.principal.person_name(),
     };
     for listed in &request.audit.listed {
         logger.log(&Entry {

@@ -102,6 +102,8 @@ pub struct Entry<'a> {
     pub bypasses_governance: bool,
     /// The access key id of a signature that was not accepted.
     pub claimed_access_key_id: Option<&'a str>,
+    /// The person who has obtained the credentials from an OpenID Connect provider.
+    pub person: Option<&'a str>,
 }
 
 /// A core's handle to the log; cheap to clone.
@@ -249,6 +251,8 @@ fn text(entry: &Entry<'_>) -> String {
         line.push(' ');
         push_word(&mut line, word.map(truncate_id));
     }
+    line.push(' ');
+    push_quoted(&mut line, entry.person);
     line.push('\n');
     line
 }
@@ -278,6 +282,7 @@ fn json(entry: &Entry<'_>) -> String {
         copy_source_version_id: Option<&'a str>,
         bypass_governance: bool,
         claimed_access_key_id: Option<&'a str>,
+        person: Option<&'a str>,
     }
     let line = Line {
         time: time(entry.unix_ms),
@@ -306,6 +311,7 @@ fn json(entry: &Entry<'_>) -> String {
         copy_source_version_id: entry.copy_source_version_id.map(truncate_id),
         bypass_governance: entry.bypasses_governance,
         claimed_access_key_id: entry.claimed_access_key_id.map(truncate_id),
+        person: entry.person,
     };
     let json = serde_json::to_string(&line).unwrap_or_default();
     let mut text = String::with_capacity(json.len() + 1);
@@ -544,6 +550,7 @@ mod tests {
             copy_source_version_id: None,
             bypasses_governance: false,
             claimed_access_key_id: None,
+            person: None,
         }
     }
 
@@ -552,7 +559,7 @@ mod tests {
         assert_eq!(
             text(&entry("/b/k")),
             "2023-11-14T22:13:20.123Z RID 127.0.0.1:5 GET GetObject b \"a \
-             \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \"curl\" \"/b/k\" - - - - - - -\n"
+             \\\"key\\\"\\u{a}\\u{202e}é\" 200 - 0 5 120 - \"curl\" \"/b/k\" - - - - - - - -\n"
         );
     }
 
@@ -581,7 +588,7 @@ mod tests {
         };
         assert_eq!(
             text(&unread),
-            "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - - - - - - - - -\n"
+            "2023-11-14T22:13:20.123Z RID - - - - - 400 BadRequest 0 5 120 - - - - - - - - - - -\n"
         );
     }
 
@@ -611,6 +618,7 @@ mod tests {
             copy_source: Some(bad),
             copy_source_version_id: Some(bad),
             claimed_access_key_id: Some(bad),
+            person: Some(bad),
             operation: None,
             ..entry(&target)
         };
@@ -628,7 +636,7 @@ mod tests {
             quoted ^= character == '"' && !escaped;
             escaped = character == '\\' && !escaped;
         }
-        assert_eq!((words, quoted), (22, false), "{line}");
+        assert_eq!((words, quoted), (23, false), "{line}");
         let value: serde_json::Value = serde_json::from_str(&json(&entry)).unwrap();
         assert_eq!(
             (&value["key"], &value["user_agent"]),

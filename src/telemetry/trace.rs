@@ -91,6 +91,9 @@ pub struct TracedRequest {
     /// The parts of that time; absent if the request began before the trace.
     #[prost(message, optional, tag = "14")]
     pub stages_us: Option<Stages>,
+    /// The person who used the role in `key_name`.
+    #[prost(string, optional, tag = "15")]
+    pub person: Option<String>,
 }
 
 /// The time that a request spent in each stage, microseconds. Field numbers are frozen.
@@ -223,6 +226,7 @@ fn describe(request: &RequestRecord<'_>) -> TracedRequest {
             .peer
             .map(|peer| peer.ip().to_canonical().to_string()),
         key_name: request.principal.name().map(str::to_owned),
+        person: request.principal.person_name().map(str::to_owned),
         operation: request
             .operation
             .map(|operation| operation.name().to_owned()),

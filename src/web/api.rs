@@ -42,7 +42,7 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
     let caller = app.authenticate(&request, body.clone()).await?;
-    let description = format!("the key {} from {}", caller.name, app.address_of(&request));
+    let description = format!("{} from {}", caller.describe(), app.address_of(&request));
     let Some(level) = caller.level else {
         tracing::warn!(
             target: AUDIT,
@@ -67,18 +67,16 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
     } else {
         (row.request_from_json)(&body).map_err(ApiError::invalid)?
     };
-    let operation_call = app
-        .port
-        .gateway
-        .run_operation(&caller.name, move |backend| {
-            Box::pin(async move {
-                let caller = Caller {
-                    description: &description,
-                    level,
-                };
-                Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
-            })
-        });
+    let account = caller.account();
+    let operation_call = app.port.gateway.run_operation(&account, move |backend| {
+        Box::pin(async move {
+            let caller = Caller {
+                description: &description,
+                level,
+            };
+            Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
+        })
+    });
     let response = operation_call.await?.split_off(HEAD_BYTES);
     let (kind, body) = if is_protobuf {
         (PROTOBUF, response)

@@ -23,15 +23,16 @@ use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
 use s3::iam::principal::Principal;
 use s3::name::BucketName;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{ApiError, ApiResult};
 use super::gateway::Backend;
+use super::sessions::Login;
 use super::{App, Client, lock};
 use crate::admin::api::Level;
 use crate::admin::client::SERVICE;
 use crate::cluster::CALL_BYTES_MAX;
-use crate::config::credentials::Credentials;
 use crate::telemetry::event_log::AUDIT;
 
 /// The time limit of receiving a body that is not an object.
@@ -43,10 +44,42 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Caller {
     /// The name of its key.
     pub(super) name: String,
+    /// Who has signed in with the role `name`, if it is one.
+    pub(super) person: Option<SignedInPerson>,
     /// The highest level of admin operations that it may run; `None` if it may run none.
     pub(super) level: Option<Level>,
     /// The buckets that its key's permissions name. It may be unable to list all buckets.
     pub(super) buckets: BTreeSet<String>,
+}
+
+/// A person whom a provider has identified.
+pub(super) struct SignedInPerson {
+    /// The name by which people know the person.
+    pub(super) name: String,
+    /// The provider's permanent id of the person.
+    pub(super) subject: String,
+}
+
+impl Caller {
+    /// The name under which the caller's sessions, connections and operations are limited. The people who share a role must
+    /// not displace each other.
+    pub(super) fn account(&self) -> String {
+        match &self.person {
+            Some(person) => format!("person {}", person.subject),
+            None => self.name.clone(),
+        }
+    }
+
+    /// Says who the caller is, for the audit log.
+    pub(super) fn describe(&self) -> String {
+        match &self.person {
+            Some(person) => format!(
+                "{} (subject {}) as the role {}",
+                person.name, person.subject, self.name
+            ),
+            None => format!("the key {}", self.name),
+        }
+    }
 }
 
 /// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a
@@ -67,6 +100,24 @@ pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     }
 }
 
+/// Receives a small body of JSON.
+pub(super) async fn read_json<T: DeserializeOwned>(request: &Parts, body: Body) -> ApiResult<T> {
+    // Another site can send this type only after a preflight, which fails. It could otherwise get
+    // the browser's address blocked.
+    let kind = request.headers.get(header::CONTENT_TYPE);
+    if kind.is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json")) {
+        return Err(ApiError::invalid(
+            "its Content-Type must be application/json",
+        ));
+    }
+    // The parser's message could quote a secret.
+    serde_json::from_slice(&read_body(body).await?).map_err(|_| {
+        ApiError::invalid(
+            "its JSON lacks a field, or has one of a wrong type: see /api/openapi.json",
+        )
+    })
+}
+
 /// Returns the token in a request's `Authorization: Bearer` header.
 pub(super) fn bearer(request: &Parts) -> Option<&str> {
     request
@@ -77,12 +128,19 @@ pub(super) fn bearer(request: &Parts) -> Option<&str> {
         .strip_prefix("Bearer ")
 }
 
-/// Returns the function that verifies an access key id and its secret.
+/// Returns the function that verifies the credentials of a session.
 pub(super) fn check_secret(
-    pair: Credentials,
+    login: Login,
 ) -> impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static {
-    let secret = Secret::new(pair.secret_access_key.as_str());
-    move |verifier| verifier.verify_secret(&pair.access_key_id, &secret, unix_ms() / 1000)
+    let secret = Secret::new(login.pair.secret_access_key.as_str());
+    move |verifier| {
+        verifier.verify_secret(
+            &login.pair.access_key_id,
+            &secret,
+            login.token(),
+            unix_ms() / 1000,
+        )
+    }
 }
 
 impl App {
@@ -100,22 +158,53 @@ impl App {
         address.ip().to_canonical()
     }
 
-    /// Verifies a request's session, and returns its credential and its holder.
-    pub(super) async fn session(&self, request: &Parts) -> ApiResult<(Credentials, Caller)> {
-        let pair = bearer(request)
+    /// Verifies a request's session, and returns its credentials and its holder.
+    pub(super) async fn session(&self, request: &Parts) -> ApiResult<(Login, Caller)> {
+        let login = bearer(request)
             .and_then(|token| lock(&self.sessions).find(token))
             .ok_or_else(ApiError::session_ended)?;
-        let caller = self.verify_pair(request, pair.clone()).await?;
-        Ok((pair, caller))
+        let caller = self.verify_login(request, login.clone()).await?;
+        Ok((login, caller))
     }
 
-    /// Verifies an access key id and its secret.
-    pub(super) async fn verify_pair(
-        &self,
-        request: &Parts,
-        pair: Credentials,
-    ) -> ApiResult<Caller> {
-        self.verify(request, check_secret(pair)).await
+    /// Verifies the credentials of a session.
+    pub(super) async fn verify_login(&self, request: &Parts, login: Login) -> ApiResult<Caller> {
+        let level_of = if login.temporary.is_some() {
+            level_of_person
+        } else {
+            level_of_key
+        };
+        self.verify(request, check_secret(login), level_of).await
+    }
+
+    /// Fails if a client has failed to authenticate too often.
+    pub(super) fn check_throttle(&self, address: IpAddr) -> ApiResult<()> {
+        let delay = lock(&self.throttle).delay(Source::of(address), now());
+        if delay.is_zero() {
+            return Ok(());
+        }
+        let message = format!(
+            "too many wrong credentials from {address}: try again in {} s",
+            delay.as_secs() + 1
+        );
+        Err(ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "TooManyAttempts",
+            message,
+        ))
+    }
+
+    /// Counts and logs an error, if it says that a client's credential is wrong.
+    pub(super) fn count_failure(&self, address: IpAddr, error: &ApiError) {
+        if error.status == StatusCode::UNAUTHORIZED {
+            lock(&self.throttle).fail(Source::of(address), now());
+            tracing::warn!(
+                target: AUDIT,
+                %address,
+                reason = error.body.message,
+                "the admin port refused a credential"
+            );
+        }
     }
 
     /// Verifies a request's session or signature.
@@ -157,48 +246,28 @@ impl App {
                     "other requests from {address} are still being authenticated: try again"
                 ))
             })?;
-        let delay = lock(&self.throttle).delay(source, now());
-        if !delay.is_zero() {
-            let message = format!(
-                "too many wrong credentials from {address}: try again in {} s",
-                delay.as_secs() + 1
-            );
-            return Err(ApiError::new(
-                StatusCode::TOO_MANY_REQUESTS,
-                "TooManyAttempts",
-                message,
-            ));
-        }
+        self.check_throttle(address)?;
         let turn = Arc::new(Mutex::new(Some(turn)));
         let verifier_turn = turn.clone();
-        let result = self
-            .verify(request, move |verifier| {
-                let verified = verify(verifier);
-                // These results go on to wait for the read barrier, which takes seconds without a
-                // quorum, so they release the turn. A wrong secret keeps the turn until its failure
-                // is counted.
-                let waits_for_barrier = match &verified {
-                    Ok(_) => true,
-                    Err(error) => {
-                        matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
-                    }
-                };
-                if waits_for_barrier {
-                    lock(&verifier_turn).take();
+        let verify_in_turn = move |verifier: &mut Verifier| {
+            let verified = verify(verifier);
+            // These results go on to wait for the read barrier, which takes seconds without a
+            // quorum, so they release the turn. A wrong secret keeps the turn until its failure
+            // is counted.
+            let waits_for_barrier = match &verified {
+                Ok(_) => true,
+                Err(error) => {
+                    matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
                 }
-                verified
-            })
-            .await;
-        if let Err(error) = &result
-            && error.status == StatusCode::UNAUTHORIZED
-        {
-            lock(&self.throttle).fail(source, now());
-            tracing::warn!(
-                target: AUDIT,
-                %address,
-                reason = error.body.message,
-                "the admin port refused a credential"
-            );
+            };
+            if waits_for_barrier {
+                lock(&verifier_turn).take();
+            }
+            verified
+        };
+        let result = self.verify(request, verify_in_turn, level_of_key).await;
+        if let Err(error) = &result {
+            self.count_failure(address, error);
         }
         drop(turn);
         result
@@ -208,6 +277,7 @@ impl App {
         &self,
         request: &Parts,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static,
+        level_of: fn(&Principal) -> Option<Level>,
     ) -> ApiResult<Caller> {
         let identify = async move |backend: Rc<Backend>| {
             let principal = backend.authenticate(verify).await?;
@@ -218,8 +288,13 @@ impl App {
                 .keys()
                 .named(&name)
                 .map(|key| named_buckets(&key));
+            let person = principal.person_name().zip(principal.session());
             Ok(Caller {
                 name,
+                person: person.map(|(name, session)| SignedInPerson {
+                    name: name.to_owned(),
+                    subject: session.caller.clone(),
+                }),
                 level: level_of(&principal),
                 buckets: buckets.unwrap_or_default(),
             })
@@ -230,17 +305,30 @@ impl App {
             .call(move |backend| Box::pin(identify(backend)))
             .await?;
         if let Some(client) = Client::of(&request.extensions) {
-            client.set_authenticated(&caller.name);
+            client.set_authenticated(&caller.account());
         }
         Ok(caller)
     }
 }
 
 /// Returns the level that an S3 credential gives, which is never [`Level::Local`].
-fn level_of(principal: &Principal) -> Option<Level> {
+fn level_of_key(principal: &Principal) -> Option<Level> {
     if principal.is_administrator() {
         Some(Level::Operate)
     } else if principal.is_read_only_administrator() {
+        Some(Level::Observe)
+    } else {
+        None
+    }
+}
+
+/// Returns the level of a person who has signed in to the console with a role. The credentials of that session have no
+/// policy, and never leave the node. Those that STS issues for the same role have no level.
+fn level_of_person(principal: &Principal) -> Option<Level> {
+    let role = principal.identity()?;
+    if role.is_unrestricted_admin() {
+        Some(Level::Operate)
+    } else if role.is_read_only_admin {
         Some(Level::Observe)
     } else {
         None

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::cluster::{ErrorCode, RpcError};
 
 /// The body of an error response.
-#[derive(Debug, Serialize, JsonSchema)]
+#[derive(Clone, Debug, Serialize, JsonSchema)]
 pub(super) struct ErrorBody {
     /// The class of the error, such as `NotFound`.
     pub code: String,
@@ -17,7 +17,7 @@ pub(super) struct ErrorBody {
 }
 
 /// A refused or failed request.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct ApiError {
     pub(super) status: StatusCode,
     pub(super) body: ErrorBody,

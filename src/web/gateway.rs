@@ -194,21 +194,23 @@ fn busy() -> ApiError {
 }
 
 impl Backend {
+    /// Returns the verifier of credentials, unless this node lacks the root credential.
+    pub(super) fn verifier(&self) -> ApiResult<&RefCell<Verifier>> {
+        match &self.verifier {
+            Some(verifier) if !self.has_wrong_credential.load(Ordering::Relaxed) => Ok(verifier),
+            _ => Err(ApiError::unavailable(
+                "this node lacks the cluster's root credential, and cannot verify keys: use a \
+                 node that serves S3",
+            )),
+        }
+    }
+
     /// Verifies a credential as the S3 port does. Only the root credential works without a quorum.
     pub(super) async fn authenticate(
         &self,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
-        let has_wrong_credential = self.has_wrong_credential.load(Ordering::Relaxed);
-        let verifier = match &self.verifier {
-            Some(verifier) if !has_wrong_credential => verifier,
-            _ => {
-                return Err(ApiError::unavailable(
-                    "this node lacks the cluster's root credential, and cannot verify keys: use a \
-                     node that serves S3",
-                ));
-            }
-        };
+        let verifier = self.verifier()?;
         match authenticate(&self.admin.metadata, verifier, verify).await {
             Ok(verified) => Ok(verified.principal),
             Err(error) if error.status() >= 500 && error.status() != 501 => {

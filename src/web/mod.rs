@@ -9,6 +9,7 @@
 //! | `/api/openapi.json` | the description of the routes below | |
 //! | `/api/v1/` | the admin operations | an administrator's signature or session |
 //! | `/api/console/` | sessions, and the console's S3 requests | a session |
+//! | `/api/console/sso` | single sign-on | |
 //!
 //! This thread decides nothing about the cluster: core 0 verifies credentials and runs operations,
 //! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
@@ -27,6 +28,7 @@ mod listener;
 mod objects;
 mod openapi;
 mod sessions;
+mod sso;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -47,6 +49,7 @@ use s3::service::Settings;
 use crate::data_dir::Addresses;
 use crate::error::{Error, Result};
 use crate::health::NodeHealth;
+use crate::net::oidc::SsoConfig;
 use crate::net::tls::FileTls;
 use crate::telemetry::metrics::{self, StatsRegistry};
 
@@ -62,6 +65,8 @@ pub(crate) struct Port {
     pub addresses: Addresses,
     /// TLS of the admin port, if it is on.
     pub tls: Option<Arc<FileTls>>,
+    /// The provider of single sign-on, if there is one.
+    pub sso: Option<SsoConfig>,
     /// Whether the S3 port uses TLS.
     pub s3_has_tls: bool,
     /// The settings of the S3 port, whose trusted proxies apply here too.
@@ -78,6 +83,7 @@ pub(crate) struct Port {
 struct App {
     port: Port,
     sessions: Mutex<sessions::Sessions>,
+    sso: Option<sso::Sso>,
     throttle: Mutex<Throttle>,
     /// Lets each address make one attempt to authenticate at a time.
     attempts: KeyedSemaphore<Source>,
@@ -104,6 +110,7 @@ pub(crate) fn start(port: Port) -> Result<()> {
     let address = port.addresses.admin;
     let tls = port.tls.clone();
     let app = Arc::new(App {
+        sso: port.sso.clone().map(sso::Sso::new),
         port,
         sessions: Mutex::default(),
         throttle: Mutex::new(auth::new_throttle()),
@@ -157,6 +164,10 @@ fn router(app: Arc<App>) -> Router {
         .route(sessions::SIGN_IN, post(sessions::sign_in))
         .route(sessions::SIGN_OUT, post(sessions::sign_out))
         .route(sessions::SESSION, get(sessions::describe))
+        .route(sso::SSO, get(sso::describe))
+        .route(sso::START, post(sso::start))
+        .route(sso::FINISH, post(sso::finish))
+        .route(sso::CHOOSE, post(sso::choose))
         .route(objects::FORWARD, any(objects::forward))
         .route(objects::SHARE, post(objects::share))
         .route(

@@ -13,6 +13,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
+use engine::io::unix_ms;
 use hyper_util::rt::TokioIo;
 use s3::Forwarded;
 use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
@@ -24,9 +25,9 @@ use tokio::net::UnixStream;
 use super::api::json;
 use super::auth::{bearer, read_body};
 use super::error::{ApiError, ApiResult};
+use super::sessions::Login;
 use super::{App, Client, lock};
-use crate::config::credentials::Credentials;
-use crate::net::http::{Endpoint, Signer, Signing, s3_target};
+use crate::net::http::{Endpoint, Signing, s3_target};
 
 pub(super) const FORWARD: &str = "/api/console/s3";
 pub(super) const SHARE: &str = "/api/console/share";
@@ -102,7 +103,7 @@ fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
 /// paths.
 pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    let (pair, _) = app.session(&request).await?;
+    let (login, _) = app.session(&request).await?;
     let parameters = parameters(&request)?;
     let mut bucket = None;
     let mut key = None;
@@ -115,7 +116,7 @@ pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> Ap
         }
     }
     let target = s3_target(bucket.unwrap_or_default(), key.unwrap_or_default(), &query);
-    send(&app, &pair, &request, &target, body).await
+    send(&app, &login, &request, &target, body).await
 }
 
 pub(super) async fn issue_ticket(
@@ -138,13 +139,13 @@ pub(super) async fn download(State(app): State<Arc<App>>, request: Parts) -> Api
     let ticket = parameters(&request)?
         .into_iter()
         .find(|(name, _)| name == "ticket");
-    let (pair, target) = ticket
+    let (login, target) = ticket
         .and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket))
         .ok_or_else(|| {
             ApiError::unauthenticated("the link was used or has expired: start the download again")
         })?;
-    app.verify_pair(&request, pair.clone()).await?;
-    let mut response = send(&app, &pair, &request, &target, Body::empty()).await?;
+    app.verify_login(&request, login.clone()).await?;
+    let mut response = send(&app, &login, &request, &target, Body::empty()).await?;
     // The path is percent-encoded, as RFC 8187 needs it.
     let name = target
         .split('?')
@@ -161,7 +162,7 @@ pub(super) async fn download(State(app): State<Arc<App>>, request: Parts) -> Api
 
 pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    let (pair, _) = app.session(&request).await?;
+    let (login, _) = app.session(&request).await?;
     let ShareRequest {
         object,
         endpoint,
@@ -172,12 +173,19 @@ pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
             "a link's lifetime must be between one second and seven days",
         ));
     }
+    if let Some(temporary) = &login.temporary
+        && unix_ms() + seconds * 1000 > temporary.expires_ms
+    {
+        return Err(ApiError::invalid(
+            "a link cannot outlast a session of single sign-on: choose a shorter lifetime",
+        ));
+    }
     let endpoint: Endpoint = endpoint.parse().map_err(ApiError::invalid)?;
     let mut link = endpoint
         .request("GET", &object.target()?)
         .body(())
         .map_err(ApiError::invalid)?;
-    let signer = Signer::new(&pair, None, &app.port.settings.region);
+    let signer = login.signer(&app.port.settings.region);
     signer
         .sign(&mut link, Signing::S3Url(Duration::from_secs(seconds)))
         .map_err(ApiError::invalid)?;
@@ -203,7 +211,7 @@ fn s3_failed(error: impl std::fmt::Display) -> ApiError {
 /// Signs a request with the session's key, and has a core serve it over a socket pair.
 async fn send(
     app: &App,
-    pair: &Credentials,
+    login: &Login,
     original: &Parts,
     target: &str,
     body: Body,
@@ -216,7 +224,8 @@ async fn send(
     request
         .headers_mut()
         .extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
-    Signer::new(pair, None, &app.port.settings.region)
+    login
+        .signer(&app.port.settings.region)
         .sign(&mut request, Signing::S3)
         .map_err(ApiError::invalid)?;
 

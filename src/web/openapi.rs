@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::error::ErrorBody;
 use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
 use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
+use super::sso::{self, SsoChoice, SsoFinish, SsoOffer, SsoResult, SsoStart};
 use crate::admin::api::{self, Level, Row, TABLE};
 
 const DESCRIPTION: &str = "\
@@ -135,6 +136,49 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
     }
 }
 
+fn add_sso_routes(paths: &mut Value, types: &mut SchemaGenerator) {
+    let offer = types.subschema_for::<SsoOffer>();
+    let start = types.subschema_for::<SsoStart>();
+    let finish = Some(types.subschema_for::<SsoFinish>());
+    let choice = Some(types.subschema_for::<SsoChoice>());
+    let result = types.subschema_for::<SsoResult>();
+    for (path, method, summary, request, response) in [
+        (
+            sso::SSO,
+            "get",
+            "Names the provider of single sign-on.",
+            None,
+            offer,
+        ),
+        (
+            sso::START,
+            "post",
+            "Begins a sign-in through the provider.",
+            None,
+            start,
+        ),
+        (
+            sso::FINISH,
+            "post",
+            "Verifies the provider's response.",
+            finish,
+            result.clone(),
+        ),
+        (
+            sso::CHOOSE,
+            "post",
+            "Chooses one of several roles.",
+            choice,
+            result,
+        ),
+    ] {
+        let mut route = route(types, summary, request, Some(response));
+        route["tags"] = json!(["console"]);
+        route["security"] = json!([]);
+        paths[path][method] = route;
+    }
+}
+
 /// Returns the document.
 pub(super) fn document() -> Value {
     let settings = SchemaSettings::draft2020_12()
@@ -143,6 +187,7 @@ pub(super) fn document() -> Value {
     let mut paths = json!({});
     add_admin_routes(&mut paths, &mut types);
     add_console_routes(&mut paths, &mut types);
+    add_sso_routes(&mut paths, &mut types);
     let schemes = json!({
         "signature": {
             "type": "apiKey",

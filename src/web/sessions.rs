@@ -1,4 +1,4 @@
-//! The console's sessions. A session is a random token that stands for an access key, in the memory
+//! The console's sessions. A session is a random token that stands for a [`Login`], in the memory
 //! of one node.
 
 use std::collections::BTreeSet;
@@ -15,19 +15,20 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::api::json;
-use super::auth::{Caller, bearer, read_body};
+use super::auth::{Caller, bearer, check_secret, read_json};
 use super::error::{ApiError, ApiResult};
 use super::{App, lock};
 use crate::admin::api::Level;
 use crate::config::credentials::Credentials;
+use crate::net::http::Signer;
 use crate::telemetry::event_log::AUDIT;
 
 pub(super) const SIGN_IN: &str = "/api/console/sign-in";
 pub(super) const SIGN_OUT: &str = "/api/console/sign-out";
 pub(super) const SESSION: &str = "/api/console/session";
 
-const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
-/// The maximum number of sessions of one access key. At the limit, its oldest session ends.
+pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
+/// The maximum number of sessions of one access key or person. At the limit, its oldest session ends.
 const KEY_SESSIONS_MAX: usize = 32;
 /// The maximum number of sessions of all keys. At the limit, the oldest session ends.
 const SESSIONS_MAX: usize = 4096;
@@ -36,7 +37,36 @@ const TICKET_LIFETIME: Duration = Duration::from_secs(30);
 const TICKETS_MAX: usize = 8;
 
 /// The SHA-256 of a token, so that the time of a comparison reveals nothing about the token.
-type TokenHash = [u8; 32];
+pub(super) type TokenHash = [u8; 32];
+
+/// The credentials with which a session signs its requests.
+#[derive(Clone)]
+pub(super) struct Login {
+    pub(super) pair: Credentials,
+    /// Set for single sign-on.
+    pub(super) temporary: Option<Temporary>,
+}
+
+/// What temporary credentials have besides their pair.
+#[derive(Clone)]
+pub(super) struct Temporary {
+    pub(super) token: String,
+    /// When they expire, milliseconds since 1970.
+    pub(super) expires_ms: u64,
+}
+
+impl Login {
+    /// The session token of temporary credentials.
+    pub(super) fn token(&self) -> Option<&str> {
+        self.temporary
+            .as_ref()
+            .map(|temporary| temporary.token.as_str())
+    }
+
+    pub(super) fn signer(&self, region: &str) -> Signer {
+        Signer::new(&self.pair, self.token(), region)
+    }
+}
 
 /// The open sessions, oldest first.
 #[derive(Default)]
@@ -44,7 +74,9 @@ pub(super) struct Sessions(Vec<Session>);
 
 struct Session {
     token: TokenHash,
-    pair: Credentials,
+    login: Login,
+    /// See [`Caller::account`].
+    account: String,
     began: Instant,
     tickets: Vec<Ticket>,
 }
@@ -57,19 +89,19 @@ struct Ticket {
     target: String,
 }
 
-fn hash(token: &str) -> TokenHash {
+pub(super) fn hash(token: &str) -> TokenHash {
     Sha256::digest(token).into()
 }
 
-fn new_token() -> String {
+pub(super) fn new_token() -> String {
     let mut bytes = [0; 32];
     fill_random(&mut bytes);
     hex::encode(bytes)
 }
 
 impl Sessions {
-    fn open(&mut self, pair: Credentials) -> String {
-        let has_same_key = |session: &Session| session.pair.access_key_id == pair.access_key_id;
+    fn open(&mut self, login: Login, account: String) -> String {
+        let has_same_key = |session: &Session| session.account == account;
         let key_session_count = self
             .0
             .iter()
@@ -85,7 +117,8 @@ impl Sessions {
         let token = new_token();
         self.0.push(Session {
             token: hash(&token),
-            pair,
+            login,
+            account,
             began: now(),
             tickets: Vec::new(),
         });
@@ -101,11 +134,11 @@ impl Sessions {
     }
 
     /// Returns the credential of a session.
-    pub(super) fn find(&mut self, token: &str) -> Option<Credentials> {
+    pub(super) fn find(&mut self, token: &str) -> Option<Login> {
         let token = hash(token);
         self.current()
             .find(|session| session.token == token)
-            .map(|session| session.pair.clone())
+            .map(|session| session.login.clone())
     }
 
     /// Returns a ticket with which a session downloads `target` once.
@@ -126,7 +159,7 @@ impl Sessions {
     }
 
     /// Uses a ticket up. Returns the credential of its session, and its target.
-    pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Credentials, String)> {
+    pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Login, String)> {
         let token = hash(ticket);
         for session in self.current() {
             let Some(index) = session
@@ -138,7 +171,7 @@ impl Sessions {
             };
             let ticket = session.tickets.remove(index);
             if ticket.issued.elapsed() < TICKET_LIFETIME {
-                return Some((session.pair.clone(), ticket.target));
+                return Some((session.login.clone(), ticket.target));
             }
         }
         None
@@ -159,8 +192,12 @@ pub(super) struct SessionReport {
     /// hours, at this node.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// The name of the key.
+    /// The name of the key or the role.
     name: String,
+    /// Who has signed in through the provider; null for an access key.
+    person: Option<String>,
+    /// When such a session and its shared links end, milliseconds since 1970.
+    expires_ms: Option<u64>,
     /// The highest level of admin operations that the key may run; null if it may run none.
     level: Option<Level>,
     /// The buckets that the key's permissions name.
@@ -173,63 +210,61 @@ pub(super) struct SessionReport {
     version: &'static str,
 }
 
-fn report(app: &App, caller: Caller, token: Option<String>) -> Response {
-    let Caller {
-        name,
-        level,
-        buckets,
-    } = caller;
-    let s3_port = app.port.addresses.s3.first().map(|address| address.port());
-    let s3_tls = app.port.s3_has_tls;
-    json(&SessionReport {
-        token,
-        name,
-        level,
-        buckets,
-        s3_port,
-        s3_tls,
+fn report(app: &App, login: &Login, caller: Caller) -> SessionReport {
+    SessionReport {
+        token: None,
+        name: caller.name,
+        person: caller.person.map(|person| person.name),
+        expires_ms: login
+            .temporary
+            .as_ref()
+            .map(|temporary| temporary.expires_ms),
+        level: caller.level,
+        buckets: caller.buckets,
+        s3_port: app.port.addresses.s3.first().map(|address| address.port()),
+        s3_tls: app.port.s3_has_tls,
         version: env!("CARGO_PKG_VERSION"),
-    })
+    }
+}
+
+/// Begins the session of a caller whose credentials were verified.
+pub(super) fn begin(app: &App, request: &Parts, login: Login, caller: Caller) -> SessionReport {
+    let person = caller.person.as_ref();
+    tracing::info!(
+        target: AUDIT,
+        key = caller.name,
+        person = person.map(|person| person.name.as_str()),
+        subject = person.map(|person| person.subject.as_str()),
+        address = %app.address_of(request),
+        "console sign-in"
+    );
+    let token = lock(&app.sessions).open(login.clone(), caller.account());
+    SessionReport {
+        token: Some(token),
+        ..report(app, &login, caller)
+    }
 }
 
 pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    // Another site can send this type only after a preflight, which fails. It could otherwise get
-    // the browser's address blocked.
-    if request
-        .headers
-        .get("content-type")
-        .is_none_or(|kind| !kind.as_bytes().starts_with(b"application/json"))
-    {
-        return Err(ApiError::invalid(
-            "its Content-Type must be application/json",
-        ));
-    }
     let SignIn {
         access_key_id,
         secret_access_key,
-    } = serde_json::from_slice(&read_body(body).await?)
-        .map_err(|_| ApiError::invalid("give access_key_id and secret_access_key as strings"))?;
-    let pair = Credentials {
-        access_key_id,
-        secret_access_key: secret_access_key.into(),
+    } = read_json(&request, body).await?;
+    let login = Login {
+        pair: Credentials {
+            access_key_id,
+            secret_access_key: secret_access_key.into(),
+        },
+        temporary: None,
     };
-    let caller = app
-        .throttled(&request, super::auth::check_secret(pair.clone()))
-        .await?;
-    tracing::info!(
-        target: AUDIT,
-        key = caller.name,
-        address = %app.address_of(&request),
-        "console sign-in"
-    );
-    let token = lock(&app.sessions).open(pair);
-    Ok(report(&app, caller, Some(token)))
+    let caller = app.throttled(&request, check_secret(login.clone())).await?;
+    Ok(json(&begin(&app, &request, login, caller)))
 }
 
 pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
-    let (_, caller) = app.session(&request).await?;
-    Ok(report(&app, caller, None))
+    let (login, caller) = app.session(&request).await?;
+    Ok(json(&report(&app, &login, caller)))
 }
 
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
@@ -248,13 +283,20 @@ mod tests {
     use super::*;
     use crate::config::credentials::random;
 
+    fn open(sessions: &mut Sessions, account: &str) -> String {
+        let login = Login {
+            pair: random(),
+            temporary: None,
+        };
+        sessions.open(login, account.to_owned())
+    }
+
     #[test]
     fn many_sessions_of_one_key_displace_only_its_own() {
         let mut sessions = Sessions::default();
-        let greedy = random();
-        let other = sessions.open(random());
+        let other = open(&mut sessions, "other");
         let own: Vec<String> = (0..=KEY_SESSIONS_MAX)
-            .map(|_| sessions.open(greedy.clone()))
+            .map(|_| open(&mut sessions, "greedy"))
             .collect();
         assert_eq!(
             [&other, &own[0], &own[1]].map(|token| sessions.find(token).is_some()),
@@ -265,7 +307,7 @@ mod tests {
     #[test]
     fn a_ticket_works_once_and_is_no_session() {
         let mut sessions = Sessions::default();
-        let token = sessions.open(random());
+        let token = open(&mut sessions, "key");
         let ticket = sessions
             .issue_ticket(&token, "/bucket/key".to_owned())
             .unwrap();

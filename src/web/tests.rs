@@ -24,6 +24,7 @@ fn serve(health: Arc<NodeHealth>) -> SocketAddr {
     start(Port {
         addresses,
         tls: None,
+        sso: None,
         s3_has_tls: false,
         settings,
         registry: StatsRegistry::new(1),
@@ -100,7 +101,17 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
     let document = openapi::document();
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > TABLE.len());
-    for (path, methods) in paths.iter().filter(|(path, _)| *path != sessions::SIGN_IN) {
+    let sign_in = [
+        sessions::SIGN_IN,
+        sso::SSO,
+        sso::START,
+        sso::FINISH,
+        sso::CHOOSE,
+    ];
+    for (path, methods) in paths
+        .iter()
+        .filter(|(path, _)| !sign_in.contains(&path.as_str()))
+    {
         for method in methods.as_object().unwrap().keys() {
             for headers in ["", "Authorization: Bearer 00\r\n"] {
                 let reply = send(

@@ -36,7 +36,9 @@ def s3(node, token, method, body=b"", headers=(), **parameters):
 @pytest.mark.short
 def test_every_route_refuses_a_caller_without_the_right(node):
     status, document, _ = send(node, "GET", "/api/openapi.json")
-    routes = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
+    sign_on = {f"/api/console/sso{step}" for step in ("", "/start", "/finish", "/choose")}
+    routes = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods if path not in sign_on]
+    assert [send(node, "POST", f"/api/console/sso/{step}", {})[0] for step in ("start", "finish", "choose")] == [404] * 3
     operations = [path for _, path in routes if path.startswith("/api/v1/")]
     assert status == 200 and len(operations) >= 30
     for name in json.dumps(document).split('"$ref": "#/components/schemas/')[1:]:

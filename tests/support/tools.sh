@@ -6,7 +6,7 @@
 # Debian's package for each tool.
 declare -A PACKAGE_OF=(
     [cc]="gcc libc6-dev" [c++]="g++" [python3]=python3 [venv]=python3-venv
-    [rclone]=rclone [restic]=restic [s3cmd]=s3cmd [openssl]=openssl [chromium]=chromium
+    [rclone]=rclone [restic]=restic [s3cmd]=s3cmd [openssl]=openssl [chromium]=chromium [node]=nodejs [npm]=npm
     [mkfs.ext4]=e2fsprogs [mount]=mount [prlimit]=util-linux [xargs]=findutils
     [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [nft]=nftables [faketime]=faketime
     [java]=openjdk-17-jdk-headless [javac]=openjdk-17-jdk-headless [mvn]=maven

@@ -290,14 +290,17 @@ impl Verifier {
         self.verify_header(head, authorization, Some((service, &body_hash)), now_s)
     }
 
-    /// Verifies an access key id and its secret, which a person has typed.
+    /// Verifies the credentials of a console session: an access key id, its secret and, if they are temporary, their token.
     pub fn verify_secret(
         &mut self,
         access_key: &str,
         claimed: &Secret,
+        token: Option<&str>,
         now_s: u64,
     ) -> Result<Verified, S3Error> {
-        let Signer { secret, principal } = self.identities.find(access_key, None, now_s)?;
+        let Signer { secret, principal } =
+            self.identities
+                .find(access_key, token.map(str::as_bytes), now_s)?;
         if !secret.equals(claimed) {
             return Err(Code::SignatureDoesNotMatch.into());
         }

@@ -31,6 +31,8 @@ use crate::text::quoted;
 const ANONYMOUS: &str = "anonymous";
 /// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
 const SKEW_MAX_MS: u64 = 60_000;
+/// The maximum number of claim rules of a role. Each is compared with a token's claims.
+const CLAIM_RULES_MAX: usize = 64;
 /// The number of keys on a page.
 const PAGE_KEYS: usize = 200;
 
@@ -154,6 +156,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         oidc_subjects: trust
             .map(|trust| trust.subjects.clone())
             .unwrap_or_default(),
+        oidc_claims: trust.map(|trust| trust.claims.clone()).unwrap_or_default(),
         warnings: Vec::new(),
     }
 }
@@ -277,14 +280,10 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(with_issuer_keys(trust).await?);
     }
-    // Policies do not apply to admin operations, and roles cannot run any, so these combinations
-    // would not do what they suggest.
-    if key.is_read_only_admin
-        && (key.is_admin || !key.policy.is_empty() || key.web_identity.is_some())
-    {
+    // Policies do not apply to admin operations, so these combinations would not do what they suggest.
+    if key.is_read_only_admin && (key.is_admin || !key.policy.is_empty()) {
         return Err(invalid(
-            "a read-only administrator cannot also be an admin key, have a policy or be a role: \
-             use a second key for that",
+            "a read-only administrator cannot also be an admin key or have a policy: use a second key for that",
         ));
     }
     Ok(())
@@ -292,10 +291,17 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
 
 /// Validates a role's trust, and adds its issuer's keys.
 async fn with_issuer_keys(trust: WebIdentity) -> RpcResult<WebIdentity> {
-    if trust.issuer.is_empty() || trust.audience.is_empty() || trust.subjects.is_empty() {
+    let has_conditions = !trust.subjects.is_empty() || !trust.claims.is_empty();
+    if trust.issuer.is_empty() || trust.audience.is_empty() || !has_conditions {
         return Err(invalid(
-            "a role needs --oidc-issuer, --oidc-audience and --oidc-subject",
+            "a role needs --oidc-issuer, --oidc-audience, and --oidc-subject or --oidc-claim",
         ));
+    }
+    if trust.claims.len() > CLAIM_RULES_MAX || trust.claims.iter().any(|rule| rule.name.is_empty())
+    {
+        return Err(invalid(format!(
+            "a role can have up to {CLAIM_RULES_MAX} of --oidc-claim, and each needs a name"
+        )));
     }
     let is_static = !trust.jwks.is_empty();
     let issuer = trust.issuer.clone();

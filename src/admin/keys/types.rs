@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use raft::state::record::WebIdentity;
+use raft::state::record::{ClaimRule, WebIdentity};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -43,6 +43,7 @@ fn serialize_trust<S: Serializer>(trust: &Option<WebIdentity>, out: S) -> Result
         "issuer": trust.issuer,
         "audience": trust.audience,
         "subjects": trust.subjects,
+        "claims": trust.claims,
         "has_jwks": !trust.jwks.is_empty(),
         "has_ca": !trust.ca.is_empty(),
     });
@@ -173,6 +174,9 @@ pub struct KeyReport {
     /// The likely mistakes in the key's policy, one sentence each. A list of keys omits them.
     #[prost(string, repeated, tag = "19")]
     pub warnings: Vec<String>,
+    /// The claims that a role requires.
+    #[prost(message, repeated, tag = "20")]
+    pub oidc_claims: Vec<ClaimRule>,
 }
 
 /// A pair in its grace period.

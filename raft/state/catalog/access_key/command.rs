@@ -23,11 +23,14 @@ pub struct ChangeKey {
 
 impl CommandSpec for ChangeKey {
     fn generation(&self) -> u32 {
-        if self
-            .new
+        let Some(key) = &self.new else {
+            return TENANCY_GENERATION;
+        };
+        let has_claims = key
+            .web_identity
             .as_ref()
-            .is_some_and(|key| key.is_read_only_admin || key.is_disabled)
-        {
+            .is_some_and(|trust| !trust.claims.is_empty());
+        if key.is_read_only_admin || key.is_disabled || has_claims {
             SAFEGUARD_GENERATION
         } else {
             TENANCY_GENERATION

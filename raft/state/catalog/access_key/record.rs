@@ -73,7 +73,7 @@ pub struct WebIdentity {
     /// The required `aud` claim.
     #[prost(string, tag = "2")]
     pub audience: String,
-    /// Patterns, of which the `sub` claim must match one.
+    /// Patterns, of which the `sub` claim must match one. Empty if `claims` alone decide.
     #[prost(string, repeated, tag = "3")]
     pub subjects: Vec<String>,
     /// The issuer's public keys, as a JSON Web Key Set.
@@ -85,6 +85,30 @@ pub struct WebIdentity {
     /// The CA certificates for the issuer's HTTPS, PEM; empty for those of the system.
     #[prost(string, tag = "6")]
     pub ca: String,
+    /// Further claims. For each name that is listed, a token must match one of its patterns. Since generation 8.
+    #[prost(message, repeated, tag = "7")]
+    pub claims: Vec<ClaimRule>,
+}
+
+/// A value that a claim of a token may have.
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
+#[serde(deny_unknown_fields)]
+pub struct ClaimRule {
+    /// The claim's name, such as `groups`, or its path, such as `realm_access.roles`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The pattern that the claim, or one item of its list, must match.
+    #[prost(string, tag = "2")]
+    pub pattern: String,
 }
 
 impl Record for KeyRecord {
