@@ -178,6 +178,38 @@ impl CheckKind {
     }
 }
 
+/// The findings that cause errors and lost redundancy, those with the widest effect first.
+const FAULTS: [CheckKind; 8] = [
+    CheckKind::NodeDown,
+    CheckKind::NodeDetached,
+    CheckKind::Partition,
+    CheckKind::DriveFault,
+    CheckKind::DriveCorrupting,
+    CheckKind::LinkFaulty,
+    CheckKind::NodeSilent,
+    CheckKind::DriveFull,
+];
+/// The warnings that usually follow from another finding.
+const CONSEQUENCES: [CheckKind; 6] = [
+    CheckKind::NodeNotReady,
+    CheckKind::Degraded,
+    CheckKind::Misplaced,
+    CheckKind::Stuck,
+    CheckKind::SuspectShards,
+    CheckKind::JobFailing,
+];
+
+/// See [`Check::rank`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// A finding with this position in [`FAULTS`].
+    Fault(usize),
+    Error,
+    Warning,
+    Consequence,
+    Note,
+}
+
 /// One finding. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Check {
@@ -207,6 +239,21 @@ impl Check {
             next_step: next_step.into(),
         }
     }
+
+    /// Returns the finding's place in a list. The faults that make requests fail or cost redundancy come first, because
+    /// mending them ends the other findings. Errors follow, then the other warnings with the consequences last, and then notes.
+    fn rank(&self) -> Rank {
+        let is_among = |kinds: &[CheckKind]| kinds.iter().position(|kind| kind.name() == self.name);
+        if let Some(position) = is_among(&FAULTS) {
+            return Rank::Fault(position);
+        }
+        match self.status() {
+            Severity::Error => Rank::Error,
+            Severity::Warn if is_among(&CONSEQUENCES).is_some() => Rank::Consequence,
+            Severity::Warn => Rank::Warning,
+            Severity::Ok => Rank::Note,
+        }
+    }
 }
 
 /// The verdict. Field numbers are frozen.
@@ -217,18 +264,18 @@ pub struct Health {
     #[serde(serialize_with = "by_name::<Severity, _, _>")]
     #[schemars(with = "Option<Severity>")]
     pub status: i32,
-    /// The findings, worst first.
+    /// The findings, with the causes before their consequences.
     #[prost(message, repeated, tag = "2")]
     pub checks: Vec<Check>,
 }
 
 impl Health {
-    /// Returns the verdict for these findings. Findings of equal severity keep their order.
+    /// Returns the verdict for these findings. Findings of equal rank keep their order.
     pub(super) fn from_checks(mut checks: Vec<Check>) -> Health {
-        checks.sort_by_key(|check| std::cmp::Reverse(check.status));
-        let worst = checks.first().map_or(Severity::Ok, Check::status);
+        checks.sort_by_cached_key(Check::rank);
+        let worst = checks.iter().map(Check::status).max();
         Health {
-            status: worst.into(),
+            status: worst.unwrap_or(Severity::Ok).into(),
             checks,
         }
     }

@@ -503,7 +503,8 @@ mod tests {
                 .to_owned()
         };
         assert!(
-            text.starts_with("health    ERROR\n  ERROR   critical: 6 blobs"),
+            text.starts_with("health    ERROR\n  WARN    n3 is down")
+                && text.contains("\n  ERROR   critical: 6 blobs"),
             "{text}"
         );
         assert!(

@@ -180,7 +180,7 @@ fn objects_behind_failing_links_are_not_called_unreadable() {
 }
 
 #[test]
-fn the_worst_check_comes_first_and_old_errors_do_not_count() {
+fn the_cause_comes_first_and_old_errors_do_not_count() {
     let mut status = cluster(3);
     status.jobs.push(failed_job(2 * RECENT_ERROR));
     status.data.other_profile = SOME;
@@ -191,7 +191,7 @@ fn the_worst_check_comes_first_and_old_errors_do_not_count() {
         .into_iter()
         .map(|check| check.name)
         .collect();
-    assert_eq!(names, ["writes_impossible", "node_down", "other_profile"]);
+    assert_eq!(names, ["node_down", "writes_impossible", "other_profile"]);
 }
 
 #[test]
@@ -216,7 +216,13 @@ fn a_single_node_is_healthy_and_says_what_it_depends_on() {
 fn stuck_work_names_its_cause() {
     let mut status = cluster(3);
     status.data.stuck = SOME;
-    let message = |status: &Status| verdict(status).checks.remove(0).message;
+    let message = |status: &Status| {
+        let mut checks = verdict(status).checks.into_iter();
+        checks
+            .find(|check| check.name == CheckKind::Stuck.name())
+            .unwrap()
+            .message
+    };
     kill(&mut status, 2);
     assert!(
         message(&status).ends_with("no other drive may take its shards"),
