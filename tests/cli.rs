@@ -375,7 +375,11 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
         "{status}"
     );
     assert_eq!(said(&["profile"]), "profile 1+0 (auto)\n");
-    assert!(said(&["jobs"]).contains("scrub") && said(&["optimize"]).contains("all blobs have"));
+    assert!(
+        said(&["jobs", "--all"]).contains("oidc-keys")
+            && !said(&["jobs"]).contains("oidc-keys")
+            && said(&["optimize"]).contains("all blobs have")
+    );
     assert!(said(&["damaged", "--json"]).contains("\"truncated\": false"));
 
     let no = verb(&["can-stop"]);

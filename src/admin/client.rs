@@ -28,6 +28,14 @@ const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The directory holds no node, the node does not respond, or the operation fails.
 pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Response> {
+    // The advice of `identity::load` is to found a cluster, which is not what the user of a running one needs.
+    if identity::is_absent(data_dir) {
+        return Err(Error::refused(format!(
+            "no node in {}: give the --data-dir of a running node, or the --endpoint of its admin port. If the node \
+             was started with --peer, its log says what it is waiting for",
+            data_dir.display()
+        )));
+    }
     let identity = identity::load(data_dir)?;
     let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
     let address = listening.unwrap_or(identity.record.listen_address());

@@ -45,13 +45,23 @@ pub struct OptimizeFlags {
     yes: bool,
 }
 
+/// The flags of `jobs`.
+#[derive(clap::Args)]
+pub struct ListFlags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Also list the jobs that are idle
+    #[arg(long)]
+    all: bool,
+}
+
 /// Shows the jobs of all nodes.
-pub fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
+pub fn list(ListFlags { remote, all }: &ListFlags, out: Out<'_>) -> Result<()> {
     let status = remote.call::<api::GetStatus>(&StatusRequest::default())?;
     remote.print(
         out,
         &serde_json::json!({ "jobs": status.jobs }),
-        &table::all_jobs(&status),
+        &table::jobs(&status, *all),
     )
 }
 

@@ -245,6 +245,11 @@ pub fn exists(data_dir: &Path) -> bool {
     identity_dir(data_dir).exists()
 }
 
+/// Whether a data directory is known to hold no node. Unlike with [`exists`], one that cannot be read does not count.
+pub fn is_absent(data_dir: &Path) -> bool {
+    matches!(identity_dir(data_dir).try_exists(), Ok(false))
+}
+
 /// Creates a one-node cluster in a data directory. Fails if the directory already holds a node.
 ///
 /// `record` holds the operator's choices: names, addresses, labels. A capacity of 0 means the size of the file system.

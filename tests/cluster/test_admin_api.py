@@ -4,8 +4,10 @@ import concurrent.futures
 import json
 import os
 import pty
+import re
 import shutil
 import subprocess
+import termios
 import urllib.parse
 
 import pytest
@@ -294,6 +296,36 @@ def test_status_watch_refreshes_in_place_and_outlives_the_node(lab):
     finally:
         watch.kill()
         watch.wait()
+
+
+def in_terminal(node, *words, until_text, rows=50, columns=120, **environment):
+    """Returns what a command prints to a terminal of this size, up to a text."""
+    (screen, terminal), seen = pty.openpty(), []
+    termios.tcsetwinsize(terminal, (rows, columns))
+    process = subprocess.Popen(remote_command(node, *words), env={**node.env(), "TERM": "xterm", "NO_COLOR": "", **environment}, stdout=terminal)
+    try:
+        until(lambda: seen.append(os.read(screen, 1 << 16).decode()) or until_text in "".join(seen), what=until_text)
+        return "".join(seen).split(until_text)[0]
+    finally:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.short
+def test_status_names_the_cause_first_and_suits_its_terminal(lab):
+    lab.cluster(3)[0].fill("sample", 3, 1 << 20)
+    lost = lab.follower()
+    lost.kill()
+    node = lab.follower()
+    node.shows(lambda status: {"node_down", "critical"} <= {check["name"] for check in status["health"]["checks"]})
+    assert f"{lost.name} is down" in node.does("status").splitlines()[1] and "\x1b" not in node.does("status")
+    assert "\x1b[1;31mERROR\x1b[0m" in in_terminal(node, "status", until_text="tolerates")
+    assert "\x1b" not in in_terminal(node, "status", until_text="tolerates", NO_COLOR="1")
+    frame = in_terminal(node, "status", "--watch", until_text="\x1b[J", rows=20, columns=60)
+    lines = re.sub(r"\x1b\[[\d;?]*[a-zA-Z]", "", frame).splitlines()
+    assert len(lines) == 19 and max(map(len, lines)) < 60 and lines[-1].endswith("more lines without --watch)")
+    said = subprocess.run([node.binary, "status"], cwd="/", env=node.env(), capture_output=True, text=True).stderr
+    assert "--data-dir" in said and "init" not in said
 
 
 @pytest.mark.short

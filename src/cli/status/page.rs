@@ -1,26 +1,77 @@
-//! Lays out paragraphs and tables within 100 columns.
+//! Lays out paragraphs and tables within a number of columns, and colours them for a terminal.
+
+use std::ops::Range;
+
+use crate::health::Severity;
 
 /// The longest line, in characters.
 pub const WIDTH: usize = 100;
+/// No page is laid out for fewer columns.
+const WIDTH_MIN: usize = 40;
 /// The width of the labels in front of paragraphs.
 const LABEL_WIDTH: usize = 10;
 
 /// A page of terminal output.
-#[derive(Default)]
 pub struct Page {
     /// The text written so far.
     pub text: String,
+    width: usize,
+    /// The parts of the text that a terminal shows in the colour of a severity, in order.
+    highlights: Vec<(Range<usize>, Severity)>,
+}
+
+impl Default for Page {
+    fn default() -> Page {
+        Page::with_width(WIDTH)
+    }
 }
 
 impl Page {
+    /// Creates a page for a window with this many columns.
+    pub fn with_width(columns: usize) -> Page {
+        Page {
+            text: String::new(),
+            width: columns.clamp(WIDTH_MIN, WIDTH),
+            highlights: Vec::new(),
+        }
+    }
+
     /// Writes a label and a wrapped paragraph. Only a word that is longer than a line is broken.
     pub fn paragraph(&mut self, label: &str, text: &str) {
         let mut label = label;
-        for line in wrap(text, WIDTH - LABEL_WIDTH) {
+        for line in wrap(text, self.width - LABEL_WIDTH) {
             self.text
                 .push_str(&format!("{label:<LABEL_WIDTH$}{line}\n"));
             label = "";
         }
+    }
+
+    /// Gives the first `word` after the byte offset `start` the colour of a severity.
+    pub fn highlight(&mut self, start: usize, word: &str, severity: Severity) {
+        if let Some(offset) = self.text[start..].find(word) {
+            let start = start + offset;
+            self.highlights.push((start..start + word.len(), severity));
+        }
+    }
+
+    /// Returns the text with the escape sequences of its colours.
+    pub fn coloured(&self) -> String {
+        let mut coloured = String::new();
+        let mut end = 0;
+        for (range, severity) in &self.highlights {
+            let colour = match severity {
+                Severity::Ok => "32",
+                Severity::Warn => "33",
+                Severity::Error => "31",
+            };
+            coloured.push_str(&self.text[end..range.start]);
+            coloured.push_str(&format!(
+                "\x1b[1;{colour}m{}\x1b[0m",
+                &self.text[range.clone()]
+            ));
+            end = range.end;
+        }
+        coloured + &self.text[end..]
     }
 
     /// Writes an empty line, then left-aligned columns two spaces apart. The widest columns are
@@ -30,27 +81,43 @@ impl Page {
         heads: [&str; N],
         rows: impl IntoIterator<Item = [String; N]>,
     ) {
-        let rows: Vec<[String; N]> = [heads.map(str::to_owned)].into_iter().chain(rows).collect();
+        self.marked_table(heads, rows.into_iter().map(|row| (row, None)));
+    }
+
+    /// Like [`Page::table`]. Each row that has a severity gets its colour.
+    pub fn marked_table<const N: usize>(
+        &mut self,
+        heads: [&str; N],
+        rows: impl IntoIterator<Item = ([String; N], Option<Severity>)>,
+    ) {
+        let rows: Vec<_> = [(heads.map(str::to_owned), None)]
+            .into_iter()
+            .chain(rows)
+            .collect();
         let mut widths = [0; N];
-        for row in &rows {
+        for (row, _) in &rows {
             for (width, cell) in widths.iter_mut().zip(row) {
                 *width = cell.chars().count().max(*width);
             }
         }
         let gaps = 2 * (N - 1);
-        while widths.iter().sum::<usize>() + gaps > WIDTH {
+        while widths.iter().sum::<usize>() + gaps > self.width {
             if let Some(widest) = widths.iter_mut().max() {
                 *widest -= 1;
             }
         }
         self.text.push('\n');
-        for row in rows {
+        for (row, severity) in rows {
             let cells = row
                 .iter()
                 .zip(widths)
                 .map(|(cell, width)| format!("{:<width$}", shorten(cell, width)));
+            let start = self.text.len();
             self.text
                 .push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
+            if let Some(severity) = severity {
+                self.highlights.push((start..self.text.len(), severity));
+            }
             self.text.push('\n');
         }
     }

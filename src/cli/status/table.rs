@@ -34,34 +34,62 @@ const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
 ];
 
-/// Formats the status: the verdict, the data, the members and their drives, the jobs, and this
+/// Which drives `status` lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ListedDrives {
+    All,
+    /// Only the drives with a problem of their own, to save room.
+    Faulty,
+}
+
+/// Writes the status: the verdict, the data, the members and their drives, the jobs, and this
 /// node's cores.
-pub fn table(status: &Status) -> String {
-    let mut page = Page::default();
-    write_health(&mut page, status);
+pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
+    write_health(page, status);
     page.text.push('\n');
-    write_data(&mut page, status);
-    write_cluster(&mut page, status);
-    write_keys(&mut page, status);
+    write_data(page, status);
+    write_cluster(page, status);
+    write_keys(page, status);
     let members = &status.members;
-    page.table(
-        MEMBER_HEADS,
-        members.iter().map(|member| member_row(status, member)),
-    );
+    let member_rows = members.iter().map(|member| {
+        let is_faulty = !member.reachable || member.disk_fault.is_some();
+        (
+            member_row(status, member),
+            is_faulty.then_some(Severity::Error),
+        )
+    });
+    page.marked_table(MEMBER_HEADS, member_rows);
     if members.iter().any(has_notable_drives) {
-        page.table(DRIVE_HEADS, members.iter().flat_map(drive_rows));
+        write_drives(page, members, listed);
     }
-    write_drive_counts(&mut page, members, |drive| {
+    write_drive_counts(page, members, |drive| {
         drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
     });
     let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
-    write_jobs(&mut page, status, &notable_jobs);
+    write_jobs(page, status, &notable_jobs);
     page.table(
         LOAD_HEADS,
         members.iter().map(|member| load_row(status, member)),
     );
     page.table(CORE_HEADS, status.cores.iter().map(core_row));
-    page.text
+}
+
+fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
+    let mut rows = Vec::new();
+    for member in members {
+        for (drive, row) in member.drives.iter().zip(drive_rows(member)) {
+            if drive.fault.is_some() || drive.corrupting {
+                rows.push((row, Some(Severity::Error)));
+            } else if has_problem(drive) {
+                rows.push((row, Some(Severity::Warn)));
+            } else if listed == ListedDrives::All {
+                rows.push((row, None));
+            }
+        }
+    }
+    if !rows.is_empty() {
+        page.marked_table(DRIVE_HEADS, rows);
+    }
 }
 
 /// Whether the table of drives would add anything to the member's own row.
@@ -102,10 +130,25 @@ pub fn drives_of(member: &Member) -> String {
     page.text.trim_start().to_owned()
 }
 
-/// Formats all jobs, each with its last error.
-pub fn all_jobs(status: &Status) -> String {
+/// Formats the jobs, each with its last error. A job that is idle and has nothing to report is listed only if `shows_idle`.
+pub fn jobs(status: &Status, shows_idle: bool) -> String {
     let mut page = Page::default();
-    write_jobs(&mut page, status, &status.jobs.iter().collect::<Vec<_>>());
+    let has_work_left = |job: &Job| {
+        let mut pending = status.data.pending.by_reason();
+        pending.any(|(reason, count)| reason == job.name && count.blobs > 0)
+    };
+    let (listed, idle): (Vec<&Job>, Vec<&Job>) = status
+        .jobs
+        .iter()
+        .partition(|job| shows_idle || job.running || job.errors > 0 || has_work_left(job));
+    write_jobs(&mut page, status, &listed);
+    if !idle.is_empty() {
+        page.text.push('\n');
+        page.paragraph(
+            "idle",
+            &format!("{}, which --all lists", counted(idle.len() as u64, "job")),
+        );
+    }
     for job in &status.jobs {
         if let (Some(error), Some(age_ms)) = (&job.last_error, job.last_error_age_ms) {
             let age = duration(Duration::from_millis(age_ms));
@@ -125,14 +168,19 @@ pub fn all_jobs(status: &Status) -> String {
 }
 
 fn write_health(page: &mut Page, status: &Status) {
-    page.paragraph("health", &json_name(status.health.status()));
+    let verdict = status.health.status();
+    let start = page.text.len();
+    page.paragraph("health", &json_name(verdict));
+    page.highlight(start, &json_name(verdict), verdict);
     for check in &status.health.checks {
-        let label = if check.status() == Severity::Ok {
-            "note".to_owned()
+        let start = page.text.len();
+        if check.status() == Severity::Ok {
+            page.paragraph("  note", &check.message);
         } else {
-            json_name(check.status())
-        };
-        page.paragraph(&format!("  {label}"), &check.message);
+            let label = json_name(check.status());
+            page.paragraph(&format!("  {label}"), &check.message);
+            page.highlight(start, &label, check.status());
+        }
         page.paragraph("", &format!("next: {}", check.next_step));
     }
 }
@@ -482,6 +530,12 @@ mod tests {
     use crate::health::report::{Count, DiskFault};
     use crate::health::verdict;
 
+    fn table(status: &Status) -> String {
+        let mut page = Page::default();
+        write_status(&mut page, status, ListedDrives::All);
+        page.text
+    }
+
     #[test]
     fn the_table_leads_with_the_verdict_and_shows_the_reachability_and_load_of_each_member() {
         let mut status = cluster(3);
@@ -538,7 +592,7 @@ mod tests {
             ..Job::default()
         });
         status.health = verdict(&status);
-        let text = table(&status) + &all_jobs(&status);
+        let text = table(&status) + &jobs(&status, true);
         assert!(
             text.lines().all(|line| line.chars().count() <= WIDTH) && !text.contains('\x1b'),
             "{text}"

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::cli::remote::{Connection, Remote};
+use crate::cli::remote::Connection;
 use crate::cli::{
     Verb, can_stop, damaged, drive, flags, jobs, metrics, profile, quota, status, topology, trace,
     tune,
@@ -76,7 +76,7 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
 Sums each job over the nodes that respond. `done` counts blobs since each node started, and shards
 for the scrub. The planner chooses the work of repair, drain, spread, optimize and rebalance.",
         examples: &["hamster jobs --data-dir /var/lib/hamster"],
-        flags: Remote::augment_args,
+        flags: jobs::ListFlags::augment_args,
         run: |matches, out| jobs::list(&flags(matches)?, out),
     },
     Verb {
