@@ -1,11 +1,14 @@
 //! One core's copy of the access keys, which the change feed keeps current.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::state::record::KeyRecord;
+use super::Metadata;
+use crate::Result;
+use crate::state::record::{KeyRecord, KeyUseRecord};
+use crate::state::{key, read};
 
 /// All access keys and roles. Clones share them. After a read barrier they include every acknowledged change.
 #[derive(Clone, Debug, Default)]
@@ -16,6 +19,8 @@ struct Table {
     by_name: BTreeMap<String, Arc<KeyRecord>>,
     by_id: BTreeMap<String, Arc<KeyRecord>>,
     version: u64,
+    /// The names of the keys that this core has accepted since [`KeyTable::take_used`].
+    used: BTreeSet<String>,
 }
 
 impl KeyTable {
@@ -39,6 +44,19 @@ impl KeyTable {
         self.0.borrow().version
     }
 
+    /// Notes that the key with this name, if there is one, has signed a request.
+    pub fn note_use(&self, name: &str) {
+        let table = &mut *self.0.borrow_mut();
+        if !table.used.contains(name) && table.by_name.contains_key(name) {
+            table.used.insert(name.to_owned());
+        }
+    }
+
+    /// Returns and forgets the names that [`KeyTable::note_use`] has noted.
+    pub fn take_used(&self) -> BTreeSet<String> {
+        std::mem::take(&mut self.0.borrow_mut().used)
+    }
+
     /// Adds, replaces or (`None`) removes a key.
     pub fn set(&self, name: &str, record: Option<Arc<KeyRecord>>) {
         let table = &mut *self.0.borrow_mut();
@@ -53,6 +71,8 @@ impl KeyTable {
                     .map(|pair| (pair.access_key_id.clone(), record.clone())),
             );
             table.by_name.insert(name.to_owned(), record);
+        } else {
+            table.used.remove(name);
         }
         table.version += 1;
     }
@@ -60,10 +80,32 @@ impl KeyTable {
     pub(super) fn replace(&self, records: &[Arc<KeyRecord>]) {
         self.0.replace(Table {
             version: self.version() + 1,
+            used: self.take_used(),
             ..Table::default()
         });
         for record in records {
             self.set(&record.name, Some(record.clone()));
         }
+    }
+}
+
+impl Metadata {
+    /// Returns the last recorded use of each of these keys, in milliseconds since 1970. Passes no read barrier.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn last_uses(&self, names: &[String]) -> Result<Vec<Option<u64>>> {
+        let rows: Vec<Vec<u8>> = names.iter().map(|name| key::key_use(name)).collect();
+        let (_, uses) = self
+            .read_store(move |view| {
+                let mut uses = Vec::new();
+                for row in &rows {
+                    let record: Option<KeyUseRecord> = read::record(view, row)?;
+                    uses.push(record.map(|record| record.used_ms));
+                }
+                Ok(uses)
+            })
+            .await?;
+        Ok(uses)
     }
 }

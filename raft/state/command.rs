@@ -13,7 +13,7 @@
 use engine::placement::{DriveId, Partition, partition_of_key};
 
 use super::apply::{Change, Session};
-pub use super::catalog::access_key::command::ChangeKey;
+pub use super::catalog::access_key::command::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::command::{AccessVersion, Authorised, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
 pub use super::catalog::encryption::command::ChangeEncryption;
@@ -58,7 +58,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -181,6 +181,9 @@ pub enum CommandKind {
     /// Records the drives of a running node: [`Outcome::Done`].
     #[prost(message, tag = "44")]
     ReportDrives(ReportDrives),
+    /// Records that access keys were used: [`Outcome::Done`].
+    #[prost(message, tag = "45")]
+    RecordKeyUse(RecordKeyUse),
 }
 
 /// What a kind of command declares about itself, beside its definition.
@@ -304,6 +307,7 @@ macro_rules! dispatch {
             CommandKind::SaveLifecycle($command) => $body,
             CommandKind::Authorised($command) => $body,
             CommandKind::ReportDrives($command) => $body,
+            CommandKind::RecordKeyUse($command) => $body,
         }
     };
 }

@@ -237,6 +237,11 @@ pub fn usage(bucket: &str) -> Vec<u8> {
     [USAGES, bucket.as_bytes()].concat()
 }
 
+/// The row of an access key's last use.
+pub fn key_use(name: &str) -> Vec<u8> {
+    [b"slastuse", name.as_bytes()].concat()
+}
+
 /// The row of the lifecycle job's progress in a bucket.
 pub fn lifecycle(bucket: &str) -> Vec<u8> {
     [b"slifecycle", bucket.as_bytes()].concat()

@@ -78,6 +78,7 @@ impl Exchange<'_, '_> {
             | CommandKind::ChangeUsage(_)
             | CommandKind::Expire(_)
             | CommandKind::Join(_)
+            | CommandKind::RecordKeyUse(_)
             | CommandKind::Noop(_)
             | CommandKind::Reclaimed(_)
             | CommandKind::ReportDrives(_)

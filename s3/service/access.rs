@@ -69,11 +69,15 @@ async fn authenticate_with(
         metadata.read_barrier().await?;
     }
     // If the keys have changed meanwhile, the first result may be stale.
-    if metadata.keys().version() == version {
+    let verified = if metadata.keys().version() == version {
         verified
     } else {
         verify(&mut verifier.borrow_mut())
+    }?;
+    if let Some(identity) = verified.principal.identity() {
+        metadata.keys().note_use(&identity.name);
     }
+    Ok(verified)
 }
 
 impl Service {

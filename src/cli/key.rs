@@ -469,6 +469,7 @@ fn describe(key: &KeyReport) -> String {
         ("permissions", Some(permissions(key))),
         ("state", Some(key.state.clone())),
         ("created", Some(key.created.clone())),
+        ("last used", key.last_used.clone()),
         (
             "expires",
             Some(key.expires.clone().unwrap_or("never".to_owned())),
@@ -526,20 +527,29 @@ fn list(remote: &Remote, out: Out<'_>) -> Result<()> {
     let listing = all_keys(remote)?;
     let mut page = Page::default();
     page.table(
-        ["name", "access key id", "state", "expires", "permissions"],
+        [
+            "name",
+            "access key id",
+            "state",
+            "expires",
+            "last used",
+            "permissions",
+        ],
         listing.keys.iter().map(key_row),
     );
     remote.print(out, &listing, page.text.trim_start())
 }
 
-fn key_row(key: &KeyReport) -> [String; 5] {
+fn key_row(key: &KeyReport) -> [String; 6] {
     // The timestamp starts with the date, YYYY-MM-DD.
     let expiry_date = key.expires.as_ref().and_then(|time| time.get(..10));
+    let use_date = key.last_used.as_ref().and_then(|time| time.get(..10));
     [
         key.name.clone(),
         key.access_key_id.clone().unwrap_or("(role)".to_owned()),
         key.state.clone(),
         expiry_date.unwrap_or("never").to_owned(),
+        use_date.unwrap_or("-").to_owned(),
         permissions(key),
     ]
 }

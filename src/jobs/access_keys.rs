@@ -1,13 +1,14 @@
-//! Maintains the access keys: encrypts their secrets for a new root credential, and refreshes the
-//! keys of OpenID Connect issuers.
+//! Maintains the access keys: encrypts their secrets for a new root credential, records their use,
+//! and refreshes the keys of OpenID Connect issuers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::{Instant, now, yield_if_needed};
+use engine::io::{Instant, now, unix_ms, yield_if_needed};
 use raft::Metadata;
-use raft::state::command::{ChangeKey, CommandKind};
+use raft::state::command::{ChangeKey, CommandKind, RecordKeyUse};
+use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{KeyRecord, Member};
 use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Credentials, Secret};
@@ -19,6 +20,11 @@ use crate::telemetry::metrics::JobProgress;
 
 /// The interval at which the leader fetches the issuers' keys.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The interval at which a core looks at the keys that it has accepted.
+const USE_INTERVAL: Duration = Duration::from_secs(10);
+/// A use is recorded only if the last one is older than this, milliseconds. A busy key then costs a few commands an hour.
+const USE_PRECISION_MS: u64 = 10 * 60 * 1000;
 
 /// This node's root credentials: the current one, and during a change the previous one.
 #[derive(Clone)]
@@ -144,6 +150,80 @@ impl Job for KeySecrets {
             .into());
         }
         self.idle_at = Some((version, members));
+        Ok(Next::Idle)
+    }
+}
+
+/// Records when the keys that this core has accepted were last used. It runs on every core.
+pub struct KeyUse {
+    metadata: Metadata,
+    checked_at: Instant,
+    /// The names whose use is yet to be compared with the record.
+    pending: BTreeSet<String>,
+}
+
+impl KeyUse {
+    /// Creates the job.
+    pub fn new(metadata: Metadata) -> KeyUse {
+        KeyUse {
+            metadata,
+            checked_at: now(),
+            pending: BTreeSet::new(),
+        }
+    }
+
+    async fn record(&self, names: &[String]) -> raft::Result<()> {
+        let mut outdated = Vec::new();
+        for (name, last_use) in names.iter().zip(self.metadata.last_uses(names).await?) {
+            if last_use.is_none_or(|used_ms| used_ms.abs_diff(unix_ms()) > USE_PRECISION_MS) {
+                outdated.push(name.clone());
+            }
+        }
+        if !outdated.is_empty() {
+            let command = RecordKeyUse { names: outdated };
+            self.metadata
+                .commit(CommandKind::RecordKeyUse(command))
+                .await?;
+        }
+        Ok(())
+    }
+}
+
+impl Job for KeyUse {
+    const NAME: &'static str = "key-use";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        if self.checked_at.elapsed() < USE_INTERVAL
+            || self.metadata.generation() < SAFEGUARD_GENERATION
+        {
+            return Ok(Next::Idle);
+        }
+        self.checked_at = now();
+        self.pending.append(&mut self.metadata.keys().take_used());
+        while !self.pending.is_empty() {
+            let names: Vec<String> = self
+                .pending
+                .iter()
+                .take(RecordKeyUse::NAMES_MAX)
+                .cloned()
+                .collect();
+            match self.record(&names).await {
+                Ok(()) => {}
+                // An election or a lost quorum is no fault of this job, and health reports it. The names stay pending.
+                Err(
+                    error @ (raft::Error::Unavailable(_)
+                    | raft::Error::OutcomeUnknown
+                    | raft::Error::OutcomeLost),
+                ) => {
+                    tracing::debug!(%error, "cannot record the use of access keys now");
+                    break;
+                }
+                Err(error) => return Err(error.into()),
+            }
+            for name in &names {
+                self.pending.remove(name);
+            }
+        }
         Ok(Next::Idle)
     }
 }

@@ -10,7 +10,7 @@ use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
 use raft::state::record::CaRecord;
 
-use super::access_keys::{IssuerKeys, KeySecrets, Roots};
+use super::access_keys::{IssuerKeys, KeySecrets, KeyUse, Roots};
 use super::backup::Backup;
 use super::drives::DriveKeeper;
 use super::identity::IdentityUpdater;
@@ -52,6 +52,8 @@ pub(crate) fn start_on_every_core(
 ) {
     // Deletes the shards that apply has released.
     reclaim::start(context);
+    // Records when access keys were last used.
+    start(&context.registry, KeyUse::new(context.metadata.clone()));
     // Carries out the planner's steps whose new shards go to this node.
     start(
         &context.registry,

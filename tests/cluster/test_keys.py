@@ -114,3 +114,24 @@ def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appear
         code, said = node.verb("key", "show", "late")
         assert code == 3 and "no key has the name" not in said, said
     until(lambda: "late" in node.does("key", "list"))
+
+
+@pytest.mark.short
+def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab):
+    lab.cluster(3)
+    node, other = lab.follower(), lab.leader()
+    used, unused = new_key(node, "--read", BUCKET), new_key(node, "--read", BUCKET)
+
+    def last_use(key):
+        return key_verb(other, "show", key.key_name)["last_used"]
+
+    assert outcome(caller(node, unused.access_key, "wrong").boto3().list_objects_v2, Bucket=BUCKET) == "SignatureDoesNotMatch"
+    used.boto3().list_objects_v2(Bucket=BUCKET)
+    until(lambda: last_use(used), 60)
+    recorded = last_use(used)
+    node.restart()
+    assert (last_use(used), last_use(unused)) == (recorded, None)
+    assert recorded[:10] in node.cli("key", "list", "--data-dir", node.data_dir)
+    key_verb(node, "revoke", used.key_name)
+    key_verb(node, "create", used.key_name)
+    assert last_use(used) is None

@@ -149,7 +149,7 @@ pub struct Session<'a, R> {
     /// The id of the command that is executed.
     pub(super) command_id: Bytes16,
     /// The time of the entry whose commands are executed, milliseconds since 1970.
-    pub(super) now_ms: u64,
+    pub(crate) now_ms: u64,
     /// A time that a quorum of clocks had passed when the entry was proposed, milliseconds since 1970.
     pub(super) passed_ms: u64,
     /// Whether the node that proposed the entry is still a member.

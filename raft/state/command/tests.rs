@@ -385,6 +385,16 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
 }
 
 #[test]
+fn the_use_of_keys_is_recorded_from_generation_8_on() {
+    let kind = CommandKind::RecordKeyUse(RecordKeyUse {
+        names: vec!["n".into()],
+    });
+    let bytes = hex::encode(command(kind.clone()).encode_to_vec());
+    assert!(bytes.ends_with("ea02030a016e"), "{bytes}");
+    assert_eq!(kind.generation(), 8);
+}
+
+#[test]
 fn a_read_only_administrator_is_stored_only_once_every_member_knows_the_field() {
     let key = crate::state::record::KeyRecord {
         is_read_only_admin: true,

@@ -12,7 +12,9 @@ mod bytes16;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use super::catalog::access_key::record::{ClaimRule, KeyPair, KeyRecord, WebIdentity};
+pub use super::catalog::access_key::record::{
+    ClaimRule, KeyPair, KeyRecord, KeyUseRecord, WebIdentity,
+};
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};

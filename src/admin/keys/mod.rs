@@ -158,6 +158,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
             .unwrap_or_default(),
         oidc_claims: trust.map(|trust| trust.claims.clone()).unwrap_or_default(),
         warnings: Vec::new(),
+        last_used: None,
     }
 }
 
@@ -450,21 +451,33 @@ pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResul
 
 pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
     catch_up(admin).await?;
-    Ok(report_with_warnings(admin, &*find_key(admin, &name)?, None))
+    let mut report = report_with_warnings(admin, &*find_key(admin, &name)?, None);
+    add_last_uses(admin, std::slice::from_mut(&mut report)).await?;
+    Ok(report)
 }
 
 pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {
     catch_up(admin).await?;
-    let keys = admin
+    let mut keys: Vec<KeyReport> = admin
         .metadata
         .keys()
         .all()
         .into_iter()
-        .filter(|key| key.name > after.name);
-    Ok(KeyPage {
-        keys: keys
-            .take(PAGE_KEYS)
-            .map(|key| report(admin, &key, None))
-            .collect(),
-    })
+        .filter(|key| key.name > after.name)
+        .take(PAGE_KEYS)
+        .map(|key| report(admin, &key, None))
+        .collect();
+    add_last_uses(admin, &mut keys).await?;
+    Ok(KeyPage { keys })
+}
+
+async fn add_last_uses(admin: &Admin, reports: &mut [KeyReport]) -> RpcResult<()> {
+    let names: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();
+    for (report, used_ms) in reports
+        .iter_mut()
+        .zip(admin.metadata.last_uses(&names).await?)
+    {
+        report.last_used = used_ms.map(iso8601_string);
+    }
+    Ok(())
 }

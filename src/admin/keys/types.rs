@@ -177,6 +177,10 @@ pub struct KeyReport {
     /// The claims that a role requires.
     #[prost(message, repeated, tag = "20")]
     pub oidc_claims: Vec<ClaimRule>,
+    /// When the key or one of its sessions last signed a request, to within ten minutes; absent if no use was recorded. Only
+    /// `ShowKey` and `ListKeys` report it.
+    #[prost(string, optional, tag = "21")]
+    pub last_used: Option<String>,
 }
 
 /// A pair in its grace period.

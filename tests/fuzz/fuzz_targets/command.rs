@@ -141,6 +141,7 @@ fn squeeze(command: &mut Command) {
             CommandKind::Noop(_)
             | CommandKind::ChangeSettings(_)
             | CommandKind::SaveScrub(_)
+            | CommandKind::RecordKeyUse(_)
             | CommandKind::ChangeKey(_),
         )
         | None => {}

@@ -1,4 +1,4 @@
-//! Applies the command that creates, replaces or deletes an access key.
+//! Applies the commands that create, replace or delete an access key, and record its use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,9 +6,9 @@ use std::sync::Arc;
 use crate::Result;
 use crate::limits::KEYS_MAX;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{AccessVersion, ChangeKey, KeyRefusal, Outcome};
+use crate::state::command::{AccessVersion, ChangeKey, KeyRefusal, Outcome, RecordKeyUse};
 use crate::state::kv::Reader;
-use crate::state::record::{Bytes16, KeyRecord, Record};
+use crate::state::record::{Bytes16, KeyRecord, KeyUseRecord, Record};
 use crate::state::{key, read};
 
 /// What apply needs to know of all keys.
@@ -50,6 +50,21 @@ impl<R: Reader> Session<'_, R> {
                 }))
             }
         }
+    }
+
+    pub(crate) fn record_key_use(&mut self, command: &RecordKeyUse) -> Result<Outcome> {
+        if command.names.len() > RecordKeyUse::NAMES_MAX {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let record = KeyUseRecord {
+            used_ms: self.now_ms,
+        };
+        for name in &command.names {
+            if self.key_index()?.versions.contains_key(name) {
+                self.rows.put(key::key_use(name), record.to_row());
+            }
+        }
+        Ok(Outcome::Done)
     }
 
     pub(crate) fn change_key(
@@ -94,6 +109,11 @@ impl<R: Reader> Session<'_, R> {
         } else {
             index.versions.remove(&name);
             self.rows.delete(row);
+            // Before generation 8 there is no such row, and all members must write the same.
+            let use_row = key::key_use(&name);
+            if self.record::<KeyUseRecord>(&use_row)?.is_some() {
+                self.rows.delete(use_row);
+            }
         }
         changes.push(Change::AccessKey {
             name,

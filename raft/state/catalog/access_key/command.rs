@@ -1,4 +1,4 @@
-//! The command that changes an access key.
+//! The commands that change an access key, and record its use.
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
@@ -56,6 +56,51 @@ impl CommandSpec for ChangeKey {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         session.change_key(self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// Records that keys were used just now.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecordKeyUse {
+    /// The names of the keys, at most [`RecordKeyUse::NAMES_MAX`]. Those that no key has are ignored.
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+}
+
+impl RecordKeyUse {
+    /// The maximum number of names in a command.
+    pub const NAMES_MAX: usize = 256;
+}
+
+impl CommandSpec for RecordKeyUse {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.record_key_use(&self)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -124,3 +124,16 @@ impl Record for KeyRecord {
         Ok(())
     }
 }
+
+/// The last use of a key. It has a row of its own, because a change of the [`KeyRecord`] makes every core parse its policies
+/// again. Since generation 8.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct KeyUseRecord {
+    /// The cluster's time when the use was recorded, milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub used_ms: u64,
+}
+
+impl Record for KeyUseRecord {
+    const NAME: &'static str = "key use record";
+}
