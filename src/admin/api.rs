@@ -28,6 +28,7 @@ pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
+pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
 pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
@@ -278,6 +279,8 @@ operations! {
     // The node writes to the directory, and a wrong path would put shards where nobody expects
     // them.
     AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
+    /// Reports the requests, the throughput and the latency of the last hour.
+    GetLoadHistory = 71: LoadRequest => LoadReport, TIMEOUT, status::history::get, Observe;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -290,9 +293,11 @@ async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
 /// only at the level `debug`.
 fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
     match kind {
-        GetStatus::KIND | GetMetrics::KIND | GetDrainProgress::KIND | GetRemovalProgress::KIND => {
-            true
-        }
+        GetStatus::KIND
+        | GetLoadHistory::KIND
+        | GetMetrics::KIND
+        | GetDrainProgress::KIND
+        | GetRemovalProgress::KIND => true,
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
             JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
         }

@@ -21,6 +21,7 @@ mod keys;
 mod level;
 mod locate;
 mod parts;
+mod peers;
 mod progress;
 mod quota;
 mod settings;

@@ -11,6 +11,7 @@ use engine::crypto::KeyRing;
 use engine::io::timeout;
 use raft::state::record::CaRecord;
 
+use super::status::history::LoadHistory;
 use crate::cluster::tls::ClusterKeys;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::{LastContacts, NodeHealth};
@@ -77,6 +78,8 @@ pub struct Monitoring {
     pub tracer: Arc<Tracer>,
     /// When each member was last reachable.
     pub last_contacts: Rc<LastContacts>,
+    /// The load of the last hour.
+    pub load: Rc<LoadHistory>,
 }
 
 /// The parts of repair that operations read.

@@ -1,15 +1,12 @@
 //! The handler of `hamster trace`, which polls. The node that is asked polls the other members in
 //! turn.
 
-use engine::io::spawn_urgent;
-use engine::transport::wire;
-use prost::Message;
-use raft::state::record::Member;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
-use super::api::{Operation, ReadTrace};
+use super::api::ReadTrace;
+use super::peers::ask_peers;
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::telemetry::trace::{Filter, TRACES_MAX, TracedRequest};
 
@@ -97,43 +94,15 @@ fn read_local(admin: &Admin, request: &TraceRequest) -> RpcResult<TracePage> {
 
 /// Polls all other members at once, and adds their requests to `page`.
 async fn add_peers(admin: &Admin, request: TraceRequest, page: &mut TracePage) {
-    let peers = &admin.peers;
     let forwarded = TraceRequest {
         local_only: true,
         ..request
     };
-    let mut calls = Vec::new();
-    for Member { number, record } in peers.members() {
-        if number == peers.number() {
-            continue;
-        }
-        let name = record.name.clone();
-        if !peers.cluster.is_reachable(number) {
-            calls.push((name, None));
-            continue;
-        }
-        let dialler = peers.dialler();
-        let message = wire::encode(ReadTrace::KIND, |out| forwarded.encode_raw(out));
-        let call = spawn_urgent(async move {
-            dialler
-                .call::<TracePage>(&record, &message, ReadTrace::KIND + 1)
-                .await
-        });
-        calls.push((name, Some(call)));
-    }
-    for (name, call) in calls {
-        let response = match call {
-            Some(call) => call.await,
-            None => None,
-        };
-        match response {
-            Some(Ok(peer_page)) => {
-                page.requests.extend(peer_page.requests);
-                page.started.extend(peer_page.started);
-                page.dropped += peer_page.dropped;
-            }
-            Some(Err(error)) => page.missing.push(format!("{name}: {error}")),
-            None => page.missing.push(format!("{name}: it is down")),
-        }
+    let peers = ask_peers::<ReadTrace>(admin, &forwarded).await;
+    page.missing = peers.missing;
+    for peer_page in peers.responses {
+        page.requests.extend(peer_page.requests);
+        page.started.extend(peer_page.started);
+        page.dropped += peer_page.dropped;
     }
 }

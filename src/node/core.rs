@@ -265,6 +265,7 @@ async fn start_raft(
     let admin = new_admin(shared, context, peer_pool, starting.node());
     let raft_jobs = raft_jobs(shared, &admin);
     spawn(admin.clone().monitor_cluster());
+    spawn(admin.clone().record_load());
     plan.ports.gateway.serve_calls(
         admin.clone(),
         &plan.config.settings.region,
@@ -350,6 +351,7 @@ fn new_admin(
             health: plan.telemetry.health.clone(),
             tracer: shared.tracer.clone(),
             last_contacts: Rc::default(),
+            load: Rc::default(),
         },
         repair: admin::RepairControls {
             calculator: RedundancyCalculator::new(context.metadata.clone()),

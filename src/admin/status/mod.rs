@@ -2,6 +2,7 @@
 
 mod collect;
 mod cores;
+pub(super) mod history;
 mod space;
 pub(super) mod tolerance;
 

@@ -1,0 +1,61 @@
+//! Runs an operation at all other members, for the operations that sum up the cluster.
+
+use engine::io::spawn_urgent;
+use engine::transport::wire;
+use prost::Message;
+use raft::state::record::Member;
+
+use super::Admin;
+use super::api::Operation;
+
+/// The responses of the other members.
+pub(super) struct PeerResponses<R> {
+    pub(super) responses: Vec<R>,
+    /// The members that have sent none, each with the reason.
+    pub(super) missing: Vec<String>,
+}
+
+/// Asks all other members at once. The request must keep them from asking in turn.
+pub(super) async fn ask_peers<O: Operation>(
+    admin: &Admin,
+    request: &O::Request,
+) -> PeerResponses<O::Response>
+where
+    O::Response: 'static,
+{
+    let peers = &admin.peers;
+    let mut calls = Vec::new();
+    for Member { number, record } in peers.members() {
+        if number == peers.number() {
+            continue;
+        }
+        let name = record.name.clone();
+        if !peers.cluster.is_reachable(number) {
+            calls.push((name, None));
+            continue;
+        }
+        let dialler = peers.dialler();
+        let message = wire::encode(O::KIND, |out| request.encode_raw(out));
+        let response_kind = O::KIND + 1;
+        let call = spawn_urgent(async move {
+            dialler
+                .call::<O::Response>(&record, &message, response_kind)
+                .await
+        });
+        calls.push((name, Some(call)));
+    }
+    let mut responses = Vec::new();
+    let mut missing = Vec::new();
+    for (name, call) in calls {
+        let response = match call {
+            Some(call) => call.await,
+            None => None,
+        };
+        match response {
+            Some(Ok(response)) => responses.push(response),
+            Some(Err(error)) => missing.push(format!("{name}: {error}")),
+            None => missing.push(format!("{name}: it is down")),
+        }
+    }
+    PeerResponses { responses, missing }
+}
