@@ -357,6 +357,10 @@ impl Statement {
         let mut ignored = unknown_action.map(Box::from);
         if allows && actions.is_empty() && ignored.is_some() {
             // The resources and the conditions are those of another service.
+            for element in ["Resource", "NotResource", "Condition"] {
+                members.remove(element);
+            }
+            refuse_unknown_members(&members)?;
             return Ok(Statement {
                 label: label.into(),
                 allows,
