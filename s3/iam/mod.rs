@@ -12,6 +12,7 @@ pub mod pattern;
 pub mod person;
 pub mod policy;
 pub mod principal;
+pub mod summary;
 mod warnings;
 
 #[cfg(test)]

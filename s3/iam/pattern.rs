@@ -62,6 +62,31 @@ pub(super) struct Pattern {
     tokens: Vec<Token>,
 }
 
+/// The text that stands for each wildcard in an [`Example`].
+pub(super) const WILDCARD_EXAMPLE: &str = "x";
+
+/// A text that matches a pattern.
+pub(super) struct Example {
+    pub(super) text: String,
+    /// The length of the text before the pattern's first wildcard.
+    pub(super) start_bytes: usize,
+}
+
+impl Example {
+    /// The start that all matching texts share.
+    pub(super) fn start(&self) -> &str {
+        &self.text[..self.start_bytes]
+    }
+
+    /// Returns the example without a prefix that all matching texts have.
+    pub(super) fn strip_prefix(&self, prefix: &str) -> Option<Example> {
+        Some(Example {
+            text: self.text.strip_prefix(prefix)?.to_owned(),
+            start_bytes: self.start_bytes.checked_sub(prefix.len())?,
+        })
+    }
+}
+
 /// Whether `text` matches a pattern in which `*` stands for any text and `?` for one character.
 pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
     let has_variables = false;
@@ -127,6 +152,26 @@ impl Pattern {
             Some(Token::Text(text)) => text.push_str(more),
             _ => self.tokens.push(Token::Text(more.to_owned())),
         }
+    }
+
+    /// Returns a text that matches; `None` if a variable has no value.
+    pub(super) fn example(&self, context: &dyn Context) -> Option<Example> {
+        let mut text = String::new();
+        let mut start_bytes = None;
+        for token in &self.tokens {
+            match token {
+                Token::Text(literal) => text.push_str(literal),
+                Token::Variable(variable) => text.push_str(&variable.value(context)?),
+                Token::Any | Token::One => {
+                    start_bytes.get_or_insert(text.len());
+                    text.push_str(WILDCARD_EXAMPLE);
+                }
+            }
+        }
+        Some(Example {
+            start_bytes: start_bytes.unwrap_or(text.len()),
+            text,
+        })
     }
 
     /// Whether the pattern has this key as a variable.

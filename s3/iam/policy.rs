@@ -492,9 +492,19 @@ impl Statement {
 
     /// Whether the statement covers the caller and the action.
     fn covers_caller_and_action(&self, principal: &Principal, action: Action) -> bool {
-        if !self.actions.contains(action) {
-            return false;
+        self.actions.contains(action) && self.covers_caller(principal)
+    }
+
+    /// Returns the patterns of `Resource`; none for `NotResource`.
+    pub(super) fn resource_patterns(&self) -> &[Pattern] {
+        if self.resources.is_negated {
+            &[]
+        } else {
+            &self.resources.items
         }
+    }
+
+    pub(super) fn covers_caller(&self, principal: &Principal) -> bool {
         let Some(principals) = &self.principals else {
             return true;
         };

@@ -27,6 +27,7 @@ mod keyed_semaphore;
 mod listener;
 mod objects;
 mod openapi;
+mod rights;
 mod sessions;
 mod sso;
 
@@ -168,6 +169,7 @@ fn router(app: Arc<App>) -> Router {
         .route(sso::START, post(sso::start))
         .route(sso::FINISH, post(sso::finish))
         .route(sso::CHOOSE, post(sso::choose))
+        .route(rights::RIGHTS, post(rights::check))
         .route(objects::FORWARD, any(objects::forward))
         .route(objects::SHARE, post(objects::share))
         .route(

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::error::ErrorBody;
 use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
+use super::rights::{PlaceRights, RIGHTS, RightsRequest};
 use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
 use super::sso::{self, SsoChoice, SsoFinish, SsoOffer, SsoResult, SsoStart};
 use crate::admin::api::{self, Level, Row, TABLE};
@@ -119,6 +120,15 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
             None,
         ),
     ];
+    let question = Some(types.subschema_for::<RightsRequest>());
+    let answers = Some(types.subschema_for::<Vec<PlaceRights>>());
+    routes.push((
+        RIGHTS,
+        "post",
+        "Predicts what the session may do.",
+        question,
+        answers,
+    ));
     let forwards = "Forwards an S3 request for the parameters `bucket` and `key`, with all other \
                     parameters.";
     for method in ["get", "head", "put", "post", "delete"] {
