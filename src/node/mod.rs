@@ -356,6 +356,7 @@ pub fn run(startup: Startup) -> Result<()> {
         tls: admin_tls,
         sso: plan.config.sso.clone(),
         s3_has_tls: plan.ports.s3_tls.is_some(),
+        website_has_tls: plan.ports.website_tls.is_some(),
         settings: plan.config.settings.clone(),
         registry: plan.telemetry.registry.clone(),
         health: plan.telemetry.health.clone(),

@@ -100,8 +100,8 @@ pub(super) async fn read_body(body: Body) -> ApiResult<Bytes> {
     }
 }
 
-/// Receives a small body of JSON.
-pub(super) async fn read_json<T: DeserializeOwned>(request: &Parts, body: Body) -> ApiResult<T> {
+/// Like [`read_json`], for a request that has no session yet.
+pub(super) async fn read_sign_in<T: DeserializeOwned>(request: &Parts, body: Body) -> ApiResult<T> {
     // Another site can send this type only after a preflight, which fails. It could otherwise get
     // the browser's address blocked.
     let kind = request.headers.get(header::CONTENT_TYPE);
@@ -110,6 +110,11 @@ pub(super) async fn read_json<T: DeserializeOwned>(request: &Parts, body: Body) 
             "its Content-Type must be application/json",
         ));
     }
+    read_json(body).await
+}
+
+/// Receives a small body of JSON.
+pub(super) async fn read_json<T: DeserializeOwned>(body: Body) -> ApiResult<T> {
     // The parser's message could quote a secret.
     serde_json::from_slice(&read_body(body).await?).map_err(|_| {
         ApiError::invalid(

@@ -19,8 +19,10 @@
 //! connection limits of its own.
 
 mod api;
+mod archive;
 mod assets;
 mod auth;
+mod downloads;
 mod error;
 mod gateway;
 mod keyed_semaphore;
@@ -46,6 +48,7 @@ use keyed_semaphore::KeyedSemaphore;
 use listener::Client;
 use s3::auth::throttle::{Source, Throttle};
 use s3::service::Settings;
+use tokio::sync::Semaphore;
 
 use crate::data_dir::Addresses;
 use crate::error::{Error, Result};
@@ -57,6 +60,7 @@ use crate::telemetry::metrics::{self, StatsRegistry};
 /// No script, style or connection from elsewhere, no markup from strings, and no framing.
 const CONTENT_SECURITY_POLICY: &str = "\
     default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+     media-src 'self'; frame-src 'self'; \
      form-action 'none'; base-uri 'none'; frame-ancestors 'none'; require-trusted-types-for \
      'script'";
 
@@ -70,6 +74,8 @@ pub(crate) struct Port {
     pub sso: Option<SsoConfig>,
     /// Whether the S3 port uses TLS.
     pub s3_has_tls: bool,
+    /// Whether the website port uses TLS.
+    pub website_has_tls: bool,
     /// The settings of the S3 port, whose trusted proxies apply here too.
     pub settings: Arc<Settings>,
     /// The node's statistics.
@@ -88,6 +94,9 @@ struct App {
     throttle: Mutex<Throttle>,
     /// Lets each address make one attempt to authenticate at a time.
     attempts: KeyedSemaphore<Source>,
+    /// Limit the zip files that are being sent, in all and by [`auth::Caller::account`].
+    archives: Arc<Semaphore>,
+    account_archives: KeyedSemaphore<String>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -116,6 +125,8 @@ pub(crate) fn start(port: Port) -> Result<()> {
         sessions: Mutex::default(),
         throttle: Mutex::new(auth::new_throttle()),
         attempts: KeyedSemaphore::new(1),
+        archives: Arc::new(Semaphore::new(archive::ARCHIVES_MAX)),
+        account_archives: KeyedSemaphore::new(archive::ARCHIVES_PER_ACCOUNT),
     });
     listen("admin", address, tls, router(app))
 }
@@ -173,9 +184,11 @@ fn router(app: Arc<App>) -> Router {
         .route(objects::FORWARD, any(objects::forward))
         .route(objects::SHARE, post(objects::share))
         .route(
-            objects::DOWNLOAD,
-            post(objects::issue_ticket).get(objects::download),
+            downloads::DOWNLOAD,
+            post(downloads::prepare_download).get(downloads::redeem),
         )
+        .route(downloads::PREVIEW, post(downloads::prepare_preview))
+        .route(downloads::ARCHIVE, post(downloads::prepare_archive))
         .layer(middleware::from_fn_with_state(app.clone(), protect));
     monitoring_routes(&app.port)
         .merge(protected.with_state(app))

@@ -14,6 +14,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use engine::io::unix_ms;
+use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use s3::Forwarded;
 use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
@@ -23,31 +24,48 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 
 use super::api::json;
-use super::auth::{bearer, read_body};
+use super::auth::read_body;
 use super::error::{ApiError, ApiResult};
 use super::sessions::Login;
-use super::{App, Client, lock};
+use super::{App, Client};
 use crate::net::http::{Endpoint, Signing, s3_target};
 
 pub(super) const FORWARD: &str = "/api/console/s3";
 pub(super) const SHARE: &str = "/api/console/share";
-pub(super) const DOWNLOAD: &str = "/api/console/download";
 
 /// The time limit of a request until its response begins. It includes an upload of one part, or a
 /// copy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The headers of a request that are passed on, besides `x-amz-*`.
-const REQUEST_HEADERS: [&str; 7] = [
+const REQUEST_HEADERS: [&str; 9] = [
     "content-length",
     "content-type",
     "content-md5",
+    "if-match",
     "if-none-match",
+    "range",
     "user-agent",
     "x-forwarded-for",
     "x-forwarded-proto",
 ];
 /// The headers of a response that are passed on, besides `x-amz-*`.
-const RESPONSE_HEADERS: [&str; 3] = ["content-length", "etag", "last-modified"];
+const RESPONSE_HEADERS: [&str; 5] = [
+    "accept-ranges",
+    "content-length",
+    "content-range",
+    "etag",
+    "last-modified",
+];
+/// The headers that are stored with an object, each with the name under which it travels to and from the console. A browser
+/// would act on the real ones, and adds some of its own.
+const OBJECT_HEADERS: [(&str, &str); 6] = [
+    ("cache-control", "x-object-cache-control"),
+    ("content-disposition", "x-object-content-disposition"),
+    ("content-encoding", "x-object-content-encoding"),
+    ("content-language", "x-object-content-language"),
+    ("content-type", "x-object-content-type"),
+    ("expires", "x-object-expires"),
+];
 
 /// One version of an object.
 #[derive(Deserialize, JsonSchema)]
@@ -72,11 +90,12 @@ pub(super) struct ShareRequest {
 /// A link to an object.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Link {
-    url: String,
+    pub(super) url: String,
 }
 
 impl ObjectName {
-    fn target(&self) -> ApiResult<String> {
+    /// Returns the path and the query of a request for the object.
+    pub(super) fn target(&self) -> ApiResult<String> {
         let has_valid_lengths = (1..=63).contains(&self.bucket.len())
             && (1..=1024).contains(&self.key.len())
             && self
@@ -93,7 +112,7 @@ impl ObjectName {
     }
 }
 
-fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
+pub(super) fn parameters(request: &Parts) -> ApiResult<Vec<(String, String)>> {
     Query::try_from_uri(&request.uri)
         .map(|Query(pairs)| pairs)
         .map_err(ApiError::invalid)
@@ -117,47 +136,6 @@ pub(super) async fn forward(State(app): State<Arc<App>>, request: Request) -> Ap
     }
     let target = s3_target(bucket.unwrap_or_default(), key.unwrap_or_default(), &query);
     send(&app, &login, &request, &target, body).await
-}
-
-pub(super) async fn issue_ticket(
-    State(app): State<Arc<App>>,
-    request: Request,
-) -> ApiResult<Response> {
-    let (request, body) = request.into_parts();
-    app.session(&request).await?;
-    let object: ObjectName =
-        serde_json::from_slice(&read_body(body).await?).map_err(ApiError::invalid)?;
-    let ticket =
-        lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), object.target()?);
-    let ticket = ticket.ok_or_else(ApiError::session_ended)?;
-    Ok(json(&Link {
-        url: format!("{DOWNLOAD}?ticket={ticket}"),
-    }))
-}
-
-pub(super) async fn download(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
-    let ticket = parameters(&request)?
-        .into_iter()
-        .find(|(name, _)| name == "ticket");
-    let (login, target) = ticket
-        .and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket))
-        .ok_or_else(|| {
-            ApiError::unauthenticated("the link was used or has expired: start the download again")
-        })?;
-    app.verify_login(&request, login.clone()).await?;
-    let mut response = send(&app, &login, &request, &target, Body::empty()).await?;
-    // The path is percent-encoded, as RFC 8187 needs it.
-    let name = target
-        .split('?')
-        .next()
-        .and_then(|path| path.rsplit('/').next())
-        .unwrap_or_default();
-    let disposition = HeaderValue::try_from(format!("attachment; filename*=UTF-8''{name}"))
-        .map_err(ApiError::invalid)?;
-    response
-        .headers_mut()
-        .insert(header::CONTENT_DISPOSITION, disposition);
-    Ok(response)
 }
 
 pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
@@ -204,26 +182,68 @@ fn forwarded_headers(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
         .collect()
 }
 
-fn s3_failed(error: impl std::fmt::Display) -> ApiError {
+pub(super) fn s3_failed(error: impl std::fmt::Display) -> ApiError {
     ApiError::unavailable(format!("the S3 request failed ({error}): try again"))
 }
 
-/// Signs a request with the session's key, and has a core serve it over a socket pair.
-async fn send(
+/// Makes a browser's request for an S3 target, and returns a response that the browser cannot render.
+pub(super) async fn send(
     app: &App,
     login: &Login,
     original: &Parts,
     target: &str,
     body: Body,
 ) -> ApiResult<Response> {
+    let (head, body) = exchange(app, login, original, target, body)
+        .await?
+        .into_parts();
+    let mut headers = forwarded_headers(&head.headers, &RESPONSE_HEADERS);
+    for (name, disguise) in OBJECT_HEADERS {
+        if let Some(value) = head.headers.get(name) {
+            headers.insert(disguise, value.clone());
+        }
+    }
+    make_inert(&mut headers);
+    let mut response = Response::new(Body::new(body));
+    *response.status_mut() = head.status;
+    *response.headers_mut() = headers;
+    Ok(response)
+}
+
+/// Adds the headers that make a browser save a response, and never render it.
+pub(super) fn make_inert(headers: &mut HeaderMap) {
+    for (name, value) in [
+        (header::CONTENT_TYPE, "application/octet-stream"),
+        (header::CONTENT_DISPOSITION, "attachment"),
+        (
+            header::CONTENT_SECURITY_POLICY,
+            "sandbox allow-downloads; default-src 'none'",
+        ),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+}
+
+/// Signs a request with the session's key, and has a core serve it over a socket pair.
+pub(super) async fn exchange(
+    app: &App,
+    login: &Login,
+    original: &Parts,
+    target: &str,
+    body: Body,
+) -> ApiResult<Response<Incoming>> {
     let request = Request::builder()
         .method(&original.method)
         .uri(target)
         .header(header::HOST, "console");
     let mut request = request.body(body).map_err(ApiError::invalid)?;
-    request
-        .headers_mut()
-        .extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
+    let headers = request.headers_mut();
+    headers.extend(forwarded_headers(&original.headers, &REQUEST_HEADERS));
+    for (name, disguise) in OBJECT_HEADERS {
+        if let Some(value) = original.headers.get(disguise) {
+            headers.insert(name, value.clone());
+        }
+    }
     login
         .signer(&app.port.settings.region)
         .sign(&mut request, Signing::S3)
@@ -251,27 +271,5 @@ async fn send(
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .map_err(s3_failed)?;
-    let (head, body) = response.map_err(s3_failed)?.into_parts();
-
-    let mut response = Response::new(Body::new(body));
-    let mut headers = forwarded_headers(&head.headers, &RESPONSE_HEADERS);
-    // The real type goes in a header that browsers ignore, so that they never render the object.
-    if let Some(content_type) = head.headers.get(header::CONTENT_TYPE) {
-        headers.insert("x-content-type", content_type.clone());
-    }
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("application/octet-stream"),
-    );
-    headers.insert(
-        header::CONTENT_DISPOSITION,
-        HeaderValue::from_static("attachment"),
-    );
-    headers.insert(
-        header::CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static("sandbox allow-downloads; default-src 'none'"),
-    );
-    *response.status_mut() = head.status;
-    *response.headers_mut() = headers;
-    Ok(response)
+    response.map_err(s3_failed)
 }

@@ -5,8 +5,10 @@ use schemars::generate::SchemaSettings;
 use schemars::{Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
+use super::archive::ArchiveRequest;
+use super::downloads::{ARCHIVE, DOWNLOAD, PREVIEW, PreviewRequest};
 use super::error::ErrorBody;
-use super::objects::{DOWNLOAD, FORWARD, Link, ObjectName, SHARE, ShareRequest};
+use super::objects::{FORWARD, Link, ObjectName, SHARE, ShareRequest};
 use super::rights::{PlaceRights, RIGHTS, RightsRequest};
 use super::sessions::{SESSION, SIGN_IN, SIGN_OUT, SessionReport, SignIn};
 use super::sso::{self, SsoChoice, SsoFinish, SsoOffer, SsoResult, SsoStart};
@@ -110,16 +112,32 @@ fn add_console_routes(paths: &mut Value, types: &mut SchemaGenerator) {
             "post",
             "Returns a link for one download within 30 s.",
             object,
-            link,
+            link.clone(),
         ),
         (
             DOWNLOAD,
             "get",
-            "Downloads the object of a ticket.",
+            "Sends the object or the zip file of a ticket.",
             None,
             None,
         ),
     ];
+    let preview = Some(types.subschema_for::<PreviewRequest>());
+    routes.push((
+        PREVIEW,
+        "post",
+        "Returns a link that shows an object.",
+        preview,
+        link.clone(),
+    ));
+    let archive = Some(types.subschema_for::<ArchiveRequest>());
+    routes.push((
+        ARCHIVE,
+        "post",
+        "Returns a link for one zip file within 30 s.",
+        archive,
+        link,
+    ));
     let question = Some(types.subschema_for::<RightsRequest>());
     let answers = Some(types.subschema_for::<Vec<PlaceRights>>());
     routes.push((

@@ -89,7 +89,7 @@ impl RightsRequest {
 pub(super) async fn check(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
     let (login, caller) = app.session(&request).await?;
-    let question: RightsRequest = read_json(&request, body).await?;
+    let question: RightsRequest = read_json(body).await?;
     let actions = question.validate()?;
     let known = [
         (Key::SourceIp, app.address_of(&request).to_string()),

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::api::json;
-use super::auth::{Caller, bearer, check_secret, read_json};
+use super::auth::{Caller, bearer, check_secret, read_sign_in};
+use super::downloads::Target;
 use super::error::{ApiError, ApiResult};
 use super::{App, lock};
 use crate::admin::api::Level;
@@ -32,9 +33,8 @@ pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const KEY_SESSIONS_MAX: usize = 32;
 /// The maximum number of sessions of all keys. At the limit, the oldest session ends.
 const SESSIONS_MAX: usize = 4096;
-const TICKET_LIFETIME: Duration = Duration::from_secs(30);
-/// The maximum number of unused tickets of one session.
-const TICKETS_MAX: usize = 8;
+/// The maximum number of tickets of one session.
+const TICKETS_MAX: usize = 16;
 
 /// The SHA-256 of a token, so that the time of a comparison reveals nothing about the token.
 pub(super) type TokenHash = [u8; 32];
@@ -81,12 +81,11 @@ struct Session {
     tickets: Vec<Ticket>,
 }
 
-/// The permission for one download. A browser cannot send a header when it follows a link.
+/// The permission for a download or a preview. A browser cannot send a header when it follows a link.
 struct Ticket {
     token: TokenHash,
     issued: Instant,
-    /// The path and query of the S3 request.
-    target: String,
+    target: Target,
 }
 
 pub(super) fn hash(token: &str) -> TokenHash {
@@ -141,14 +140,18 @@ impl Sessions {
             .map(|session| session.login.clone())
     }
 
-    /// Returns a ticket with which a session downloads `target` once.
-    pub(super) fn issue_ticket(&mut self, token: &str, target: String) -> Option<String> {
+    /// Returns a ticket with which a session fetches `target`.
+    pub(super) fn issue_ticket(&mut self, token: &str, target: Target) -> Option<String> {
         let token = hash(token);
         let ticket = new_token();
         let tickets = &mut self
             .current()
             .find(|session| session.token == token)?
             .tickets;
+        // The names of an archive can take much memory.
+        if matches!(target, Target::Archive(_)) {
+            tickets.retain(|ticket| !matches!(ticket.target, Target::Archive(_)));
+        }
         tickets.drain(..tickets.len().saturating_sub(TICKETS_MAX - 1));
         tickets.push(Ticket {
             token: hash(&ticket),
@@ -158,8 +161,8 @@ impl Sessions {
         Some(ticket)
     }
 
-    /// Uses a ticket up. Returns the credential of its session, and its target.
-    pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Login, String)> {
+    /// Returns the credentials of a ticket's session, and its target. This uses the ticket up, unless it is for a preview.
+    pub(super) fn redeem(&mut self, ticket: &str) -> Option<(Login, Target)> {
         let token = hash(ticket);
         for session in self.current() {
             let Some(index) = session
@@ -170,9 +173,15 @@ impl Sessions {
                 continue;
             };
             let ticket = session.tickets.remove(index);
-            if ticket.issued.elapsed() < TICKET_LIFETIME {
-                return Some((session.login.clone(), ticket.target));
+            if ticket.issued.elapsed() >= ticket.target.lifetime() {
+                return None;
             }
+            let target = ticket.target.clone();
+            // A player asks for one range after another.
+            if matches!(target, Target::Preview { .. }) {
+                session.tickets.push(ticket);
+            }
+            return Some((session.login.clone(), target));
         }
         None
     }
@@ -206,8 +215,22 @@ pub(super) struct SessionReport {
     s3_port: Option<u16>,
     /// Whether that port uses TLS.
     s3_tls: bool,
+    /// The region for which clients sign.
+    region: String,
+    /// This node's first website port, if it has one.
+    website: Option<WebsitePort>,
     /// The version of this node.
     version: &'static str,
+}
+
+/// Where a node serves websites.
+#[derive(Serialize, JsonSchema)]
+struct WebsitePort {
+    port: u16,
+    /// Whether the port uses TLS.
+    tls: bool,
+    /// The first `--website-domain`.
+    domain: Option<String>,
 }
 
 fn report(app: &App, login: &Login, caller: Caller) -> SessionReport {
@@ -223,6 +246,17 @@ fn report(app: &App, login: &Login, caller: Caller) -> SessionReport {
         buckets: caller.buckets,
         s3_port: app.port.addresses.s3.first().map(|address| address.port()),
         s3_tls: app.port.s3_has_tls,
+        region: app.port.settings.region.clone(),
+        website: app
+            .port
+            .addresses
+            .website
+            .first()
+            .map(|address| WebsitePort {
+                port: address.port(),
+                tls: app.port.website_has_tls,
+                domain: app.port.settings.website_domains.first().cloned(),
+            }),
         version: env!("CARGO_PKG_VERSION"),
     }
 }
@@ -250,7 +284,7 @@ pub(super) async fn sign_in(State(app): State<Arc<App>>, request: Request) -> Ap
     let SignIn {
         access_key_id,
         secret_access_key,
-    } = read_json(&request, body).await?;
+    } = read_sign_in(&request, body).await?;
     let login = Login {
         pair: Credentials {
             access_key_id,
@@ -309,10 +343,13 @@ mod tests {
         let mut sessions = Sessions::default();
         let token = open(&mut sessions, "key");
         let ticket = sessions
-            .issue_ticket(&token, "/bucket/key".to_owned())
+            .issue_ticket(&token, Target::Object("/bucket/key".to_owned()))
             .unwrap();
         assert!(sessions.find(&ticket).is_none() && sessions.redeem(&token).is_none());
-        assert_eq!(sessions.redeem(&ticket).unwrap().1, "/bucket/key");
+        assert!(matches!(
+            sessions.redeem(&ticket),
+            Some((_, Target::Object(_)))
+        ));
         assert!(sessions.redeem(&ticket).is_none());
     }
 }

@@ -26,6 +26,7 @@ fn serve(health: Arc<NodeHealth>) -> SocketAddr {
         tls: None,
         sso: None,
         s3_has_tls: false,
+        website_has_tls: false,
         settings,
         registry: StatsRegistry::new(1),
         health,

@@ -111,7 +111,7 @@ function properties(headers) {
   return facts([
     ["Size", bytes(Number(headers.get("content-length")))],
     ["Modified", time(headers.get("last-modified"))],
-    ["Type", name(headers.get("x-content-type") ?? "")],
+    ["Type", name(headers.get("x-object-content-type") ?? "")],
     ["ETag", h("code", headers.get("etag").replaceAll('"', ""))],
     headers.has("x-amz-version-id") && ["Version", h("code", headers.get("x-amz-version-id"))],
     ["Encrypted", headers.has("x-amz-server-side-encryption") ? "yes" : "no"],

@@ -31,7 +31,7 @@ use tokio::time::timeout;
 use self::flow::{FLOW_LIFETIME, Flow, FlowError, Flows};
 use self::roles::{Assumed, Identified};
 use super::api::json;
-use super::auth::read_json;
+use super::auth::read_sign_in;
 use super::error::{ApiError, ApiResult};
 use super::keyed_semaphore::KeyedSemaphore;
 use super::sessions::{self, SessionReport, TokenHash};
@@ -333,7 +333,7 @@ pub(super) async fn start(State(app): State<Arc<App>>, request: Parts) -> ApiRes
 pub(super) async fn finish(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let sso = app.sso()?;
     let (request, body) = request.into_parts();
-    let response = read_json(&request, body).await?;
+    let response = read_sign_in(&request, body).await?;
     let client = app.address_of(&request);
     app.check_throttle(client)?;
     let person = sso.identify(client, response).await;
@@ -344,7 +344,7 @@ pub(super) async fn finish(State(app): State<Arc<App>>, request: Request) -> Api
 pub(super) async fn choose(State(app): State<Arc<App>>, request: Request) -> ApiResult<Response> {
     let sso = app.sso()?;
     let (request, body) = request.into_parts();
-    let SsoChoice { choice, role } = read_json(&request, body).await?;
+    let SsoChoice { choice, role } = read_sign_in(&request, body).await?;
     let choice = lock(&sso.choices).remove(&sessions::hash(&choice));
     let Some(choice) = choice.filter(|choice| choice.began.elapsed() < FLOW_LIFETIME) else {
         return Err(refused("no role was chosen in time"));
