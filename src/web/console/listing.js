@@ -1,0 +1,71 @@
+// Lists the objects of a bucket.
+
+import { s3 } from "./api.js";
+
+export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
+
+function entryOf(element) {
+  return {
+    key: element.decoded("Key"),
+    versionId: element.get("VersionId"),
+    size: Number(element.get("Size") ?? 0),
+    modified: element.get("LastModified"),
+    isLatest: element.get("IsLatest") !== "false",
+    isDeleted: element.name === "DeleteMarker",
+  };
+}
+
+/**
+ * Lists up to 1,000 entries after `cursor`. Returns the `folders`, the `objects` and the `next`
+ * cursor, if there is one. With `hasVersions`, the objects are all versions and delete markers.
+ */
+export async function listPage({ bucket, prefix, delimiter, hasVersions }, cursor) {
+  const kind = hasVersions ? { versions: "" } : { "list-type": 2 };
+  const query = { bucket, prefix, delimiter, "encoding-type": "url", ...kind, ...cursor };
+  const { xml } = await s3("GET", query);
+  const next = hasVersions
+    ? {
+        "key-marker": xml.decoded("NextKeyMarker"),
+        "version-id-marker": xml.get("NextVersionIdMarker"),
+      }
+    : { "continuation-token": xml.get("NextContinuationToken") };
+  return {
+    folders: xml
+      .all("CommonPrefixes")
+      .map((element) => ({ key: element.decoded("Prefix"), isFolder: true })),
+    objects: xml.all("Contents", "Version", "DeleteMarker").map(entryOf),
+    next: xml.get("IsTruncated") === "true" ? next : null,
+  };
+}
+
+/**
+ * Yields the objects that some entries of a listing stand for, in batches: each object, and all
+ * objects in each folder. `attempt` runs each request.
+ */
+export async function* expand(bucket, entries, hasVersions, attempt = (request) => request()) {
+  if (!hasVersions) yield entries.filter((entry) => !entry.isFolder && !entry.isDeleted);
+  for (const { key, isFolder } of entries.filter((entry) => entry.isFolder || hasVersions)) {
+    let cursor;
+    do {
+      const page = await attempt(() => listPage({ bucket, prefix: key, hasVersions }, cursor));
+      const own = page.objects.filter((object) => isFolder || object.key === key);
+      yield own;
+      // The versions of a key come before those of the keys that begin with it.
+      cursor = own.length === page.objects.length && page.next;
+    } while (cursor);
+  }
+}
+
+/** Counts those objects and their bytes. `isComplete` is false if there are more than `limit`. */
+export async function measure(bucket, entries, hasVersions, limit) {
+  const total = { count: 0, bytes: 0, keyBytes: 0, isComplete: true };
+  for await (const objects of expand(bucket, entries, hasVersions)) {
+    for (const object of objects) {
+      total.count++;
+      total.bytes += object.size;
+      total.keyBytes += new TextEncoder().encode(object.key).length;
+    }
+    if (total.count > limit) return { ...total, isComplete: false };
+  }
+  return total;
+}
