@@ -1,0 +1,149 @@
+// Deletes a selection of objects and folders, or empties a bucket.
+
+import { orNull, s3, xml } from "./api.js";
+import { bytes, counted, number } from "./format.js";
+import { expand, measure } from "./listing.js";
+import { CHANGES, startTask } from "./tasks.js";
+import { checkbox, dialog, field, h, input, lazy, nameList, notice, show } from "./ui.js";
+
+/** A dialog stops counting here. */
+const COUNTED_MAX = 10000;
+/** S3's limit on DeleteObjects. */
+const BATCH_KEYS = 1000;
+/** XML cannot carry these characters. */
+const NOT_IN_XML = /[\0-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]/;
+
+/** Whether the bucket has ever had versioning; null if the key may not know. */
+async function keepsVersions(bucket) {
+  const found = await orNull(
+    s3("GET", { bucket, versioning: "" }),
+    (error) => error.status === 403,
+  );
+  return found && (found.xml.get("Status") ?? "Off");
+}
+
+/** An element that says how much some entries hold. */
+const amount = (bucket, entries, hasVersions) =>
+  lazy(async () => {
+    const total = await measure(bucket, entries, hasVersions, COUNTED_MAX);
+    const noun = hasVersions ? "version" : "object";
+    const size = `${counted(total.count, noun)} (${bytes(total.bytes)})`;
+    return h("p", "This deletes ", h("strong", total.isComplete ? size : `at least ${size}`), ".");
+  });
+
+/** Deletes objects, or their versions. Returns the number that are gone. */
+async function deleteBatch(task, bucket, objects, hasVersions) {
+  const idOf = (object) => (hasVersions ? object.versionId : undefined);
+  const listed = objects.filter((object) => !NOT_IN_XML.test(object.key));
+  let deleted = 0;
+  if (listed.length > 0) {
+    const elements = listed.map((object) =>
+      xml("Object", xml("Key", object.key), hasVersions && xml("VersionId", idOf(object))),
+    );
+    const document = xml("Delete", xml("Quiet", "true"), elements);
+    const result = await task.retry(() => s3("POST", { bucket, delete: "" }, document));
+    const errors = result.xml.all("Error");
+    for (const error of errors) task.fail(error.get("Key"), error.get("Message"));
+    deleted += listed.length - errors.length;
+  }
+  await task.forEach(
+    objects.filter((object) => NOT_IN_XML.test(object.key)),
+    async (object) => {
+      await task.retry(() => s3("DELETE", { bucket, key: object.key, versionId: idOf(object) }));
+      deleted++;
+    },
+  );
+  return deleted;
+}
+
+async function abortUploads(task, bucket) {
+  let cursor = {};
+  while (cursor) {
+    const query = { bucket, uploads: "", "encoding-type": "url", ...cursor };
+    const { xml: page } = await task.retry(() => s3("GET", query));
+    const uploads = page
+      .all("Upload")
+      .map((upload) => ({ key: upload.decoded("Key"), uploadId: upload.get("UploadId") }));
+    await task.forEach(uploads, (upload) =>
+      orNull(
+        task.retry(() => s3("DELETE", { bucket, ...upload })),
+        (error) => error.code === "NoSuchUpload",
+      ),
+    );
+    cursor = page.get("IsTruncated") === "true" && {
+      "key-marker": page.decoded("NextKeyMarker"),
+      "upload-id-marker": page.get("NextUploadIdMarker"),
+    };
+  }
+}
+
+function start(title, bucket, entries, { hasVersions, abortsUploads }) {
+  const noun = hasVersions ? "version" : "object";
+  let deleted = 0;
+  const run = async (task) => {
+    task.report("Counting");
+    const total = await task.retry(() => measure(bucket, entries, hasVersions, COUNTED_MAX));
+    const report = () => {
+      if (!total.isComplete) return task.report(`Deleted ${counted(deleted, noun)}`);
+      task.report(`${number(deleted)} of ${counted(total.count, noun)}`, deleted / total.count);
+    };
+    report();
+    const attempt = (request) => task.retry(request);
+    for await (const objects of expand(bucket, entries, hasVersions, attempt)) {
+      for (let first = 0; first < objects.length; first += BATCH_KEYS) {
+        const batch = objects.slice(first, first + BATCH_KEYS);
+        const count = await deleteBatch(task, bucket, batch, hasVersions);
+        deleted += count;
+        report();
+      }
+    }
+    if (abortsUploads) await abortUploads(task, bucket);
+  };
+  startTask(CHANGES, title, run, () => `Deleted ${counted(deleted, noun)}.`);
+}
+
+function consequence(versioning, hasVersions) {
+  if (versioning === "Enabled" && !hasVersions)
+    return notice("plain", "The bucket keeps versions, so you can restore the objects.");
+  if (versioning === "Off" || hasVersions) return notice("warn", "This cannot be undone.");
+  return notice("warn", "Unless the bucket keeps their versions, this cannot be undone.");
+}
+
+/** Asks whether to delete some entries of a listing, and starts that. */
+export async function deleteDialog(bucket, entries, mayDeleteVersions) {
+  const versioning = await keepsVersions(bucket);
+  const effect = h(".stack");
+  const describe = (hasVersions) =>
+    show(effect, amount(bucket, entries, hasVersions), consequence(versioning, hasVersions));
+  const versions = checkbox("versions", "Also delete all their versions, permanently");
+  versions.onchange = (event) => describe(event.target.checked);
+  describe(false);
+  const content = [
+    nameList(entries.map((entry) => `${bucket}/${entry.key}`)),
+    versioning !== "Off" && mayDeleteVersions && versions,
+    effect,
+  ];
+  const submit = (values) =>
+    start(`Delete in ${bucket}`, bucket, entries, { hasVersions: Boolean(values.versions) });
+  const title = `Delete ${counted(entries.length, "item")}?`;
+  return dialog(title, content, { action: "Delete", danger: true, submit });
+}
+
+/** Asks whether to empty a bucket, as far as the key may, and starts that. */
+export async function emptyDialog(bucket, { may }) {
+  const versioning = await keepsVersions(bucket);
+  const hasVersions = versioning !== "Off" && may("ListBucketVersions", "DeleteObjectVersion");
+  const abortsUploads = may("ListBucketMultipartUploads", "AbortMultipartUpload");
+  const everything = [{ key: "", isFolder: true }];
+  const content = [
+    amount(bucket, everything, hasVersions),
+    abortsUploads && h("p", "Uploads that are under way are aborted."),
+    consequence(versioning, hasVersions),
+    field(`Type ${bucket} to confirm`, input("confirmation", { required: true })),
+  ];
+  const submit = ({ confirmation }) => {
+    if (confirmation !== bucket) throw new Error("That is not the name of the bucket.");
+    start(`Empty ${bucket}`, bucket, everything, { hasVersions, abortsUploads });
+  };
+  return dialog(`Empty ${bucket}?`, content, { action: "Empty", danger: true, submit });
+}
