@@ -15,15 +15,29 @@ const FILES: &[(&str, &str)] = &files![
     "buckets.js",
     "chart.js",
     "cluster.js",
+    "copy.js",
+    "delete.js",
     "format.js",
     "keys.js",
+    "listing.js",
     "logo.svg",
+    "metadata.js",
     "object.js",
     "objects.js",
     "overview.js",
+    "patch.js",
+    "preview.js",
+    "rights.js",
+    "rules.js",
+    "sign-in.js",
+    "snippets.js",
     "style.css",
+    "tasks.js",
+    "trace.js",
     "ui.js",
-    "upload.js"
+    "upload.js",
+    "website.js",
+    "write.js"
 ];
 
 pub(super) async fn page() -> Html<&'static str> {

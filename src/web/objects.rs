@@ -3,7 +3,7 @@
 //! the access log shows them.
 //!
 //! Every response is an attachment of an inert type in a sandbox: no object can run in the
-//! console's origin.
+//! console's origin. Only [`super::downloads`] changes that, for previews.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,10 +1,13 @@
-// Calls the admin API, and sends S3 requests through it. The session's token is kept per tab, and
-// never in a cookie.
+// Calls the admin API, and sends S3 requests through it. The session's token is in the storage of
+// the console's origin, which all its tabs share. It is never in a cookie, which a browser would
+// also send to other ports.
 
 /** The description of the current session; null while nobody is signed in. */
 export let session = null;
+/** This tab's copy, so that work under way never continues as somebody else. */
+let token = null;
 
-const authorization = () => ({ authorization: `Bearer ${sessionStorage.getItem("token")}` });
+const authorization = () => ({ authorization: `Bearer ${token}` });
 const failure = (status, code, message) => Object.assign(new Error(message), { status, code });
 const unreachable = () =>
   failure(
@@ -15,7 +18,8 @@ const unreachable = () =>
   );
 
 function endSession(reason) {
-  sessionStorage.removeItem("token");
+  if (localStorage.getItem("token") === token) localStorage.removeItem("token");
+  token = null;
   session = null;
   dispatchEvent(new CustomEvent("signout", { detail: reason }));
 }
@@ -64,6 +68,8 @@ async function send(path, options) {
       signal: AbortSignal.timeout(timeLimitMs(path, options)),
       headers: { ...authorization(), ...options.headers },
     });
+    if (response.ok && options.headers?.range)
+      return { content: new Uint8Array(await response.arrayBuffer()) };
     const body = await response.text();
     // A copy can fail after its status was sent.
     const hasErrorBody = /^(<\?[^>]*>)?\s*<Error>/.test(body);
@@ -89,15 +95,34 @@ export const mayOperate = () => session.level === "operate";
 /** Runs an admin operation, such as `get-status`. */
 export const admin = (operation, request = {}) => post(`api/v1/${operation}`, request);
 
-export async function signIn(credential) {
-  const { token, ...described } = await post("api/console/sign-in", credential);
-  sessionStorage.setItem("token", token);
+function beginSession({ token: given, ...described }) {
+  token = given;
   session = described;
+  localStorage.setItem("token", token);
 }
 
-/** Continues this tab's session, if it has one that is still valid. */
+export const signIn = async (credential) =>
+  beginSession(await post("api/console/sign-in", credential));
+
+export const ssoOffer = async () => JSON.parse((await send("api/console/sso", {})).body);
+
+export const startSso = () => post("api/console/sso/start", {});
+
+/** Begins a session with the provider's response, or returns the roles to choose from. */
+export async function finishSso(response) {
+  const result = await post("api/console/sso/finish", response);
+  if (result.roles) return result;
+  beginSession(result);
+}
+
+export const chooseRole = async (choice) =>
+  beginSession(await post("api/console/sso/choose", choice));
+
+/** Continues the browser's session, if it has one that is still valid. */
 export async function resume() {
-  if (!sessionStorage.getItem("token")) return;
+  session = null;
+  token = localStorage.getItem("token");
+  if (!token) return;
   try {
     session = JSON.parse((await send("api/console/session", {})).body);
   } catch (error) {
@@ -107,17 +132,41 @@ export async function resume() {
 
 export const signOut = () => post("api/console/sign-out", {}).finally(() => endSession());
 
+export const checkRights = (places, actions) => post("api/console/rights", { places, actions });
+
 export const shareLink = async (request) => (await post("api/console/share", request)).url;
+
+export const guessedEndpoint = () =>
+  `${session.s3_tls ? "https" : "http"}://${location.hostname}:${session.s3_port}`;
+
+/** The URL of the S3 port that the user has last given, or else a guess. */
+export const s3Endpoint = () => localStorage.getItem("endpoint") ?? guessedEndpoint();
+
+const ticketLink = async (route, request) =>
+  `.${(await post(`api/console/${route}`, request)).url}`;
+
+function save(address) {
+  const link = document.createElement("a");
+  link.href = address;
+  link.download = "";
+  link.click();
+}
 
 export async function download(bucket, key, versionId) {
   // The browser would save an error as the file.
   await s3("HEAD", { bucket, key, versionId });
-  const { url } = await post("api/console/download", { bucket, key, version_id: versionId });
-  const link = document.createElement("a");
-  link.href = `.${url}`;
-  link.download = "";
-  link.click();
+  save(await ticketLink("download", { bucket, key, version_id: versionId }));
 }
+
+export const downloadArchive = async (request) => save(await ticketLink("archive", request));
+
+/** Returns a link at which the browser renders an object as an image, media or a PDF. */
+export const previewLink = ({ bucket, key, versionId }, type) =>
+  ticketLink("preview", { bucket, key, version_id: versionId, content_type: type });
+
+/** Returns up to `count` bytes from the start of an object. */
+export const readStart = async (object, count) =>
+  (await send(s3Path(object), { headers: { range: `bytes=0-${count - 1}` } })).content;
 
 function s3Path(parameters) {
   const given = Object.entries(parameters).filter(([, value]) => value != null);
@@ -170,10 +219,12 @@ export function put(parameters, blob, headers, signal, onProgress) {
     };
     request.onerror = () => {
       const message = "The upload was cut off. The node may have refused it or stopped responding.";
-      reject(failure(0, "Unreachable", message));
+      reject(Object.assign(failure(0, "Unreachable", message), { mayBeRefusal: true }));
     };
     request.onabort = () => reject(signal.reason);
-    signal.addEventListener("abort", () => request.abort());
+    const abort = () => request.abort();
+    signal.addEventListener("abort", abort);
+    request.onloadend = () => signal.removeEventListener("abort", abort);
     request.send(blob);
   });
 }

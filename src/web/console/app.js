@@ -1,7 +1,7 @@
-// The console's frame: sign-in, navigation, the colour theme, and the choice of a page by the
+// The console's frame: the session, navigation, the colour theme, and the choice of a page by the
 // address.
 
-import { resume, session, signIn, signOut } from "./api.js";
+import { resume, session, signOut } from "./api.js";
 import { bucketPage } from "./bucket.js";
 import { bucketsPage } from "./buckets.js";
 import { clusterPage } from "./cluster.js";
@@ -10,8 +10,10 @@ import { keysPage } from "./keys.js";
 import { objectPage } from "./object.js";
 import { objectsPage } from "./objects.js";
 import { overviewPage } from "./overview.js";
-import { button, empty, failure, field, form, h, header, icon, input, notice, show } from "./ui.js";
-import { cancelUploads, uploads } from "./upload.js";
+import { brand, returnFromProvider, signInPage } from "./sign-in.js";
+import { cancelTasks, taskPanel } from "./tasks.js";
+import { tracePage } from "./trace.js";
+import { button, empty, failure, h, header, icon, name, show } from "./ui.js";
 
 const SECTIONS = [
   { name: "overview", title: "Overview", needsAdmin: true, pages: { overview: overviewPage } },
@@ -22,12 +24,12 @@ const SECTIONS = [
     pages: { buckets: bucketsPage, bucket: bucketPage, objects: objectsPage, object: objectPage },
   },
   { name: "keys", title: "Keys", needsAdmin: true, pages: { keys: keysPage } },
+  { name: "trace", title: "Trace", needsAdmin: true, pages: { trace: tracePage } },
 ];
 
 const ROLES = { observe: "Read-only administrator", operate: "Administrator" };
 
 const app = document.getElementById("app");
-const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "Hamster");
 
 function toggleTheme() {
   const systemTheme = matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light";
@@ -40,45 +42,16 @@ function applyTheme() {
   document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
 }
 
-function signInPage(reason) {
-  const fields = [
-    reason && notice("warn", reason),
-    field("Access key ID", input("access_key_id", { required: true, autocomplete: "username" })),
-    field(
-      "Secret key",
-      input("secret_access_key", {
-        required: true,
-        type: "password",
-        autocomplete: "current-password",
-      }),
-    ),
-    !isSecureContext &&
-      notice(
-        "warn",
-        "This connection is not encrypted: anyone on its network can read the secret.",
-      ),
-  ];
-  const submit = async (values) => {
-    await signIn({
-      access_key_id: values.access_key_id.trim(),
-      secret_access_key: values.secret_access_key.trim(),
-    });
-    render();
-  };
-  document.title = "Sign in · Hamster";
-  show(
-    app,
-    h(
-      "main.sign-in",
-      h(".card", brand(), h("h1", "Sign in"), form(fields, h("button.primary", "Sign in"), submit)),
-    ),
-  );
-  app.querySelector("input").focus();
+const closeDialogs = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
+
+function describeSession() {
+  if (session.person) return `Role ${session.name}`;
+  return ROLES[session.level] ?? "Restricted key";
 }
 
 function render() {
-  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
-  if (!session) return signInPage();
+  closeDialogs();
+  if (!session) return signInPage(app, render);
   const [, path = "", query] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
   const sections = SECTIONS.filter((section) => session.level || !section.needsAdmin);
   const page = path || sections[0].name;
@@ -104,8 +77,8 @@ function render() {
     ".account",
     h(
       ".who",
-      h("strong", session.name),
-      h("small", `${ROLES[session.level] ?? "Restricted key"} · v${session.version}`),
+      h("strong", name(session.person ?? session.name)),
+      h("small", `${describeSession()} · v${session.version}`),
     ),
     h(
       ".actions",
@@ -117,7 +90,7 @@ function render() {
     app,
     h("aside", brand(), h("nav", { "aria-label": "Sections" }, sections.map(link)), account),
     h("main", content),
-    uploads,
+    taskPanel,
   );
   document.title = `${app.querySelector("h1").textContent} · Hamster`;
   app.querySelector("h1").focus();
@@ -127,7 +100,7 @@ async function start() {
   try {
     await resume();
   } catch (error) {
-    const useAnotherKey = button("Use another key", () => signInPage());
+    const useAnotherKey = button("Use another key", () => signInPage(app, render));
     show(app, h("main.sign-in", h(".card", brand(), failure(error, start), useAnotherKey)));
     return;
   }
@@ -136,9 +109,18 @@ async function start() {
 
 addEventListener("hashchange", render);
 addEventListener("signout", (event) => {
-  cancelUploads();
-  document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
-  signInPage(event.detail);
+  cancelTasks();
+  closeDialogs();
+  signInPage(app, render, event.detail);
+});
+// Another tab has signed in or out.
+addEventListener("storage", (event) => {
+  if (event.key === "theme") applyTheme();
+  if (event.key !== "token") return;
+  cancelTasks();
+  closeDialogs();
+  show(app);
+  start();
 });
 applyTheme();
-start();
+if (!(await returnFromProvider(app, render))) start();

@@ -1,27 +1,30 @@
-// The settings of a bucket. Each card loads and fails by itself, because a key may have the right
-// to only some of them.
+// The settings of a bucket. Each card loads and fails by itself, and appears only if the key may
+// read it.
 
-import { admin, mayOperate, orNull, s3, session, setting, xml } from "./api.js";
+import { admin, mayOperate, s3, session, setting, xml } from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
+import { emptyDialog } from "./delete.js";
 import { bytes, counted, href, number } from "./format.js";
+import { rightsAt } from "./rights.js";
+import { cors, count, lifecycle } from "./rules.js";
 import {
   badge,
   button,
   card,
-  checkbox,
   dialog,
+  edit,
   editor,
+  empty,
   facts,
   field,
   h,
   input,
   lazy,
-  name,
   notice,
+  reloadPage,
   select,
-  table,
-  toast,
 } from "./ui.js";
+import { website } from "./website.js";
 
 export const MODES = [
   ["", "None"],
@@ -31,23 +34,6 @@ export const MODES = [
 const GIB = 1 << 30;
 
 const body = (content, ...actions) => h(".stack", content, h(".actions", actions));
-const count = (name, value) => input(name, { type: "number", min: 1, value });
-
-/** A button that opens a form, and reloads the card after it was saved. */
-export function edit(
-  text,
-  fields,
-  submit,
-  reload,
-  { title = text, danger = false, action = danger ? text : "Save" } = {},
-) {
-  const open = async () => {
-    if (!(await dialog(title, fields(), { action, submit, danger }))) return;
-    toast("Saved");
-    await reload();
-  };
-  return button(text, open, danger ? "danger" : "plain");
-}
 
 async function usage({ bucket }, reload) {
   const report = await admin("change-quota", { bucket });
@@ -83,7 +69,7 @@ function usageFacts(report) {
   ]);
 }
 
-async function versioning({ bucket }, reload) {
+async function versioning({ bucket, may }, reload) {
   const status = (await s3("GET", { bucket, versioning: "" })).xml.get("Status");
   const [next, text, effect] =
     status === "Enabled"
@@ -101,11 +87,12 @@ async function versioning({ bucket }, reload) {
     s3("PUT", { bucket, versioning: "" }, xml("VersioningConfiguration", xml("Status", next)));
   return body(
     h("p", badge(status ?? "Off", status === "Enabled" ? "ok" : "plain")),
-    edit(text, () => h("p", effect), submit, reload, { action: text }),
+    may("PutBucketVersioning") &&
+      edit(text, () => h("p", effect), submit, reload, { action: text }),
   );
 }
 
-async function lock({ bucket }, reload) {
+async function lock({ bucket, may }, reload) {
   const current = await setting({ bucket, "object-lock": "" });
   const rule = current?.xml.find("Rule", "DefaultRetention");
   const unit = rule?.find("Years") ? "Years" : "Days";
@@ -134,155 +121,13 @@ async function lock({ bucket }, reload) {
       badge(current ? "Enabled" : "Off", current ? "ok" : "plain"),
       current && ` Default retention: ${retention}`,
     ),
-    edit(current ? "Set default retention" : "Enable Object Lock", fields, submit, reload),
+    may("PutBucketObjectLockConfiguration") &&
+      edit(current ? "Set default retention" : "Enable Object Lock", fields, submit, reload),
   );
 }
 
-/** A setting that is a list of rules. Rules that the form cannot express are kept as they are. */
-async function rules({ bucket, parameter, root, columns, describe, none, fields, build }, reload) {
-  const load = async () => (await setting({ bucket, [parameter]: "" }))?.xml.children ?? [];
-  // The rules are read again for each change, so that one made meanwhile is not lost.
-  const save = async (change) => {
-    const next = change(await load());
-    if (next.length > 0) await s3("PUT", { bucket, [parameter]: "" }, xml(root, next));
-    else await s3("DELETE", { bucket, [parameter]: "" });
-  };
-  const remove = (rule) =>
-    edit(
-      "Remove",
-      () => h("p", "The rule no longer applies."),
-      () => save((all) => all.filter((other) => String(other) !== String(rule))),
-      reload,
-      { title: "Remove the rule?", danger: true },
-    );
-  const all = await load();
-  return body(
-    all.length > 0
-      ? table(
-          [...columns, "|number"],
-          all.map((rule) => [...describe(rule), remove(rule)]),
-        )
-      : h("p.muted", none),
-    edit("Add rule", fields, (values) => save((all) => [...all, build(values)]), reload),
-  );
-}
-
-function describeLifecycle(rule) {
-  const filter = rule.find("Filter", "And") ?? rule.find("Filter") ?? rule;
-  const size = (word, element) =>
-    filter.get(element) && `${word} ${bytes(Number(filter.get(element)))}`;
-  const conditions = [
-    filter.get("Prefix") && `prefix ${filter.get("Prefix")}`,
-    ...filter.all("Tag").map((tag) => `tag ${tag.get("Key")}=${tag.get("Value")}`),
-    size("above", "ObjectSizeGreaterThan"),
-    size("below", "ObjectSizeLessThan"),
-  ];
-  const after = (text, ...path) =>
-    rule.get(...path) && `${text} after ${counted(Number(rule.get(...path)), "day")}`;
-  const kept = rule.get("NoncurrentVersionExpiration", "NewerNoncurrentVersions");
-  const actions = [
-    after("Expire objects", "Expiration", "Days"),
-    rule.get("Expiration", "Date") &&
-      `Expire objects on ${rule.get("Expiration", "Date").slice(0, 10)}`,
-    rule.get("Expiration", "ExpiredObjectDeleteMarker") === "true" && "Remove lone delete markers",
-    after(
-      `Delete old versions${kept ? ` beyond the newest ${kept}` : ""}`,
-      "NoncurrentVersionExpiration",
-      "NoncurrentDays",
-    ),
-    after("Abort uploads", "AbortIncompleteMultipartUpload", "DaysAfterInitiation"),
-  ];
-  return [
-    [name(rule.get("ID") ?? ""), rule.get("Status") !== "Enabled" && [" ", badge("disabled")]],
-    name(conditions.filter(Boolean).join(", ") || "all objects"),
-    actions.filter(Boolean).map((text) => h("div", text)),
-  ];
-}
-
-const lifecycle = ({ bucket }, reload) =>
-  rules(
-    {
-      bucket,
-      parameter: "lifecycle",
-      root: "LifecycleConfiguration",
-      columns: ["Rule", "Applies to", "Actions"],
-      describe: describeLifecycle,
-      none: "No rules: nothing expires.",
-      fields: () => [
-        field("Name", input("id", { required: true })),
-        field("Prefix", input("prefix"), "Empty for all objects."),
-        field("Expire objects after days", count("days")),
-        field("Delete old versions after days", count("noncurrent")),
-        field("Abort incomplete uploads after days", count("uploads")),
-        notice("warn", "A rule also applies to existing objects, and may delete them at once."),
-      ],
-      build: ({ id, prefix, days, noncurrent, uploads }) =>
-        xml(
-          "Rule",
-          xml("ID", id),
-          xml("Status", "Enabled"),
-          xml("Filter", xml("Prefix", prefix)),
-          days !== "" && xml("Expiration", xml("Days", days)),
-          noncurrent !== "" &&
-            xml("NoncurrentVersionExpiration", xml("NoncurrentDays", noncurrent)),
-          uploads !== "" &&
-            xml("AbortIncompleteMultipartUpload", xml("DaysAfterInitiation", uploads)),
-        ),
-    },
-    reload,
-  );
-
-const METHODS = ["GET", "HEAD", "PUT", "POST", "DELETE"];
-export const words = (text) => text.split(/[\s,]+/).filter(Boolean);
-
-const cors = ({ bucket }, reload) =>
-  rules(
-    {
-      bucket,
-      parameter: "cors",
-      root: "CORSConfiguration",
-      columns: ["Origins", "Methods", "Headers|wide"],
-      describe: (rule) =>
-        ["AllowedOrigin", "AllowedMethod", "AllowedHeader"].map((element) =>
-          name(
-            rule
-              .all(element)
-              .map((value) => value.text)
-              .join(", "),
-          ),
-        ),
-      none: "No rules: scripts on other sites cannot use this bucket.",
-      fields: () => [
-        field(
-          "Origins",
-          input("origins", { required: true, placeholder: "https://app.example.com" }),
-          "Separated by commas.",
-        ),
-        h(
-          "fieldset",
-          h("legend", "Methods"),
-          METHODS.map((method) => checkbox(method, method, method === "GET")),
-        ),
-        field("Allowed headers", input("allowed", { value: "*" })),
-        field("Exposed headers", input("exposed", { value: "ETag" })),
-      ],
-      build: (values) =>
-        xml(
-          "CORSRule",
-          words(values.origins).map((origin) => xml("AllowedOrigin", origin)),
-          METHODS.filter((method) => values[method]).map((method) => xml("AllowedMethod", method)),
-          words(values.allowed).map((header) => xml("AllowedHeader", header)),
-          words(values.exposed).map((header) => xml("ExposeHeader", header)),
-        ),
-    },
-    reload,
-  );
-
-async function policy({ bucket }, reload) {
+async function policy({ bucket, may, isPublic }) {
   const current = await setting({ bucket, policy: "" });
-  const status =
-    current &&
-    (await orNull(s3("GET", { bucket, policyStatus: "" }), (error) => error.status === 403));
   const pretty = (value) => JSON.stringify(value, null, 2);
   const text = current ? pretty(JSON.parse(current.body)) : "";
   const publicRead = {
@@ -312,13 +157,13 @@ async function policy({ bucket }, reload) {
       : s3("DELETE", { bucket, policy: "" });
   return body(
     [
-      status?.xml.get("IsPublic") === "true" &&
-        notice("warn", "This policy makes the bucket public."),
+      isPublic && notice("warn", "The bucket is public: its policy or its ACL lets anyone in."),
       current
         ? h("pre", { tabindex: 0 }, text)
         : h("p.muted", "No policy: the permissions of each key decide."),
     ],
-    edit("Edit policy", fields, submit, reload),
+    // The policy can change what the whole page offers.
+    may("PutBucketPolicy") && edit("Edit policy", fields, submit, reloadPage),
   );
 }
 
@@ -329,34 +174,60 @@ function remove(bucket) {
   };
   return dialog(
     "Delete the bucket?",
-    h("p", "Only a bucket with no objects or versions can be deleted."),
+    h("p", "Only a bucket with no objects or versions can be deleted. Empty it first."),
     { action: "Delete", danger: true, submit },
   );
 }
 
-export function bucketPage({ bucket = "" }) {
+/** The cards, each with the action that reads its setting and the actions that change it. */
+const SETTINGS = [
+  ["Versioning", versioning, "GetBucketVersioning", "PutBucketVersioning"],
+  ["Object Lock", lock, "GetBucketObjectLockConfiguration", "PutBucketObjectLockConfiguration"],
+  ["Lifecycle", lifecycle, "GetLifecycleConfiguration", "PutLifecycleConfiguration"],
+  ["Policy", policy, "GetBucketPolicy", "PutBucketPolicy"],
+  ["CORS", cors, "GetBucketCORS", "PutBucketCORS"],
+  ["Website", website, "GetBucketWebsite", "PutBucketWebsite", "DeleteBucketWebsite"],
+];
+/** The number of those cards that are small. */
+const SMALL_SETTINGS = 2;
+const ACTIONS = [
+  ...SETTINGS.flatMap(([, , ...actions]) => actions),
+  "AbortMultipartUpload",
+  "DeleteBucket",
+  "DeleteObject",
+  "DeleteObjectVersion",
+  "ListBucket",
+  "ListBucketMultipartUploads",
+  "ListBucketVersions",
+];
+
+function cards(bucket, rights) {
   const section = (title, render) =>
     card(
       title,
-      lazy((reload) => render({ bucket }, reload)),
+      lazy((reload) => render({ bucket, ...rights }, reload)),
     );
+  const readable = (settings) =>
+    settings
+      .filter(([, , read]) => rights.may(read))
+      .map(([title, render]) => section(title, render));
+  const small = readable(SETTINGS.slice(0, SMALL_SETTINGS));
+  const large = readable(SETTINGS.slice(SMALL_SETTINGS));
+  if (session.level) small.unshift(section("Usage and quota", usage));
+  if (small.length + large.length === 0)
+    return h(".card", empty("You may see none of this bucket's settings"));
+  return h(".stack", small.length > 0 && h(".grid.charts", small), large);
+}
+
+export function bucketPage({ bucket = "" }) {
+  const rights = rightsAt({ bucket }, ACTIONS);
+  const actions = (known) => [
+    known.may("ListBucket", "DeleteObject") &&
+      button("Empty bucket", () => emptyDialog(bucket, known), "danger"),
+    known.may("DeleteBucket") && button("Delete bucket", () => remove(bucket), "danger"),
+  ];
   return [
-    bucketHeader(
-      bucket,
-      "bucket",
-      button("Delete bucket", () => remove(bucket), "danger"),
-    ),
-    h(
-      ".stack",
-      h(
-        ".grid.charts",
-        session.level && section("Usage and quota", usage),
-        section("Versioning", versioning),
-        section("Object Lock", lock),
-      ),
-      section("Lifecycle", lifecycle),
-      section("Policy", policy),
-      section("CORS", cors),
-    ),
+    bucketHeader(bucket, "bucket", rights, actions),
+    lazy(async () => cards(bucket, await rights)),
   ];
 }

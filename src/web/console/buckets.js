@@ -2,6 +2,7 @@
 
 import { allPages, s3, session } from "./api.js";
 import { bytes, href, number, time } from "./format.js";
+import { bucketRights, publicBadge, rightsAt, withRights } from "./rights.js";
 import {
   button,
   checkbox,
@@ -19,7 +20,8 @@ import {
   table,
 } from "./ui.js";
 
-export function bucketHeader(bucket, current, ...actions) {
+/** `rights` is a promise of the rights at the page, and `actions(rights)` returns its buttons. */
+export function bucketHeader(bucket, current, rights, actions) {
   const tab = (page, title) =>
     h(
       "a",
@@ -27,7 +29,10 @@ export function bucketHeader(bucket, current, ...actions) {
       title,
     );
   return [
-    header(name(bucket), actions),
+    header(
+      [name(bucket), withRights("span.mark", rights, publicBadge)],
+      withRights(".actions", rights, actions),
+    ),
     h("nav.tabs", { "aria-label": "Bucket" }, tab("objects", "Objects"), tab("bucket", "Settings")),
   ];
 }
@@ -101,20 +106,23 @@ async function listBuckets() {
   return all;
 }
 
-async function list() {
+/** Returns the buckets that the session can find, in order, each with its `created` and `usage`. */
+export async function visibleBuckets() {
   const [listed, usages] = await Promise.all([
     listBuckets(),
     session.level ? allPages("list-usage", "buckets", (last) => ({ after: last?.bucket })) : [],
   ]);
+  const all = new Map((listed ? [] : session.buckets).map((bucket) => [bucket, {}]));
+  for (const { bucket, created } of listed ?? []) all.set(bucket, { created });
   // A read-only administrator may not list the buckets in S3, but sees the usage of each.
-  const known = session.level
-    ? usages.filter((usage) => !usage.is_absent).map((usage) => usage.bucket)
-    : session.buckets;
-  const details = new Map(listed?.map((entry) => [entry.bucket, entry]));
-  const names = listed && !session.level ? [...details.keys()] : known;
-  const buckets = [...new Set([...names, ...details.keys()])]
-    .sort()
-    .map((bucket) => details.get(bucket) ?? { bucket });
+  for (const usage of usages.filter((usage) => !usage.is_absent))
+    all.set(usage.bucket, { ...all.get(usage.bucket), usage });
+  return new Map([...all.keys()].sort().map((bucket) => [bucket, all.get(bucket)]));
+}
+
+async function list() {
+  const buckets = await visibleBuckets();
+  const rights = await bucketRights(buckets.keys());
   return h(
     ".stack",
     !session.level &&
@@ -123,40 +131,33 @@ async function list() {
         "Buckets that this key may not use, or only through a wildcard, may be missing here. ",
         button("Open another", openByName, "small"),
       ),
-    h(
-      ".card",
-      buckets.length === 0
-        ? empty("No buckets yet", listed && "Create one to store objects in it.")
-        : bucketTable(buckets, usages),
-    ),
+    h(".card", buckets.size === 0 ? empty("No buckets yet") : bucketTable(buckets, rights)),
   );
 }
 
-const bucketLink = (bucket) =>
-  h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket);
-
-function bucketTable(buckets, usages) {
+function bucketTable(buckets, rights) {
+  const link = (bucket) => [
+    h("a.entry", { href: href("objects", { bucket }) }, icon("buckets"), bucket),
+    h("span.mark", publicBadge(rights.get(bucket))),
+  ];
   // Only an administrator can see the usage.
   if (!session.level)
     return table(
       ["Name"],
-      buckets.map(({ bucket }) => [bucketLink(bucket)]),
+      [...buckets.keys()].map((bucket) => [link(bucket)]),
     );
-  const usageOf = new Map(usages.map((usage) => [usage.bucket, usage]));
-  const rows = buckets.map(({ bucket, created }) => {
-    const usage = usageOf.get(bucket);
-    return [
-      bucketLink(bucket),
-      usage?.objects == null ? "–" : number(usage.objects),
-      usage?.bytes == null ? "–" : bytes(usage.bytes),
-      quotaUse(usage),
-      created && time(created),
-    ];
-  });
+  const rows = [...buckets].map(([bucket, { created, usage }]) => [
+    link(bucket),
+    usage?.objects == null ? "–" : number(usage.objects),
+    usage?.bytes == null ? "–" : bytes(usage.bytes),
+    quotaUse(usage),
+    created && time(created),
+  ]);
   return table(["Name", "Objects|number", "Size|number", "Quota|wide", "Created|wide"], rows);
 }
 
-export const bucketsPage = () => [
-  header("Buckets", button("Create bucket", create, "primary")),
-  lazy(list),
-];
+export function bucketsPage() {
+  const rights = rightsAt({ bucket: "" }, ["CreateBucket"]);
+  const actions = ({ may }) => may("CreateBucket") && button("Create bucket", create, "primary");
+  return [header("Buckets", withRights(".actions", rights, actions)), lazy(list)];
+}

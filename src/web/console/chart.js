@@ -1,10 +1,10 @@
-// A line chart of the last five minutes.
+// A line chart of the last hour.
 
 import { h, svg } from "./ui.js";
 
-export const WINDOW_MS = 300000;
+const WINDOW_MS = 3600000;
 /** A longer pause between two samples is drawn as a gap. */
-const GAP_MS = 15000;
+const GAP_MS = 25000;
 
 /** Splits the samples wherever the chart has a gap. */
 function splitAtGaps(samples) {

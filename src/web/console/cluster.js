@@ -1,15 +1,14 @@
-// The cluster page: a map of zones, nodes and drives, the jobs, predictions of failures, and
-// drains.
+// The cluster page: a compact map of zones, nodes, drives and cores, the details and actions of the
+// selected node or drive, and the jobs.
 
 import { admin, mayOperate } from "./api.js";
-import { blobs, bytes, counted, duration, micros, number } from "./format.js";
+import { blobs, bytes, counted, duration, micros, number, sum } from "./format.js";
 import { live, reportOf } from "./overview.js";
 import {
   badge,
   button,
   card,
   dialog,
-  empty,
   facts,
   h,
   header,
@@ -21,9 +20,6 @@ import {
   table,
   toast,
 } from "./ui.js";
-
-/** The jobs that are listed even while they are idle. */
-const MAIN_JOBS = ["repair", "drain", "rebalance", "scrub", "lifecycle"];
 
 function predictionNotice(report) {
   if (!report.has_quorum)
@@ -70,16 +66,15 @@ function prediction(report) {
   );
 }
 
-const whatIf = (label, targets) =>
+const whatIf = (label, targets, subject = label) =>
   button(
-    "What if it fails?",
+    `What if ${subject} fails?`,
     () =>
       dialog(
         `If ${label} fails`,
         lazy(async () => prediction(await admin("predict-failure", { targets }))),
       ),
     "small",
-    { "aria-label": `What if ${label} fails?`, "data-focus": `if ${label}` },
   );
 
 /**
@@ -114,12 +109,7 @@ async function change(verb, label, request) {
 function drainButton(label, state, request) {
   if (!mayOperate()) return null;
   const verb = ["draining", "leaving"].includes(state) ? "Undrain" : "Drain";
-  return button(
-    `${verb} ${request.drive ? "drive" : "node"}`,
-    () => change(verb, label, request),
-    "small",
-    { "aria-label": `${verb} ${label}`, "data-focus": `drain ${label}` },
-  );
+  return button(`${verb} ${label}`, () => change(verb, label, request), "small");
 }
 
 function driveCounts(counts) {
@@ -141,32 +131,131 @@ function driveCounts(counts) {
   return parts.length > 0 && h("small", parts.join(" · "));
 }
 
-/** Shows the most serious problem of a drive, or that it has none. */
-function driveBadge(member, drive) {
-  if (!member.reachable) return badge("down", "error");
-  if (drive.fault) return badge(drive.fault, "error");
-  if (drive.corrupting) return badge("corrupting", "error");
-  if (drive.state !== "active") return badge(drive.state, "warn");
-  if (drive.unstable) return badge("unstable", "warn");
-  if (drive.full) return badge("full", "warn");
-  if (drive.slow) return badge("slow", "warn");
-  if (!drive.verified) return badge("verifying", "warn");
-  return badge("ok", "ok");
+/** Returns the most serious problem of a drive, or that it has none. */
+function driveCondition(member, drive) {
+  if (!member.reachable) return { state: "down", tone: "error" };
+  if (drive.fault) return { state: drive.fault, tone: "error" };
+  if (drive.corrupting) return { state: "corrupting", tone: "error" };
+  if (drive.state !== "active") return { state: drive.state, tone: "warn" };
+  if (drive.unstable) return { state: "unstable", tone: "warn" };
+  if (drive.full) return { state: "full", tone: "warn" };
+  if (drive.slow) return { state: "slow", tone: "warn" };
+  if (!drive.verified) return { state: "verifying", tone: "warn" };
+  return { state: "ok", tone: "ok" };
 }
 
-function driveCard(member, drive) {
-  const label = `drive ${drive.number} of ${member.name}`;
+function nodeCondition(member, report) {
+  if (!member.reachable) return { state: member.state === "out" ? "out" : "down", tone: "error" };
+  if (!report) return { state: "no response", tone: "error" };
+  if (member.disk_fault) return { state: `disk ${member.disk_fault}`, tone: "error" };
+  if (report.waits_for.length > 0) return { state: "not ready", tone: "warn" };
+  if (member.state !== "active") return { state: member.state, tone: "warn" };
+  return { state: "up", tone: "ok" };
+}
+
+/** Returns the worst tone of a node and its drives. */
+function worstTone(status, member) {
+  const tones = [
+    nodeCondition(member, reportOf(status, member)).tone,
+    ...member.drives.map((drive) => driveCondition(member, drive).tone),
+  ];
+  return ["error", "warn", "ok"].find((tone) => tones.includes(tone));
+}
+
+const conditionBadge = ({ state, tone }) => badge(state, tone);
+const percent = (fraction) => `${Math.round(100 * (fraction || 0))} %`;
+const level = (fraction) =>
+  h("i", { style: { height: `${Math.min(100, 100 * (fraction || 0))}%` } });
+
+function usedFraction(drive) {
   const size =
     drive.free_bytes == null ? drive.capacity_bytes : drive.used_bytes + drive.free_bytes;
+  return drive.used_bytes / size;
+}
+
+/** A square that fills up with the drive. The node's details offer the same choice by keyboard. */
+function driveCell(member, drive, selection) {
+  const { state, tone } = driveCondition(member, drive);
+  const label = `Drive ${drive.number} of ${member.name}`;
   return h(
-    ".drive",
+    `button.cell.${tone}`,
+    {
+      type: "button",
+      tabindex: -1,
+      "data-key": drive.number,
+      title: `${label}: ${state}, ${percent(usedFraction(drive))} used`,
+      "aria-label": `${label}: ${state}`,
+      "aria-pressed": String(selection.has(member, drive)),
+      onclick: () => selection.choose(member, drive),
+    },
+    level(usedFraction(drive)),
+    tone !== "ok" && h("b", tone === "error" ? "×" : "!"),
+  );
+}
+
+/** A bar for each core, as high as its load. */
+function coreStrip(member, cores) {
+  const busiest = Math.max(0, ...cores.map((core) => core.utilization));
+  const bar = (core) =>
+    h(
+      `span.${core.utilization > 0.9 ? "warn" : "accent"}`,
+      { title: `Core ${core.core}: ${percent(core.utilization)}` },
+      level(core.utilization),
+    );
+  return h(
+    ".strip",
+    { role: "img", "aria-label": `Cores of ${member.name}: the busiest is at ${percent(busiest)}` },
+    cores.map(bar),
+  );
+}
+
+function nodeTile(status, member, selection) {
+  const report = reportOf(status, member);
+  const condition = nodeCondition(member, report);
+  const choose = () => selection.choose(member);
+  return h(
+    `article.node.${worstTone(status, member)}`,
+    { "aria-label": member.name, "data-selected": selection.node === member.number },
     h(
       ".row",
-      h("strong", `Drive ${drive.number}`),
-      h("span.path", { title: drive.path }, h("bdi", drive.path)),
-      driveBadge(member, drive),
+      button(member.name, choose, "link", { "aria-pressed": String(selection.has(member)) }),
+      condition.tone === "ok"
+        ? member.role === "leader" && badge("leader")
+        : conditionBadge(condition),
     ),
-    meter(drive.used_bytes / size, `Used space of ${label}`),
+    h(
+      ".cells",
+      member.drives.map((drive) => driveCell(member, drive, selection)),
+    ),
+    report && coreStrip(member, report.cores),
+  );
+}
+
+function zone(status, [zoneName, members], selection) {
+  const label = `zone ${zoneName}`;
+  const targets = members.map((member) => ({ node: member.number }));
+  return h(
+    "section.card.zone",
+    {
+      "aria-label": label,
+      style: { flexGrow: members.length, flexBasis: `${members.length * 12 + 3}rem` },
+    },
+    h("header", h("h2", `Zone ${zoneName}`), members.length > 1 && whatIf(label, targets, "it")),
+    h(
+      ".nodes",
+      members.map((member) => nodeTile(status, member, selection)),
+    ),
+  );
+}
+
+function driveDetails(member, drive) {
+  const label = `drive ${drive.number} of ${member.name}`;
+  return h(
+    "section.drive",
+    { "aria-label": label },
+    h(".row", h("h3", `Drive ${drive.number}`), conditionBadge(driveCondition(member, drive))),
+    h("code", drive.path),
+    meter(usedFraction(drive), `Used space of ${label}`),
     h(
       "small",
       `${bytes(drive.used_bytes)} in ${counted(drive.shards, "shard")}`,
@@ -186,75 +275,60 @@ function driveCard(member, drive) {
   );
 }
 
-function coreLoad(core) {
-  const busy = `${Math.round(core.utilization * 100)} %`;
-  return h(
-    ".core",
-    { title: `${counted(core.connections, "connection")}, p99 ${micros(core.p99_us)}` },
-    h("small", `Core ${core.core}`),
-    meter(
-      core.utilization,
-      `Load of core ${core.core}`,
-      core.utilization > 0.9 ? "warn" : "accent",
-    ),
-    h("small", `${busy} · ${number(core.requests_per_second)}/s`),
-  );
+function driveTable(member, selection) {
+  const row = (drive) => {
+    const choose = () => selection.choose(member, drive);
+    const cells = [
+      button(`Drive ${drive.number}`, choose, "link"),
+      conditionBadge(driveCondition(member, drive)),
+      bytes(drive.used_bytes),
+      percent(usedFraction(drive)),
+    ];
+    return Object.assign(cells, { key: drive.number });
+  };
+  return table(["Drive", "State", "Used|number", "Full|number"], member.drives.map(row));
 }
 
-function nodeCondition(member, report) {
-  if (!member.reachable) return { state: member.state === "out" ? "out" : "down", tone: "error" };
-  if (!report) return { state: "no response", tone: "error" };
-  if (member.disk_fault) return { state: `disk ${member.disk_fault}`, tone: "error" };
-  if (report.waits_for.length > 0) return { state: "not ready", tone: "warn" };
-  return { state: "up", tone: "ok" };
-}
-
-function node(status, member) {
-  const report = reportOf(status, member);
-  const { state, tone } = nodeCondition(member, report);
-  return h(
-    `article.node.${tone}`,
-    { "aria-label": member.name },
-    h(
-      ".row",
-      h("h3", member.name),
-      h(
-        ".actions",
-        member.role && badge(member.role),
-        !["active", "out"].includes(member.state) && badge(member.state, "warn"),
-        badge(state, tone),
+function coreTable(cores) {
+  const row = (core) => [
+    `Core ${core.core}`,
+    [
+      meter(
+        core.utilization,
+        `Load of core ${core.core}`,
+        core.utilization > 0.9 ? "warn" : "accent",
       ),
-    ),
-    h("small", `${member.host} · ${member.listen} · v${member.version}`),
-    report?.waits_for.length > 0 && h("small", `Waits for ${report.waits_for.join(", ")}`),
-    member.drives.map((drive) => driveCard(member, drive)),
-    report && h(".cores", report.cores.map(coreLoad)),
+      h("small", percent(core.utilization)),
+    ],
+    `${number(core.requests_per_second)}/s`,
+    micros(core.p99_us),
+  ];
+  return table(["Core", "Load|load", "Requests|number", "p99|number"], cores.map(row));
+}
+
+function details(status, member, selection) {
+  const report = reportOf(status, member);
+  const drive = member.drives.find((drive) => selection.has(member, drive));
+  const requests = sum(report?.cores ?? [], (core) => core.requests_per_second);
+  return h(
+    "section.card.details.stack",
+    { "aria-label": "Details", "data-key": member.number },
+    h("header", h("h2", member.name), conditionBadge(nodeCondition(member, report))),
+    drive && driveDetails(member, drive),
+    facts([
+      ["Role", member.role ?? "none"],
+      ["Host", `${member.host} · ${member.listen}`],
+      ["Version", member.version],
+      report && ["Requests", `${number(requests)}/s`],
+      report?.waits_for.length > 0 && ["Waits for", report.waits_for.join(", ")],
+    ]),
     h(
       ".actions",
       whatIf(member.name, [{ node: member.number }]),
       drainButton(member.name, member.state, { node: member.node_id }),
     ),
-  );
-}
-
-function zone(status, [zoneName, members]) {
-  const label = `zone ${zoneName}`;
-  return h(
-    "section.card.zone",
-    { "aria-label": label, style: { flexGrow: members.length } },
-    h(
-      "header",
-      h("h2", `Zone ${zoneName}`),
-      members.length > 1 &&
-        whatIf(
-          label,
-          members.map((member) => ({ node: member.number })),
-        ),
-    ),
-    h(
-      ".grid.nodes",
-      members.map((member) => node(status, member)),
-    ),
+    driveTable(member, selection),
+    report && coreTable(report.cores),
   );
 }
 
@@ -289,22 +363,71 @@ function jobRow(status, job) {
 
 function jobs(status) {
   const shown = status.jobs.filter(
-    (job) => MAIN_JOBS.includes(job.name) || job.errors > 0 || job.done_blobs > 0,
+    (job) => job.running || job.errors > 0 || status.data.pending[job.name]?.blobs > 0,
   );
-  if (shown.length === 0) return empty("No job has run yet");
+  if (shown.length === 0) return h("p.muted", "All jobs are idle.");
   return table(
     ["Job", "State", "Progress", "Done|number|wide", "Rate|number|wide"],
-    shown.map((job) => jobRow(status, job)),
+    shown.map((job) => Object.assign(jobRow(status, job), { key: job.name })),
   );
 }
 
-export const clusterPage = () => [
-  header("Cluster"),
-  live((status) => [
-    h(
-      ".zones",
-      [...Map.groupBy(status.members, (member) => member.zone)].map((entry) => zone(status, entry)),
-    ),
-    card("Jobs", jobs(status)),
-  ]),
-];
+/** The node whose details are shown, and one of its drives, by their numbers. */
+class Selection {
+  node;
+  drive;
+
+  constructor(onChoice) {
+    this.onChoice = onChoice;
+  }
+
+  has(member, drive) {
+    return this.node === member.number && this.drive === drive?.number;
+  }
+
+  choose(member, drive) {
+    this.node = member.number;
+    this.drive = drive?.number;
+    this.onChoice();
+  }
+
+  /** Returns the selected member. At first that is one with a problem, if there is any. */
+  member(status) {
+    const isTroubled = (member) => worstTone(status, member) !== "ok";
+    const selected = status.members.find((member) => member.number === this.node);
+    if (selected) return selected;
+    const first = status.members.find(isTroubled) ?? status.members[0];
+    this.node = first?.number;
+    this.drive = undefined;
+    return first;
+  }
+}
+
+export function clusterPage() {
+  const selection = new Selection(() => {
+    redraw();
+    element.querySelector(".details header").scrollIntoView({ block: "nearest" });
+  });
+  const { element, redraw } = live((status) => {
+    const member = selection.member(status);
+    const zones = [...Map.groupBy(status.members, (member) => member.zone)];
+    zones.sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }));
+    return h(
+      ".cluster",
+      h(
+        ".stack",
+        h(
+          ".zones",
+          zones.map((entry) => zone(status, entry, selection)),
+        ),
+        h(
+          "small",
+          "A square is a drive, and fills up with it. A bar is a core, as high as its load.",
+        ),
+        card("Jobs", jobs(status)),
+      ),
+      member && details(status, member, selection),
+    );
+  });
+  return [header("Cluster"), element];
+}

@@ -42,3 +42,6 @@ export function href(page, parameters = {}) {
   ).toString();
   return query ? `#/${page}?${query}` : `#/${page}`;
 }
+
+/** Splits a list that a user has typed. */
+export const words = (text) => text.split(/[\s,]+/).filter(Boolean);

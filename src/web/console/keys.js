@@ -1,13 +1,13 @@
-// Creates, restricts and revokes access keys.
+// Creates, restricts, rotates and revokes access keys.
 
 import { admin, allPages, mayOperate } from "./api.js";
-import { words } from "./bucket.js";
-import { localTime, time } from "./format.js";
+import { localTime, time, words } from "./format.js";
+import { bucketRights } from "./rights.js";
+import { pairDialog } from "./snippets.js";
 import {
   badge,
   button,
   checkbox,
-  copyable,
   dialog,
   editor,
   empty,
@@ -16,10 +16,19 @@ import {
   header,
   input,
   lazy,
-  notice,
+  name,
+  select,
   table,
   toast,
 } from "./ui.js";
+
+const HOUR_MS = 3600000;
+const GRACE_PERIODS = [
+  [HOUR_MS, "For one hour"],
+  [24 * HOUR_MS, "For one day"],
+  [7 * 24 * HOUR_MS, "For seven days"],
+  [0, "No: it stops at once"],
+];
 
 const permissionFields = (key = { read: [], write: [] }) => [
   field(
@@ -82,11 +91,28 @@ async function create(reload) {
   );
   if (!key) return;
   reload();
-  await dialog(`The key ${key.name} is ready`, [
-    copyable("Access key ID", key.access_key_id),
-    copyable("Secret key", key.secret_access_key),
-    notice("warn", "Copy the secret now. It cannot be shown again."),
-  ]);
+  await pairDialog(key);
+}
+
+async function rotate(key, reload) {
+  const grace = field(
+    "Should the present secret go on working?",
+    select("grace", GRACE_PERIODS),
+    "Its shared links and sessions end with it.",
+  );
+  const content = key.oidc_issuer
+    ? h("p", "All sessions of the role end at once. Its people can sign in again.")
+    : [
+        h("p", "The key gets a new access key ID and a new secret, and keeps its permissions."),
+        grace,
+      ];
+  const submit = (values) =>
+    admin("rotate-access-key", { name: key.name, grace_ms: Number(values.grace ?? 0) });
+  const rotated = await dialog(`Rotate ${key.name}?`, content, { action: "Rotate", submit });
+  if (!rotated) return;
+  // The list would end a session of this very key, before its new secret was seen.
+  if (rotated.secret_access_key) await pairDialog(rotated);
+  await reload();
 }
 
 async function change(key, reload) {
@@ -124,26 +150,41 @@ async function revoke(key, reload) {
   await reload();
 }
 
-function row(key, reload) {
+function identity(key) {
+  if (!key.oidc_issuer) {
+    const earlier = (pair) => h("small.line", `${pair.access_key_id} until ${time(pair.expires)}`);
+    return [h("code", key.access_key_id), key.previous.map(earlier)];
+  }
+  const conditions = [
+    ...key.oidc_subjects.map((subject) => `sub=${subject}`),
+    ...key.oidc_claims.map((claim) => `${claim.name}=${claim.pattern}`),
+  ];
+  return [`Role for ${key.oidc_issuer}`, h("small.line", name(conditions.join(", ")))];
+}
+
+function row(key, buckets, reload) {
+  const marked = (bucket) => (buckets.get(bucket)?.isPublic ? `${bucket} (public)` : bucket);
   const permissions = [
     key.admin && badge("admin", "accent"),
     key.read_only_admin && badge("read-only admin", "accent"),
-    key.read.length > 0 && badge(`read ${key.read.join(", ")}`),
-    key.write.length > 0 && badge(`write ${key.write.join(", ")}`),
+    key.read.length > 0 && badge(`read ${key.read.map(marked).join(", ")}`),
+    key.write.length > 0 && badge(`write ${key.write.map(marked).join(", ")}`),
     key.policy && badge("policy"),
   ].filter(Boolean);
+  const action = (text, run, kind = "small") =>
+    button(text, () => run(key, reload), kind, { "aria-label": `${text} ${key.name}` });
   return [
     [h("strong", key.name), " ", key.state !== "active" && badge(key.state, "error")],
-    key.access_key_id ? h("code", key.access_key_id) : `Role for ${key.oidc_issuer}`,
+    identity(key),
     permissions.length > 0 ? h(".actions", permissions) : h("small", "None of its own"),
+    key.last_used ? time(key.last_used) : h("small", "Not recorded"),
     key.expires ? time(key.expires) : "never",
     mayOperate() &&
       h(
         ".actions",
-        button("Edit", () => change(key, reload), "small", { "aria-label": `Edit ${key.name}` }),
-        button("Revoke", () => revoke(key, reload), "small.danger", {
-          "aria-label": `Revoke ${key.name}`,
-        }),
+        action("Edit", change),
+        action("Rotate", rotate),
+        action("Revoke", revoke, "small.danger"),
       ),
   ];
 }
@@ -158,9 +199,10 @@ export function keysPage() {
         "No access keys yet",
         "Give each application a key of its own, instead of the root credential.",
       );
+    const buckets = await bucketRights(keys.flatMap((key) => [...key.read, ...key.write]));
     return table(
-      ["Name", "Access key ID|wide", "Permissions", "Expires|wide", "|number"],
-      keys.map((key) => row(key, reload)),
+      ["Name", "Access key ID|wide", "Permissions", "Last used", "Expires|wide", "|number"],
+      keys.map((key) => row(key, buckets, reload)),
     );
   });
   return [

@@ -1,10 +1,25 @@
-// One object: its properties, versions, tags, lock and shards. Its content is only ever downloaded,
-// never shown.
+// One object: its preview, properties, versions, tags, lock and shards.
 
-import { admin, download, orNull, s3, session, setting, shareLink, xml } from "./api.js";
-import { MODES, edit } from "./bucket.js";
+import {
+  admin,
+  download,
+  guessedEndpoint,
+  orNull,
+  s3,
+  s3Endpoint,
+  session,
+  setting,
+  shareLink,
+  xml,
+} from "./api.js";
+import { MODES } from "./bucket.js";
+import { copyObject } from "./copy.js";
 import { bytes, href, localTime, time } from "./format.js";
-import { breadcrumbs, folderOf } from "./objects.js";
+import { folderOf } from "./listing.js";
+import { metadataDialog, storedHeaders, userMetadata } from "./metadata.js";
+import { breadcrumbs } from "./objects.js";
+import { preview } from "./preview.js";
+import { publicBadge, rightsAt, withRights } from "./rights.js";
 import {
   badge,
   button,
@@ -12,6 +27,7 @@ import {
   checkbox,
   copyable,
   dialog,
+  edit,
   empty,
   facts,
   field,
@@ -21,6 +37,8 @@ import {
   lazy,
   name,
   notice,
+  pairEditor,
+  reloadPage,
   select,
   show,
   table,
@@ -34,29 +52,51 @@ const LIFETIMES = [
   ["86400", "1 day"],
   ["604800", "7 days"],
 ];
+const ACTIONS = [
+  "DeleteObject",
+  "DeleteObjectVersion",
+  "GetObjectLegalHold",
+  "GetObjectRetention",
+  "GetObjectTagging",
+  "GetObjectVersion",
+  "GetObjectVersionTagging",
+  "ListBucketVersions",
+  "PutObject",
+  "PutObjectLegalHold",
+  "PutObjectRetention",
+  "PutObjectTagging",
+  "PutObjectVersionTagging",
+];
 const SHARD_TONES = { available: "ok", down: "warn", damaged: "error", missing: "error" };
 
 /** Shows the current version of the key afresh. */
 function revisit({ bucket, key }) {
   const address = href("object", { bucket, key });
-  if (location.hash === address) dispatchEvent(new HashChangeEvent("hashchange"));
+  if (location.hash === address) reloadPage();
   else location.hash = address;
 }
 
+/** A link that is signed with temporary credentials ends with them. */
+function lifetimes() {
+  if (!session.expires_ms) return LIFETIMES;
+  const left = Math.floor((session.expires_ms - Date.now()) / 1000) - 300;
+  const shorter = LIFETIMES.filter(([seconds]) => Number(seconds) < left);
+  return [...shorter, [String(left), `Until ${time(Date.now() + left * 1000)}`]];
+}
+
 async function share({ bucket, key, versionId }) {
-  const guess = `${session.s3_tls ? "https" : "http"}://${location.hostname}:${session.s3_port}`;
   const fields = [
     field(
       "Valid for",
-      select("seconds", LIFETIMES),
-      "Anyone with the link can download the object, until this key is revoked.",
+      select("seconds", lifetimes()),
+      "Anyone with the link can download the object, until your key or role is revoked.",
     ),
     field(
       "Address of the S3 port",
       input("endpoint", {
         required: true,
         type: "url",
-        value: localStorage.getItem("endpoint") ?? guess,
+        value: s3Endpoint(),
       }),
       "The URL at which recipients of the link can reach the S3 port.",
     ),
@@ -70,7 +110,7 @@ async function share({ bucket, key, versionId }) {
       endpoint,
       seconds: Number(seconds),
     });
-    if (endpoint !== guess) localStorage.setItem("endpoint", endpoint);
+    if (endpoint !== guessedEndpoint()) localStorage.setItem("endpoint", endpoint);
     else localStorage.removeItem("endpoint");
     return link;
   };
@@ -84,7 +124,11 @@ async function remove(object) {
     : "If the bucket keeps versions, the object can be restored. Otherwise it will be permanently deleted.";
   const submit = () => s3("DELETE", object);
   const title = object.versionId ? "Delete the version?" : "Delete the object?";
-  const isDeleted = await dialog(title, h("p", effect), { action: "Delete", danger: true, submit });
+  const isDeleted = await dialog(
+    title,
+    [h("p", name(`${object.bucket}/${object.key}`)), h("p", effect)],
+    { action: "Delete", danger: true, submit },
+  );
   if (!isDeleted) return;
   toast("Deleted");
   if (object.versionId) revisit(object);
@@ -92,10 +136,9 @@ async function remove(object) {
 }
 
 async function restore({ bucket, key, versionId }) {
-  const headers = {
-    "x-amz-copy-source": `${bucket}/${encodeURIComponent(key)}?versionId=${versionId}`,
-  };
-  const submit = () => s3("PUT", { bucket, key }, undefined, headers);
+  const source = { bucket, key, versionId };
+  const submit = async () =>
+    copyObject(source, (await s3("HEAD", source)).headers, { bucket, key });
   const effect =
     "A copy of this version becomes the current one. If versioning is suspended, the copy replaces the version with the ID null.";
   if (!(await dialog("Restore the version?", h("p", effect), { action: "Restore", submit })))
@@ -105,69 +148,44 @@ async function restore({ bucket, key, versionId }) {
 }
 
 function properties(headers) {
-  const metadata = [...headers]
-    .filter(([header]) => header.startsWith("x-amz-meta-"))
-    .map(([header, value]) => [name(header.slice("x-amz-meta-".length)), name(value)]);
+  const metadata = [...storedHeaders(headers), ...userMetadata(headers)];
   return facts([
     ["Size", bytes(Number(headers.get("content-length")))],
     ["Modified", time(headers.get("last-modified"))],
-    ["Type", name(headers.get("x-object-content-type") ?? "")],
     ["ETag", h("code", headers.get("etag").replaceAll('"', ""))],
     headers.has("x-amz-version-id") && ["Version", h("code", headers.get("x-amz-version-id"))],
     ["Encrypted", headers.has("x-amz-server-side-encryption") ? "yes" : "no"],
     headers.has("x-amz-expiration") && [
-      "Expires",
+      "Deleted by lifecycle",
       time(headers.get("x-amz-expiration").split('"')[1]),
     ],
-    ...metadata,
+    ...metadata.map((pair) => pair.map(name)),
   ]);
 }
 
-async function tags(object, reload) {
+async function tags(object, mayChange, reload) {
   const all = (await s3("GET", { ...object, tagging: "" })).xml
     .find("TagSet")
     .children.map((tag) => [tag.get("Key"), tag.get("Value")]);
-  const row = ([key, value], index) =>
-    h(
-      ".pair",
-      input(`key${index}`, {
-        value: key,
-        placeholder: "Key",
-        "aria-label": `Key of tag ${index + 1}`,
-      }),
-      input(`value${index}`, {
-        value,
-        placeholder: "Value",
-        "aria-label": `Value of tag ${index + 1}`,
-      }),
-    );
+  let editor;
   const fields = () => {
-    const withEmptyRow = all.length < TAGS_MAX ? [...all, []] : all;
-    const rows = h(".stack", withEmptyRow.map(row));
-    const addRow = () => {
-      if (rows.children.length < TAGS_MAX) rows.append(row([], rows.children.length));
-    };
-    return [
-      rows,
-      h(".actions", button("Add a row", addRow, "small")),
-      h("small", "Clear a key to remove its tag."),
-    ];
+    editor = pairEditor("tag", all, TAGS_MAX);
+    return editor.element;
   };
-  const submit = (values) => {
-    const given = [...Array(TAGS_MAX).keys()].filter((index) => values[`key${index}`]);
-    const set = given.map((index) =>
-      xml("Tag", xml("Key", values[`key${index}`]), xml("Value", values[`value${index}`])),
-    );
+  const submit = () => {
+    const set = editor
+      .pairs()
+      .map(([key, value]) => xml("Tag", xml("Key", key), xml("Value", value)));
     return s3("PUT", { ...object, tagging: "" }, xml("Tagging", xml("TagSet", set)));
   };
   return h(
     ".stack",
     all.length > 0 ? facts(all.map((pair) => pair.map(name))) : h("p.muted", "No tags."),
-    h(".actions", edit("Edit tags", fields, submit, reload)),
+    mayChange && h(".actions", edit("Edit tags", fields, submit, reload)),
   );
 }
 
-async function lock(object, reload) {
+async function lock(object, may, reload) {
   const read = (parameter) => setting({ ...object, [parameter]: "" }).then((found) => found?.xml);
   const both = await orNull(
     Promise.all([read("retention"), read("legal-hold")]),
@@ -214,8 +232,8 @@ async function lock(object, reload) {
     ]),
     h(
       ".actions",
-      edit("Set retention", fields, retain, reload),
-      button(isHeld ? "Lift legal hold" : "Place legal hold", hold),
+      may("PutObjectRetention") && edit("Set retention", fields, retain, reload),
+      may("PutObjectLegalHold") && button(isHeld ? "Lift legal hold" : "Place legal hold", hold),
     ),
   );
 }
@@ -237,7 +255,7 @@ function paged(load, cursor) {
   return element;
 }
 
-async function versions({ bucket, key }, marker) {
+async function versions({ bucket, key }, may, marker) {
   const paging = {
     "key-marker": marker && key,
     "version-id-marker": marker,
@@ -254,11 +272,12 @@ async function versions({ bucket, key }, marker) {
   const row = (entry) => {
     const object = { bucket, key, versionId: entry.get("VersionId") };
     const isMarker = entry.name === "DeleteMarker";
+    const isReadable = !isMarker && may("GetObjectVersion");
     const isLatest = entry.get("IsLatest") === "true";
     const modified = time(entry.get("LastModified"));
     return [
       [
-        isMarker ? modified : h("a", { href: href("object", object) }, modified),
+        !isReadable ? modified : h("a", { href: href("object", object) }, modified),
         " ",
         isLatest && badge("latest", "accent"),
       ],
@@ -266,9 +285,12 @@ async function versions({ bucket, key }, marker) {
       isMarker ? badge("delete marker") : bytes(Number(entry.get("Size"))),
       h(
         ".actions",
-        !isMarker && button("Download", () => download(bucket, key, object.versionId), "small"),
-        !isMarker && !isLatest && button("Restore", () => restore(object), "small"),
-        button("Delete", () => remove(object), "small.danger"),
+        isReadable && button("Download", () => download(bucket, key, object.versionId), "small"),
+        isReadable &&
+          !isLatest &&
+          may("PutObject") &&
+          button("Restore", () => restore(object), "small"),
+        may("DeleteObjectVersion") && button("Delete", () => remove(object), "small.danger"),
       ),
     ];
   };
@@ -316,31 +338,65 @@ function blobRow(blob) {
   ];
 }
 
+function objectActions(object, may) {
+  const { bucket, key, versionId } = object;
+  return [
+    button("Download", () => download(bucket, key, versionId), "primary"),
+    button("Share", () => share(object)),
+    may(versionId ? "DeleteObjectVersion" : "DeleteObject") &&
+      button("Delete", () => remove(object), "danger"),
+  ];
+}
+
+/** The cards of a version whose response to HEAD had these headers. */
+function attributes(object, headers, may) {
+  const tagging = object.versionId ? "ObjectVersionTagging" : "ObjectTagging";
+  const editMetadata = async () => {
+    if (!(await metadataDialog(object, headers))) return;
+    toast("Saved");
+    reloadPage();
+  };
+  return h(
+    ".grid.halves",
+    card("Preview", preview(object, headers)),
+    h(
+      ".stack",
+      card(
+        "Properties",
+        properties(headers),
+        !object.versionId && may("PutObject") && button("Edit metadata", editMetadata, "small"),
+      ),
+      may(`Get${tagging}`) &&
+        card(
+          "Tags",
+          lazy((reload) => tags(object, may(`Put${tagging}`), reload)),
+        ),
+      may("GetObjectRetention", "GetObjectLegalHold") &&
+        card(
+          "Retention",
+          lazy((reload) => lock(object, may, reload)),
+        ),
+    ),
+  );
+}
+
 export function objectPage({ bucket = "", key = "", versionId }) {
   const object = { bucket, key, versionId };
+  const rights = rightsAt({ bucket, path: key, is_object: true }, ACTIONS);
   const actions = h(".actions");
   const details = async () => {
     if (!bucket || !key) return h(".card", empty("This address names no object"));
     const found = await orNull(s3("HEAD", object), (error) => error.status === 404);
-    const history = card(
-      "Versions",
-      paged((marker) => versions(object, marker)),
-    );
-    if (!found)
-      return h(
-        ".stack",
-        notice(
-          "warn",
-          "This object does not exist, or was deleted. An earlier version below can be restored.",
-        ),
-        history,
+    const { may } = await rights;
+    const history =
+      may("ListBucketVersions") &&
+      card(
+        "Versions",
+        paged((marker) => versions(object, may, marker)),
       );
-    show(
-      actions,
-      button("Download", () => download(bucket, key, versionId), "primary"),
-      button("Share", () => share(object)),
-      button("Delete", () => remove(object), "danger"),
-    );
+    if (!found)
+      return h(".stack", notice("warn", "This object does not exist, or was deleted."), history);
+    show(actions, objectActions(object, may));
     return h(
       ".stack",
       versionId &&
@@ -349,21 +405,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
           "This page shows one version. ",
           h("a", { href: href("object", { bucket, key }) }, "Show the current one"),
         ),
-      h(
-        ".grid.halves",
-        card("Properties", properties(found.headers)),
-        h(
-          ".stack",
-          card(
-            "Tags",
-            lazy((reload) => tags(object, reload)),
-          ),
-          card(
-            "Retention",
-            lazy((reload) => lock(object, reload)),
-          ),
-        ),
-      ),
+      attributes(object, found.headers, may),
       history,
       session.level &&
         card(
@@ -373,7 +415,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
     );
   };
   return [
-    breadcrumbs(bucket, folderOf(key)),
+    breadcrumbs(bucket, folderOf(key), withRights("span.mark", rights, publicBadge)),
     header(name(key.slice(folderOf(key).length) || key), actions),
     lazy(details),
   ];

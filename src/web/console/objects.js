@@ -1,16 +1,42 @@
-// Browses a bucket by prefix, one page at a time.
+// Browses a bucket by prefix, and acts on a selection of its objects and folders.
 
-import { download, s3 } from "./api.js";
+import { download, downloadArchive, s3 } from "./api.js";
 import { bucketHeader } from "./buckets.js";
-import { bytes, href, time } from "./format.js";
-import { badge, button, empty, h, icon, input, lazy, name, table } from "./ui.js";
-import { upload } from "./upload.js";
+import { copyDialog } from "./copy.js";
+import { deleteDialog } from "./delete.js";
+import { bytes, counted, href, number, time } from "./format.js";
+import { folderOf, listPage, measure } from "./listing.js";
+import { rightsAt, rightsOf, withRights } from "./rights.js";
+import {
+  badge,
+  button,
+  dialog,
+  empty,
+  failure,
+  field,
+  h,
+  icon,
+  input,
+  loading,
+  name,
+  notice,
+  refresh,
+  table,
+  toast,
+} from "./ui.js";
+import { chosenFiles, droppedFiles, upload } from "./upload.js";
 
-const PAGE_KEYS = 100;
+const PAGE_ENTRIES = 100;
+/** S3 lists only by name, so any other order needs the whole folder. */
+const SORTED_MAX = 10000;
+/** The node's limits on a zip file. */
+const ARCHIVE_OBJECTS_MAX = 50000;
+const ARCHIVE_KEY_BYTES_MAX = 8 << 20;
+const FOLDER_ACTIONS = ["ListBucket", "ListBucketVersions", "PutObject", "GetObject"];
+const ENTRY_ACTIONS = ["GetObject", "DeleteObject", "DeleteObjectVersion", "ListBucket"];
+const COLUMNS = { name: "Name", size: "Size", modified: "Modified" };
 
-export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
-
-export function breadcrumbs(bucket, folder) {
+export function breadcrumbs(bucket, folder, ...marks) {
   const parts = folder.split("/").slice(0, -1);
   const crumb = (part, index) => [
     " / ",
@@ -24,101 +50,303 @@ export function breadcrumbs(bucket, folder) {
     "nav.crumbs",
     { "aria-label": "Folders" },
     h("a", { href: href("objects", { bucket }) }, name(bucket)),
+    marks,
     parts.map(crumb),
   );
 }
 
-/** Lists one page. With `deleted`, includes the keys whose latest version is a delete marker. */
-async function listPage({ bucket, prefix, deleted, after, afterVersion }) {
-  const common = { bucket, prefix, delimiter: "/", "encoding-type": "url", "max-keys": PAGE_KEYS };
-  const paging = deleted
-    ? { versions: "", "key-marker": after, "version-id-marker": afterVersion }
-    : { "list-type": 2, "continuation-token": after };
-  const { xml } = await s3("GET", { ...common, ...paging });
-  const next = deleted
-    ? { after: xml.decoded("NextKeyMarker"), afterVersion: xml.get("NextVersionIdMarker") }
-    : { after: xml.get("NextContinuationToken") };
-  return {
-    folders: xml.all("CommonPrefixes").map((entry) => entry.decoded("Prefix")),
-    objects: xml
-      .all("Contents", "Version", "DeleteMarker")
-      .filter((entry) => entry.get("IsLatest") !== "false"),
-    next: xml.get("IsTruncated") === "true" && next,
-  };
+async function downloadZip(bucket, folder, entries) {
+  const total = await measure(bucket, entries, false, ARCHIVE_OBJECTS_MAX);
+  if (!total.isComplete || total.keyBytes > ARCHIVE_KEY_BYTES_MAX)
+    throw new Error(
+      `A zip file holds up to ${number(ARCHIVE_OBJECTS_MAX)} objects, and fewer with long names. Use a tool such as rclone.`,
+    );
+  const keysOf = (isFolder) =>
+    entries.filter((entry) => Boolean(entry.isFolder) === isFolder).map((entry) => entry.key);
+  await downloadArchive({ bucket, prefix: folder, keys: keysOf(false), folders: keysOf(true) });
+  toast(`Downloading ${counted(total.count, "object")} (${bytes(total.bytes)})`);
 }
 
-async function listing(place) {
-  const { bucket, prefix, deleted } = place;
-  const { folders, objects, next } = await listPage(place);
-  const short = (key) => name(key.slice(folderOf(prefix).length) || "(this folder's own object)");
-  const folderRow = (folder) => [
-    h(
-      "a.entry",
-      { href: href("objects", { bucket, prefix: folder, deleted }) },
-      icon("folder"),
-      short(folder),
-    ),
-    "",
-    "",
-    "",
-  ];
-  const objectRow = (entry) => {
-    const key = entry.decoded("Key");
-    const isDeleted = entry.name === "DeleteMarker";
+function newFolder(bucket, folder) {
+  const submit = async (values) => {
+    const key = `${folder}${values.name.replace(/\/+$/, "")}/`;
+    try {
+      await s3("PUT", { bucket, key }, undefined, { "if-none-match": "*" });
+    } catch (error) {
+      if (error.code !== "PreconditionFailed") throw error;
+    }
+    location.hash = href("objects", { bucket, prefix: key });
+  };
+  const control = input("name", { required: true, pattern: "[^\\/].*" });
+  return dialog("New folder", field("Name", control), { action: "Create", submit });
+}
+
+/** `sort` is a key of `COLUMNS`, after a minus for the descending order. */
+function sorted(entries, sort) {
+  const column = sort.replace("-", "");
+  const sign = sort.startsWith("-") ? -1 : 1;
+  const valueOf = (entry) => (column === "name" || entry.isFolder ? entry.key : entry[column]);
+  const compare = (first, second) => {
+    if (first.isFolder !== second.isFolder) return first.isFolder ? -1 : 1;
+    if (valueOf(first) === valueOf(second)) return 0;
+    return valueOf(first) < valueOf(second) ? -sign : sign;
+  };
+  return entries.toSorted(compare);
+}
+
+/** The entries of a folder that have been listed so far. */
+class Folder {
+  entries = [];
+  isComplete = false;
+  #cursor;
+  #loading = Promise.resolve();
+
+  constructor({ bucket, prefix, deleted }) {
+    this.query = { bucket, prefix, delimiter: "/", hasVersions: Boolean(deleted) };
+  }
+
+  /** Lists on until there are more than `count` entries. Calls take turns. */
+  load(count) {
+    this.#loading = this.#loading.catch(() => {}).then(() => this.#load(count));
+    return this.#loading;
+  }
+
+  async #load(count) {
+    const folder = folderOf(this.query.prefix);
+    // An empty object with the folder's name only keeps the folder alive.
+    const isShown = (object) => object.isLatest && (object.key !== folder || object.size > 0);
+    while (!this.isComplete && this.entries.length <= count) {
+      const page = await listPage(this.query, this.#cursor);
+      this.entries.push(...page.folders, ...page.objects.filter(isShown));
+      this.#cursor = page.next;
+      this.isComplete = !page.next;
+    }
+  }
+}
+
+/** The table of a folder, with its order, its page and its selection. */
+class Browser {
+  element = h("div", loading());
+  /** The selected entries, by key. */
+  #selection = new Map();
+  #shown = [];
+  #listed = [];
+  #turn = 0;
+
+  constructor(place, rights) {
+    this.place = place;
+    this.rights = rights;
+    this.folder = new Folder(place);
+  }
+
+  reload() {
+    this.folder = new Folder(this.place);
+    this.#selection.clear();
+    return this.open();
+  }
+
+  /** Shows another page or order. The address follows, so that a reload comes back to it. */
+  async open(changes) {
+    const turn = ++this.#turn;
+    const place = Object.assign(this.place, changes);
+    try {
+      const listed = await this.#list();
+      const last = Math.max(1, Math.ceil(listed.length / PAGE_ENTRIES));
+      const page = Math.min(last, place.page);
+      const shown = listed.slice((page - 1) * PAGE_ENTRIES, page * PAGE_ENTRIES);
+      const rights = await rightsOf(
+        shown.map(({ key, isFolder }) => ({
+          bucket: place.bucket,
+          path: key,
+          is_object: !isFolder,
+        })),
+        ENTRY_ACTIONS,
+      );
+      if (turn !== this.#turn || !this.element.isConnected) return;
+      place.page = page;
+      this.#listed = listed;
+      this.#shown = shown.map((entry, index) => ({ ...entry, may: rights[index].may }));
+      if (changes)
+        history.replaceState(null, "", href("objects", { ...place, page: page > 1 && page }));
+      this.#draw();
+    } catch (error) {
+      const view =
+        error.status === 403 ? await this.#denial(error) : failure(error, () => this.open());
+      if (turn === this.#turn) refresh(this.element, view);
+    }
+  }
+
+  async #list() {
+    const { sort, page } = this.place;
+    await this.folder.load(sort ? SORTED_MAX : page * PAGE_ENTRIES);
+    return sort ? sorted(this.folder.entries, sort) : [...this.folder.entries];
+  }
+
+  /** Leads a key that may not list this folder to those that it may use. */
+  async #denial(error) {
+    const { bucket, prefix } = this.place;
+    const { may, entrances } = await this.rights;
+    const addressOf = (entrance) => href("objects", { bucket, prefix: entrance });
+    const others = entrances.filter((entrance) => entrance !== prefix);
+    if (may("PutObject") && !may("ListBucket"))
+      return empty("You may upload here, but not see the objects", "Drop files or folders here.");
+    if (others.length === 0) return failure(error);
+    if (others.length === 1 && prefix === "" && this.element.isConnected)
+      location.replace(addressOf(others[0]));
+    const row = (entrance) => [
+      h("a.entry", { href: addressOf(entrance) }, icon("folder"), name(entrance)),
+    ];
+    return table(["Your folders in this bucket"], others.map(row));
+  }
+
+  #draw() {
+    if (this.#shown.length === 0) return refresh(this.element, this.#nothing());
+    const { sort } = this.place;
+    const heads = [
+      { title: this.#checkbox("Select all on this page", this.#shown), kinds: "choice" },
+      this.#sortHead("name"),
+      this.#sortHead("size", "number"),
+      this.#sortHead("modified", "wide"),
+      "|number|wide",
+    ];
+    refresh(
+      this.element,
+      this.#selectionBar(),
+      Boolean(sort) &&
+        !this.folder.isComplete &&
+        notice(
+          "warn",
+          `Only the first ${number(this.#listed.length)} names are sorted. Filter by prefix to see others.`,
+        ),
+      table(
+        heads,
+        this.#shown.map((entry) => Object.assign(this.#row(entry), { key: entry.key })),
+      ),
+      this.#paging(),
+    );
+  }
+
+  #nothing() {
+    const { prefix } = this.place;
+    if (prefix !== folderOf(prefix)) return empty("No object begins with this prefix");
+    return empty(prefix ? "This folder is empty" : "This bucket is empty");
+  }
+
+  #sortHead(column, kinds) {
+    const current = this.place.sort || "name";
+    const next = current === column ? `-${column}` : column;
+    const order = { [column]: "ascending", [`-${column}`]: "descending" }[current];
+    const sort = () => this.open({ sort: next === "name" ? "" : next, page: 1 });
+    return { title: button(COLUMNS[column], sort, "sort"), kinds, order };
+  }
+
+  #checkbox(label, entries) {
+    const onchange = (event) => {
+      for (const entry of entries) {
+        if (event.target.checked) this.#selection.set(entry.key, entry);
+        else this.#selection.delete(entry.key);
+      }
+      this.#draw();
+    };
+    const checked = entries.every((entry) => this.#selection.has(entry.key));
+    return h("input", { type: "checkbox", "aria-label": label, checked, onchange });
+  }
+
+  #row(entry) {
+    const { bucket, prefix, deleted } = this.place;
+    const { key, isFolder, isDeleted } = entry;
+    const label = name(key.slice(folderOf(prefix).length) || "(this folder's own object)");
+    const choice = this.#checkbox(`Select ${key}`, [entry]);
+    if (isFolder) {
+      const address = href("objects", { bucket, prefix: key, deleted });
+      return [choice, h("a.entry", { href: address }, icon("folder"), label), "", "", ""];
+    }
     return [
-      h("a.entry", { href: href("object", { bucket, key }) }, icon("file"), short(key)),
-      isDeleted ? badge("deleted") : bytes(Number(entry.get("Size"))),
-      time(entry.get("LastModified")),
+      choice,
+      h("a.entry", { href: href("object", { bucket, key }) }, icon("file"), label),
+      isDeleted ? badge("deleted") : bytes(entry.size),
+      time(entry.modified),
       !isDeleted &&
+        entry.may("GetObject") &&
         button("Download", () => download(bucket, key), "small", {
           "aria-label": `Download ${key}`,
         }),
     ];
+  }
+
+  #selectionBar() {
+    const { bucket, prefix } = this.place;
+    const folder = folderOf(prefix);
+    const all = [...this.#selection.values()];
+    const present = all.filter((entry) => !entry.isDeleted);
+    if (all.length === 0)
+      return h(".selection", h("small", "Select objects or folders to act on them."));
+    const allow = (entries, ...actions) =>
+      entries.length > 0 &&
+      entries.every(
+        (entry) => entry.may(...actions) && (!entry.isFolder || entry.may("ListBucket")),
+      );
+    const get = () =>
+      present.length === 1 && !present[0].isFolder
+        ? download(bucket, present[0].key)
+        : downloadZip(bucket, folder, present);
+    const copy = (verb) => button(verb, () => copyDialog(verb, bucket, folder, present), "small");
+    const remove = () => deleteDialog(bucket, all, allow(all, "DeleteObjectVersion"));
+    const clear = () => {
+      this.#selection.clear();
+      this.#draw();
+    };
+    return h(
+      ".selection",
+      { role: "group", "aria-label": "Selection" },
+      h("strong", `${number(all.length)} selected`),
+      allow(present, "GetObject") && [button("Download", get, "small"), copy("Copy")],
+      allow(present, "GetObject", "DeleteObject") && copy("Move"),
+      allow(all, "DeleteObject") && button("Delete", remove, "small.danger"),
+      button("Clear", clear, "small"),
+    );
+  }
+
+  #paging() {
+    const { page, sort } = this.place;
+    const count = this.#listed.length;
+    const hasNext = count > page * PAGE_ENTRIES;
+    if (page === 1 && !hasNext) return null;
+    const first = (page - 1) * PAGE_ENTRIES + 1;
+    const total = this.folder.isComplete || sort ? ` of ${number(count)}` : "";
+    const go = (text, to, isPossible) =>
+      button(text, () => this.open({ page: to }), "plain", { disabled: !isPossible });
+    return h(
+      ".actions.paging",
+      h("small", `${number(first)} to ${number(first + this.#shown.length - 1)}${total}`),
+      go("Previous page", page - 1, page > 1),
+      go("Next page", page + 1, hasNext),
+    );
+  }
+}
+
+function folderActions(bucket, folder, { may }) {
+  const chooser = (text, kind, attributes) => {
+    const onchange = () => {
+      upload(bucket, folder, chosenFiles(control.files));
+      control.value = "";
+    };
+    const control = h("input", { type: "file", hidden: true, onchange, ...attributes });
+    return [button(text, () => control.click(), kind), control];
   };
-  const rows = [...folders.map(folderRow), ...objects.map(objectRow)];
-  const nothing =
-    next || place.after
-      ? empty("Nothing on this page")
-      : empty(
-          prefix ? "No object begins with this prefix" : "This bucket is empty",
-          "Drop files here, or choose Upload.",
-        );
+  const zip = () => downloadZip(bucket, folder, [{ key: folder, isFolder: true }]);
   return [
-    rows.length > 0
-      ? table(["Name", "Size|number", "Modified|wide", "|number|wide"], rows)
-      : nothing,
-    (next || place.after) &&
-      h(
-        ".actions.paging",
-        place.after &&
-          h("a.button", { href: href("objects", { bucket, prefix, deleted }) }, "First page"),
-        next &&
-          h(
-            "a.button",
-            { href: href("objects", { bucket, prefix, deleted, ...next }) },
-            "Next page",
-          ),
-      ),
+    may("ListBucket", "GetObject") && button("Download as zip", zip),
+    may("PutObject") && [
+      button("New folder", () => newFolder(bucket, folder)),
+      chooser("Upload folder", "plain", { webkitdirectory: true }),
+      chooser("Upload files", "primary", { multiple: true }),
+    ],
   ];
 }
 
-export function objectsPage({ bucket = "", prefix = "", deleted, after, afterVersion }) {
+function toolbar({ bucket, prefix, deleted }, rights) {
   const folder = folderOf(prefix);
-  let reload;
-  const list = lazy((again) => {
-    reload = again;
-    return listing({ bucket, prefix, deleted, after, afterVersion });
-  });
-  const send = (files) => upload(bucket, folder, [...files], () => list.isConnected && reload());
-  const chooser = h("input", {
-    type: "file",
-    multiple: true,
-    hidden: true,
-    onchange: () => {
-      send(chooser.files);
-      chooser.value = "";
-    },
-  });
   const filter = input("prefix", {
     type: "search",
     value: prefix.slice(folder.length),
@@ -132,34 +360,58 @@ export function objectsPage({ bucket = "", prefix = "", deleted, after, afterVer
     event.preventDefault();
     go({ prefix: folder + filter.value });
   };
-  const toolbar = h(
+  const showDeleted = h("input", {
+    type: "checkbox",
+    checked: Boolean(deleted),
+    onchange: () => go({ deleted: deleted ? "" : "1" }),
+  });
+  return h(
     ".toolbar",
     breadcrumbs(bucket, folder),
     h("form", { role: "search", onsubmit }, filter),
-    h(
-      "label.check",
-      h("input", {
-        type: "checkbox",
-        checked: Boolean(deleted),
-        onchange: () => go({ deleted: deleted ? "" : "1" }),
-      }),
-      "Show deleted",
+    withRights("div", rights, ({ may }) =>
+      may("ListBucketVersions") || deleted ? h("label.check", showDeleted, "Show deleted") : null,
     ),
   );
+}
+
+export function objectsPage({ bucket = "", prefix = "", deleted, sort = "", page }) {
+  const folder = folderOf(prefix);
+  const place = {
+    bucket,
+    prefix,
+    deleted,
+    sort: Object.hasOwn(COLUMNS, sort.replace("-", "")) ? sort : "",
+    page: Math.max(1, Math.trunc(page) || 1),
+  };
+  const rights = rightsAt({ bucket, path: folder }, FOLDER_ACTIONS);
+  const browser = new Browser(place, rights);
+  const onChange = () => {
+    if (browser.element.isConnected) browser.reload();
+    else removeEventListener("objectschange", onChange);
+  };
+  addEventListener("objectschange", onChange);
+  browser.open();
   const dropping = {
     ondragover: (event) => event.preventDefault(),
     ondrop: (event) => {
       event.preventDefault();
-      send(event.dataTransfer.files);
+      droppedFiles(event.dataTransfer).then(
+        (files) => upload(bucket, folder, files),
+        (error) =>
+          toast(`Nothing was uploaded, because a file cannot be read: ${error.message}`, "error"),
+      );
     },
   };
+  const hint = ({ may }) => may("PutObject") && "Drop files or folders here to upload them.";
   return [
-    bucketHeader(
-      bucket,
-      "objects",
-      button("Upload", () => chooser.click(), "primary"),
-      chooser,
+    bucketHeader(bucket, "objects", rights, (known) => folderActions(bucket, folder, known)),
+    h(
+      ".card",
+      dropping,
+      toolbar(place, rights),
+      browser.element,
+      withRights("small.hint", rights, hint),
     ),
-    h(".card", dropping, toolbar, list),
   ];
 }

@@ -1,7 +1,7 @@
 // The overview: health, capacity and load. Also the parts that the cluster page shares.
 
 import { admin } from "./api.js";
-import { WINDOW_MS, chart } from "./chart.js";
+import { chart } from "./chart.js";
 import { blobs, bytes, counted, micros, number, sum } from "./format.js";
 import {
   badge,
@@ -34,49 +34,52 @@ const STATES = {
   lost: "error",
 };
 
-/** The load of the cluster, for as long as this tab has watched it. */
-const samples = [];
+const HISTORY_POLL_MS = 10000;
 
 /** Returns a member's own report; undefined if it did not respond. */
 export const reportOf = (status, member) =>
   member.number === status.number ? status : member.status;
 
-function record(status) {
+/** Sums the load of all cores, as the node does for its history. */
+function currentLoad(status) {
   const cores = status.members.flatMap((member) => reportOf(status, member)?.cores ?? []);
-  const requests = sum(cores, (core) => core.requests_per_second);
-  samples.push({
+  const total = (field) => sum(cores, (core) => core[field]);
+  const requests = total("requests_per_second");
+  return {
     at: Date.now(),
-    requests,
-    received: sum(cores, (core) => core.bytes_in_per_second),
-    sent: sum(cores, (core) => core.bytes_out_per_second),
-    median: requests && sum(cores, (core) => core.p50_us * core.requests_per_second) / requests,
-    slowest: Math.max(0, ...cores.map((core) => core.p99_us)),
-  });
-  while (samples[0].at < Date.now() - WINDOW_MS) samples.shift();
+    requests_per_second: requests,
+    bytes_in_per_second: total("bytes_in_per_second"),
+    bytes_out_per_second: total("bytes_out_per_second"),
+    p50_us: requests && sum(cores, (core) => core.p50_us * core.requests_per_second) / requests,
+    p99_us: Math.max(0, ...cores.map((core) => core.p99_us)),
+  };
 }
 
 /**
- * An element that shows `render(status)`, and follows the status. It never shows a status that it
- * could not refresh.
+ * Follows the status. Returns an `element` that shows `render(status)`, and a function that does
+ * `redraw` it. It never shows a status that it could not refresh.
  */
 export function live(render) {
   const element = h(".stack", loading());
+  let status;
+  const redraw = () => status && refresh(element, render(status));
   poll(element, async () => {
     try {
-      const status = await admin("get-status");
-      record(status);
-      refresh(element, render(status));
+      status = await admin("get-status");
+      redraw();
     } catch (error) {
+      status = null;
       refresh(element, failure(error));
     }
   });
-  return element;
+  return { element, redraw };
 }
 
 function checkItem(check) {
   const label = check.status === "OK" ? badge("Note") : badge(check.status, TONES[check.status]);
   return h(
     "li",
+    { "data-key": check.name },
     label,
     h("div", h("p", prose(check.message)), check.next_step && h("small", prose(check.next_step))),
   );
@@ -148,48 +151,63 @@ const identity = (status) =>
       .map(([job, count]) => [`Waiting for ${job}`, blobs(count)]),
   ]);
 
-export const overviewPage = () => [
-  header("Overview"),
-  live((status) => [
+function charts(samples) {
+  const traffic = [
+    ["In", "bytes_in_per_second"],
+    ["Out", "bytes_out_per_second"],
+  ];
+  const latencies = [
+    ["Median", "p50_us"],
+    ["Worst p99", "p99_us"],
+  ];
+  const requests = [["All nodes", "requests_per_second"]];
+  return h(
+    ".grid.charts",
+    card(
+      "Requests",
+      chart(samples, requests, (rate) => `${number(rate)}/s`, 10),
+    ),
+    card(
+      "Throughput",
+      chart(samples, traffic, (rate) => `${bytes(rate)}/s`, 1 << 20),
+    ),
+    card("Latency", chart(samples, latencies, micros, 10000)),
+  );
+}
+
+/** Returns the `samples` of the last hour, and what is `missing` from them. */
+async function loadHistory() {
+  try {
+    const { points, missing } = await admin("get-load-history");
+    const now = Date.now();
+    // A point stands for the ten seconds before its age.
+    const dated = (point) => ({ ...point, at: now - (point.age_seconds + 5) * 1000 });
+    return { samples: points.map(dated), missing };
+  } catch (error) {
+    return { samples: [], missing: [error.message] };
+  }
+}
+
+export function overviewPage() {
+  let history = { samples: [], missing: [] };
+  const { element, redraw } = live((status) => [
     health(status.health),
     !status.data.is_current &&
       notice("warn", "This node has no quorum, so the counts below may be out of date."),
     tiles(status),
-    h(
-      ".grid.charts",
-      card(
-        "Requests",
-        chart(samples, [["All nodes", "requests"]], (rate) => `${number(rate)}/s`, 10),
-      ),
-      card(
-        "Throughput",
-        chart(
-          samples,
-          [
-            ["In", "received"],
-            ["Out", "sent"],
-          ],
-          (rate) => `${bytes(rate)}/s`,
-          1 << 20,
-        ),
-      ),
-      card(
-        "Latency",
-        chart(
-          samples,
-          [
-            ["Median", "median"],
-            ["Worst p99", "slowest"],
-          ],
-          micros,
-          10000,
-        ),
-      ),
-    ),
+    charts([...history.samples, currentLoad(status)]),
+    history.missing.length > 0 &&
+      h("small", `The charts are incomplete. ${history.missing.join("; ")}`),
     h(
       ".grid.halves",
       card("Redundancy", redundancy(status.data)),
       card("Cluster", identity(status)),
     ),
-  ]),
-];
+  ]);
+  const followHistory = async () => {
+    history = await loadHistory();
+    redraw();
+  };
+  poll(element, followHistory, HISTORY_POLL_MS);
+  return [header("Overview"), element];
+}

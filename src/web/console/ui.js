@@ -1,8 +1,10 @@
 // The console's building blocks. Text becomes text nodes only: no string is ever parsed as markup.
 
+import { patchChildren } from "./patch.js";
+
 function fill(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
-    if (name.startsWith("on")) element.addEventListener(name.slice(2), value);
+    if (name.startsWith("on")) element[name] = value;
     else if (name === "style") Object.assign(element.style, value);
     else if (value !== false && value != null)
       element.setAttribute(name, value === true ? "" : value);
@@ -11,13 +13,11 @@ function fill(element, attributes, children) {
 }
 
 /**
- * Replaces the children of an element. Arrays are flattened; false, null and undefined are left
- * out.
+ * Replaces the children of an element. Arrays are flattened; false, null, undefined and empty strings
+ * are left out.
  */
 export function show(element, ...children) {
-  element.replaceChildren(
-    ...children.flat(Infinity).filter((child) => child !== false && child != null),
-  );
+  element.replaceChildren(...children.flat(Infinity).filter((child) => child || child === 0));
   return element;
 }
 
@@ -40,6 +40,7 @@ const ICONS = {
   cluster: "M4 4h16v6H4zm0 10h16v6H4zM8 7h.01M8 17h.01",
   buckets: "M4 7c0-4 16-4 16 0s-16 4-16 0l2 11c0 3.5 12 3.5 12 0l2-11",
   keys: "M15 4a5 5 0 1 0 0 10 5 5 0 0 0 0-10zm-3.5 8.500L4 20m2-2 2 2m1-5 2 2",
+  trace: "M3 12h4l3-7 4 14 3-7h4",
   folder: "M3 6h6l2 2h10v11H3z",
   file: "M6 3h8l4 4v14H6zm8 0v4h4",
 };
@@ -64,6 +65,16 @@ export const name = (text) =>
     ),
   );
 
+/** Lists the first few of many names. */
+export function nameList(names, limit = 8) {
+  const rest = names.length - limit;
+  return h(
+    "ul",
+    names.slice(0, limit).map((text) => h("li", name(text))),
+    rest > 0 && h("li", `and ${rest.toLocaleString("en")} more`),
+  );
+}
+
 /** `tone` is ok, warn, error or plain. */
 export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, text);
 
@@ -80,7 +91,7 @@ export const loading = () =>
   h(".empty", { "aria-busy": "true" }, h(".spinner"), h("p", "Loading…"));
 
 export function failure(error, retry) {
-  if (error.status === 403) return empty("This key has no permission for this", error.message);
+  if (error.status === 403) return empty("You have no permission for this", error.message);
   return h(
     ".failure",
     notice("error", prose(error.message)),
@@ -119,28 +130,35 @@ export function meter(fraction, label, tone = "accent") {
   );
 }
 
+function columnOf(column) {
+  if (typeof column !== "string") return column;
+  const [title, ...kinds] = column.split("|");
+  return { title, kinds: kinds.join(".") };
+}
+
 /**
  * A column is its title, followed by `|number` or `|wide` for one that is right-aligned or hidden
- * on narrow screens.
+ * on narrow screens. It can also be an object with the `title`, the `kinds` and the `order` by
+ * which it is sorted. A row is an array of cells, which may have a `key` for `refresh`.
  */
 export function table(columns, rows) {
-  const classes = columns.map((column) =>
-    column
-      .split("|")
-      .slice(1)
-      .map((kind) => `.${kind}`)
-      .join(""),
-  );
-  const head = columns.map((column, index) =>
-    h(`th${classes[index]}`, { scope: "col" }, column.split("|")[0]),
+  const all = columns.map(columnOf);
+  const selector = (tag, { kinds }) => (kinds ? `${tag}.${kinds}` : tag);
+  const head = all.map((column) =>
+    h(
+      selector("th", column),
+      { scope: "col", "aria-sort": column.order },
+      column.title || h("span.unseen", "Actions"),
+    ),
   );
   const body = rows.map((cells) =>
     h(
       "tr",
-      cells.map((cell, index) => h(`td${classes[index]}`, cell)),
+      { "data-key": cells.key },
+      cells.map((cell, index) => h(selector("td", all[index]), cell)),
     ),
   );
-  return h(".scroll", h("table", h("thead", h("tr", head)), h("tbody", body)));
+  return h(".scroll", { tabindex: 0 }, h("table", h("thead", h("tr", head)), h("tbody", body)));
 }
 
 export function toast(text, tone = "ok") {
@@ -152,7 +170,8 @@ export function toast(text, tone = "ok") {
 
 /** A button that ignores clicks while its action runs, and reports the action's error. */
 export function button(text, action, kind = "plain", attributes = {}) {
-  const onclick = async () => {
+  // After a `refresh`, another element has this handler.
+  const onclick = async ({ currentTarget: element }) => {
     if (element.ariaDisabled) return;
     element.ariaDisabled = "true";
     try {
@@ -162,8 +181,7 @@ export function button(text, action, kind = "plain", attributes = {}) {
     }
     element.ariaDisabled = null;
   };
-  const element = h(`button.${kind}`, { type: "button", onclick, ...attributes }, text);
-  return element;
+  return h(`button.${kind}`, { type: "button", onclick, ...attributes }, text);
 }
 
 /**
@@ -181,21 +199,19 @@ export function lazy(render) {
   return element;
 }
 
-/** Calls `step` every two seconds for as long as `element` is in the document. */
-export async function poll(element, step) {
+/** Shows the current page afresh. */
+export const reloadPage = () => dispatchEvent(new HashChangeEvent("hashchange"));
+
+/** Calls `step` again and again for as long as `element` is in the document. */
+export async function poll(element, step, intervalMs = 2000) {
   do {
     if (!document.hidden) await step();
-    await new Promise((resolve) => setTimeout(resolve, 2000));
+    await new Promise((resolve) => setTimeout(resolve, intervalMs));
   } while (element.isConnected);
 }
 
-/** Like `show`, but keeps the keyboard focus on the control with the same `data-focus`. */
-export function refresh(element, ...children) {
-  const focused = element.contains(document.activeElement) && document.activeElement.dataset.focus;
-  show(element, children);
-  if (focused)
-    element.querySelector(`[data-focus="${CSS.escape(focused)}"]`)?.focus({ preventScroll: true });
-}
+/** Like `show`, but changes only what differs, and so keeps the focus and the selected text. */
+export const refresh = (element, ...children) => patchChildren(element, h("div", children));
 
 let fields = 0;
 
@@ -226,6 +242,33 @@ export const select = (name, options, chosen) =>
     options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)),
   );
 
+/** Edits a list of keys with values. `pairs()` returns those that have a key. */
+export function pairEditor(noun, initial, limit = Infinity) {
+  const rows = h(".stack.pairs");
+  const addRow = ([key, value] = []) => {
+    const position = rows.children.length + 1;
+    if (position > limit) return;
+    const cell = (label, text) =>
+      input("", {
+        value: text,
+        placeholder: label,
+        "aria-label": `${label} of ${noun} ${position}`,
+      });
+    rows.append(h(".pair", cell("Key", key), cell("Value", value)));
+  };
+  [...initial, []].forEach(addRow);
+  const footer = h(
+    ".actions",
+    button("Add a row", () => addRow(), "small"),
+    h("small", `Clear a key to remove its ${noun}.`),
+  );
+  const pairs = () =>
+    [...rows.children]
+      .map((row) => [...row.children].map((control) => control.value))
+      .filter(([key]) => key);
+  return { element: h(".stack.pairs", rows, footer), pairs };
+}
+
 /** A form that passes its values to `submit`, and shows any error above its buttons. */
 export function form(content, buttons, submit) {
   const problem = h("div");
@@ -235,7 +278,7 @@ export function form(content, buttons, submit) {
     element.ariaBusy = "true";
     show(problem);
     try {
-      await submit(Object.fromEntries(new FormData(element)));
+      await submit(Object.fromEntries(new FormData(element, event.submitter)));
     } catch (error) {
       show(problem, notice("error", prose(error.message)));
     }
@@ -247,9 +290,10 @@ export function form(content, buttons, submit) {
 
 /**
  * Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if
- * it was cancelled.
+ * it was cancelled. If the user chooses the button `alternative`, the values have that name.
+ * `signal` closes the dialog.
  */
-export function dialog(title, content, { action, submit, danger } = {}) {
+export function dialog(title, content, { action, alternative, submit, danger, signal } = {}) {
   return new Promise((resolve) => {
     let result = false;
     const cancel = h(
@@ -259,7 +303,11 @@ export function dialog(title, content, { action, submit, danger } = {}) {
     );
     const body = form(
       content,
-      [cancel, action && h(danger ? "button.danger.solid" : "button.primary", action)],
+      [
+        cancel,
+        alternative && h("button.plain", { name: "alternative", value: "1" }, alternative),
+        action && h(danger ? "button.danger.solid" : "button.primary", action),
+      ],
       async (values) => {
         result = (await submit?.(values)) ?? true;
         element.close();
@@ -272,19 +320,39 @@ export function dialog(title, content, { action, submit, danger } = {}) {
     const element = h("dialog", { "aria-label": title, onclose }, h("h2", title), body);
     document.body.append(element);
     element.showModal();
+    signal?.addEventListener("abort", () => element.close());
   });
+}
+
+/** A button that opens a form, and calls `reload` after it was saved. */
+export function edit(
+  text,
+  fields,
+  submit,
+  reload,
+  { title = text, danger = false, action = danger ? text : "Save" } = {},
+) {
+  const open = async () => {
+    if (!(await dialog(title, fields(), { action, submit, danger }))) return;
+    toast("Saved");
+    await reload();
+  };
+  return button(text, open, danger ? "danger" : "plain");
+}
+
+/** Copies a text to the clipboard. `select` selects it on the page. */
+export async function copyText(text, select) {
+  select();
+  // Without TLS, browsers offer only the older interface.
+  if (navigator.clipboard) await navigator.clipboard.writeText(text);
+  else document.execCommand("copy");
+  toast("Copied");
 }
 
 /** Shows a value with a button that copies it. */
 export function copyable(label, value) {
   const control = input("", { value, readonly: true, onfocus: () => control.select() });
-  const copy = async () => {
-    control.select();
-    // Without TLS, browsers offer only the older interface.
-    if (navigator.clipboard) await navigator.clipboard.writeText(value);
-    else document.execCommand("copy");
-    toast("Copied");
-  };
+  const copy = () => copyText(value, () => control.select());
   return h(
     ".copyable",
     field(label, control),

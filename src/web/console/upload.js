@@ -1,118 +1,110 @@
-// Uploads files one after the other, large ones in parts. The panel stays while the user visits
-// other pages.
+// Uploads files and folders, several files at a time and large ones in parts.
 
-import { put, s3, xml } from "./api.js";
-import { bytes } from "./format.js";
-import { button, dialog, h, meter, name, show, toast } from "./ui.js";
+import { put } from "./api.js";
+import { bytes, counted, number, sum } from "./format.js";
+import { UPLOADS, startTask } from "./tasks.js";
+import { writeAll, writeInParts } from "./write.js";
 
 const PART_BYTES = 16 << 20;
-const PARTS_MAX = 10000;
-const ATTEMPTS = 4;
 
-export const uploads = h("section.uploads", { "aria-label": "Uploads" });
-const running = new Set();
-let queue = Promise.resolve();
+/** Returns the files of a file chooser, each with its `path`. */
+export const chosenFiles = (files) =>
+  [...files].map((file) => ({ path: file.webkitRelativePath || file.name, file }));
 
-addEventListener("beforeunload", (event) => running.size > 0 && event.preventDefault());
-
-export function cancelUploads() {
-  running.forEach((controller) => controller.abort());
-  show(uploads);
-}
-
-async function withRetries(step) {
-  for (let attempt = 1; ; attempt++) {
-    try {
-      return await step();
-    } catch (error) {
-      if (attempt === ATTEMPTS || ![0, 500, 503].includes(error.status)) throw error;
-      await new Promise((resolve) => setTimeout(resolve, 500 * 2 ** attempt));
-    }
+async function readFolder(folder) {
+  const reader = folder.createReader();
+  const all = [];
+  for (;;) {
+    // Each call returns only some of the entries.
+    const entries = await new Promise((resolve, reject) => reader.readEntries(resolve, reject));
+    if (entries.length === 0) return all;
+    all.push(...entries);
   }
 }
 
-async function send(object, file, signal, onProgress) {
-  const headers = { "content-type": file.type || "application/octet-stream" };
+async function walk(entry, found) {
+  const path = entry.fullPath.slice(1);
+  if (entry.isFile) {
+    found.push({ path, file: await new Promise((resolve, reject) => entry.file(resolve, reject)) });
+    return;
+  }
+  const children = await readFolder(entry);
+  if (children.length === 0) found.push({ path: `${path}/`, file: new Blob() });
+  for (const child of children) await walk(child, found);
+}
+
+/** Returns the files of a drop, with those in its folders. Must be called during the event. */
+export async function droppedFiles(transfer) {
+  const entries = [...transfer.items].map((item) => item.webkitGetAsEntry()).filter(Boolean);
+  if (entries.length === 0) return chosenFiles(transfer.files);
+  const found = [];
+  for (const entry of entries) await walk(entry, found);
+  return found;
+}
+
+function send(task, object, file, conditions, onProgress) {
+  const headers = { "content-type": file.type || "application/octet-stream", ...conditions };
+  const attempt = (request) => task.retry(request);
   if (file.size <= PART_BYTES)
-    return withRetries(() => put(object, file, headers, signal, onProgress));
-  const created = await withRetries(() =>
-    s3("POST", { ...object, uploads: "" }, undefined, headers),
-  );
-  const uploadId = created.xml.get("UploadId");
-  try {
-    const size = Math.max(PART_BYTES, Math.ceil(file.size / PARTS_MAX));
-    const parts = [];
-    for (let start = 0; start < file.size; start += size) {
-      const part = { ...object, uploadId, partNumber: parts.length + 1 };
-      const etag = await withRetries(() =>
-        put(part, file.slice(start, start + size), {}, signal, (sent) => onProgress(start + sent)),
+    return attempt(() => put(object, file, headers, task.signal, onProgress));
+  const sendPart = (part, start, end) =>
+    put(part, file.slice(start, end), {}, task.signal, (sent) => onProgress(start + sent));
+  return writeInParts(object, headers, {
+    size: file.size,
+    partBytes: PART_BYTES,
+    sendPart,
+    attempt,
+  });
+}
+
+function titleOf(files) {
+  const roots = new Set(files.map(({ path }) => path.split("/")[0]));
+  return `Upload of ${roots.size === 1 ? [...roots][0] : counted(files.length, "file")}`;
+}
+
+/** Queues files for a folder of a bucket. */
+export function upload(bucket, folder, files) {
+  if (files.length === 0) return;
+  const items = files.map(({ path, file }) => ({ key: folder + path, file }));
+  const totalBytes = sum(items, (item) => item.file.size);
+  /** The bytes sent of each file that is under way. */
+  const sending = new Map();
+  let endedBytes = 0;
+  let uploaded = 0;
+  let skipped = 0;
+
+  const run = (task) => {
+    const report = () => {
+      const done = endedBytes + sum([...sending.values()], (sent) => sent);
+      const ended = uploaded + skipped + task.failureCount;
+      task.report(
+        `${number(ended)} of ${counted(items.length, "file")}, ${bytes(done)} of ${bytes(totalBytes)}`,
+        totalBytes > 0 ? done / totalBytes : ended / items.length,
       );
-      parts.push(xml("Part", xml("PartNumber", part.partNumber), xml("ETag", etag)));
-    }
-    await withRetries(() =>
-      s3("POST", { ...object, uploadId }, xml("CompleteMultipartUpload", parts)),
-    );
-  } catch (error) {
-    await s3("DELETE", { ...object, uploadId }).catch((why) =>
-      toast(`The parts of ${file.name} were not removed: ${why.message}`, "error"),
-    );
-    throw error;
-  }
-}
-
-/**
- * Asks before an upload replaces an object. A key that may only write cannot know, and is not
- * asked.
- */
-async function mayReplace(object) {
-  const exists = await s3("HEAD", object).then(
-    () => true,
-    () => false,
-  );
-  return (
-    !exists ||
-    dialog(
-      "Replace the object?",
-      h("p", name(object.key), " exists. Unless the bucket keeps versions, it will be lost."),
-      { action: "Replace", danger: true },
-    )
-  );
-}
-
-/** Queues files for a folder of a bucket. Calls `onDone` after each that succeeds. */
-export function upload(bucket, folder, files, onDone) {
-  for (const file of files) {
-    const object = { bucket, key: folder + file.name };
-    const controller = new AbortController();
-    const state = h("div", h("small", "Waiting"));
-    const cancel = () => {
-      controller.abort();
-      row.remove();
     };
-    const close = button("Cancel", cancel, "small");
-    const row = h(".upload", h(".row", name(file.name), close), state);
-    const onProgress = (sent) =>
-      show(
-        state,
-        meter(sent / file.size, `Upload of ${file.name}`),
-        h("small", `${bytes(sent)} of ${bytes(file.size)}`),
-      );
-    running.add(controller);
-    uploads.append(row);
-    queue = queue.then(async () => {
+    const write = async (item, conditions) => {
+      const onProgress = (sent) => {
+        sending.set(item, sent);
+        report();
+      };
       try {
-        if (controller.signal.aborted || !(await mayReplace(object))) return row.remove();
         onProgress(0);
-        await send(object, file, controller.signal, onProgress);
-        show(state, meter(1, `Upload of ${file.name}`, "ok"), h("small", "Uploaded"));
-        setTimeout(() => row.remove(), 4000);
-        onDone();
-      } catch (error) {
-        show(state, h("small.problem", { role: "alert" }, error.message));
+        await send(task, { bucket, key: item.key }, item.file, conditions, onProgress);
+        uploaded++;
+        endedBytes += item.file.size;
       } finally {
-        running.delete(controller);
-        close.textContent = "Close";
+        sending.delete(item);
+        report();
       }
-    });
-  }
+    };
+    const skip = (item) => {
+      skipped++;
+      endedBytes += item.file.size;
+    };
+    return writeAll(task, bucket, items, { write, skip });
+  };
+  const summarise = () =>
+    `Uploaded ${number(uploaded)} of ${counted(items.length, "file")}` +
+    (skipped > 0 ? `, and skipped ${number(skipped)}.` : ".");
+  startTask(UPLOADS, titleOf(files), run, summarise);
 }
