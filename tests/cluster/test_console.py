@@ -1,137 +1,46 @@
 """The console in headless Chromium, at a follower of three nodes. Every task runs with all nodes up and with one down.
+test_console_objects.py has the work with objects."""
 
-With HAMSTER_TEST_SCREENSHOTS=DIR, each page is saved there."""
-
-import contextlib
+import copy
 import itertools
 import os
 import re
-import shutil
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-from support.access import caller, fetch, key_verb, new_key, outcome, statement
-from support.admin import url
-from support.lab import BUCKET, MIB, Lab, until
+from support.access import caller, fetch, key_verb, new_key, outcome, policy, statement
+from support.console import Console, chromium, needs_browser, tab, three_nodes
+from support.lab import BUCKET, MIB, until
+from support.provider import Provider, add_node, role_flags
+from support.server import free_port
 
-pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="no chromium")
-expect.set_options(timeout=30_000)
-HOSTILE = ["<img src=x onerror=alert(1)>", "a\"'&amp;<b>.html", "../x", "#?%2F+ x", "gpj.\u202eexe", "new\nline"]
+pytestmark = needs_browser
+PEOPLE = {"u-ann": {"preferred_username": "ann", "groups": ["staff"]}, "u-olga": {"preferred_username": "olga", "groups": ["ops", "staff"]}}
 _numbers = itertools.count(1)
 
 
 @pytest.fixture(scope="module", params=["healthy", "one-down"])
 def cluster(request):
-    lab = Lab(drives=3)
-    for zone in "abc":
-        lab.add(zone=zone)
-    lab.settle()
-    lab.nodes[0].fill("sample", 3, MIB)
-    lab.healed()
-    lab.down = lab.follower() if request.param == "one-down" else None
-    if lab.down:
-        lab.down.kill()
-        lab.follower().wait_down(lab.down)
-    lab.name, lab.asked = request.param, lab.follower()
-    yield lab
-    lab.close()
+    provider = Provider(PEOPLE)
+
+    def add(lab, **settings):
+        add_node(lab, provider, serve_args=["--website", f"127.0.0.1:{free_port()}", "--website-domain", "localhost"], **settings)
+
+    with three_nodes(request.param, add) as lab:
+        lab.provider = provider
+        yield lab
+    provider.kill()
 
 
 @pytest.fixture(scope="module")
 def browser():
-    with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-proxy-server"])
-
-
-class Console:
-    """A tab. It fails the test on a script error, an alert, a violation of the security policy, or a request to another origin."""
-
-    def __init__(self, browser, node, label):
-        self.node, self.label, self.problems = node, label, []
-        self.page = page = browser.new_context(viewport={"width": 1280, "height": 800}).new_page()
-        page.on("pageerror", lambda error: self.problems.append(error))
-        page.on("dialog", lambda dialog: (self.problems.append(dialog.message), dialog.dismiss()))
-        page.on("console", lambda message: message.type == "error" and "Failed to load resource" not in message.text and self.problems.append(message.text))
-        page.on("request", lambda request: request.url.startswith(url(node)) or self.problems.append(request.url))
-        page.goto(url(node))
-
-    def sign_in(self, key):
-        """Uses only the keyboard."""
-        expect(self.page.get_by_label("Access key ID")).to_be_focused()
-        self.page.keyboard.type(f"{key.access_key}")
-        self.page.keyboard.press("Tab")
-        self.page.keyboard.type(f"{key.secret_key}\n")
-        return self
-
-    def go(self, address):
-        expect(self.button("Sign out")).to_be_visible()
-        self.page.goto(f"{url(self.node)}/#/{address}")
-
-    def button(self, name, within=None):
-        return (within or self.page).get_by_role("button", name=name, exact=True)
-
-    def follow(self, name):
-        self.page.get_by_role("link", name=name, exact=True).click()
-
-    def card(self, name):
-        return self.page.get_by_role("region", name=name, exact=True)
-
-    @property
-    def dialog(self):
-        return self.page.get_by_role("dialog")
-
-    def submit(self, opener, action, fields=(), within=None, closes=True):
-        """Opens a dialog, fills in its fields by label, and submits it."""
-        self.button(opener, within).click()
-        title = self.dialog.get_attribute("aria-label")
-        for label, value in dict(fields).items():
-            control = self.dialog.get_by_label(label).first
-            if isinstance(value, bool):
-                control.set_checked(value)
-            elif control.evaluate("element => element.tagName") == "SELECT":
-                control.select_option(value)
-            else:
-                control.fill(value)
-        self.button(action, self.dialog).click()
-        if closes:
-            # A closed dialog is hidden at once. Only when it is removed has the dialog that follows it opened.
-            expect(self.page.get_by_role("dialog", name=title, exact=True, include_hidden=True)).to_have_count(0)
-
-    def close_dialog(self):
-        self.page.keyboard.press("Escape")
-        expect(self.dialog).to_have_count(0)
-
-    def sees(self, text, within=None):
-        expect(within or self.page.locator("body")).to_contain_text(text)
-
-    def download(self, button):
-        with self.page.expect_download() as started:
-            button.click()
-        return started.value.path().read_bytes()
-
-    def look(self, name):
-        """Checks that the page fits a wide and a narrow screen, once it has loaded."""
-        expect(self.page.locator(".spinner")).to_have_count(0)
-        for width, scheme in ((390, "light"), (1280, "dark"), (1280, "light")):
-            self.page.set_viewport_size({"width": width, "height": 800})
-            self.page.emulate_media(color_scheme=scheme)
-            if directory := os.environ.get("HAMSTER_TEST_SCREENSHOTS"):
-                self.page.screenshot(path=f"{directory}/{self.label}-{name}-{width}-{scheme}.png", full_page=True)
-            assert self.page.evaluate("() => document.documentElement.scrollWidth") <= width, name
-
-
-@contextlib.contextmanager
-def tab(browser, node, label):
-    console = Console(browser, node, label)
-    try:
-        yield console
-        assert console.problems == []
-    finally:
-        print(console.problems, console.page.locator("body").inner_text())
-        console.page.context.close()
+    with chromium() as launched:
+        yield launched
 
 
 @pytest.fixture
@@ -167,12 +76,62 @@ def test_sign_in_theme_and_sign_out(fresh):
     fresh.sees("Overview")
     expect(page.locator("body")).to_have_css("background-color", "rgb(21, 22, 23)")
     assert page.context.cookies() == [] and fresh.node.secret_key not in page.evaluate("() => JSON.stringify([localStorage, sessionStorage])")
+    second = Console(page.context, fresh.node, "second")
+    second.sees("Capacity")
     fresh.button("Sign out").click()
     fresh.sees("Secret key")
+    second.sees("Secret key")
+    fresh.sign_in(fresh.node)
+    second.sees("Capacity")
+
+
+def test_single_sign_on(fresh, cluster, bucket):
+    page, provider = fresh.page, cluster.provider
+    provider.start()
+    home = "${jwt:preferred_username}/*"
+    staff = new_key(fresh.node, *role_flags(provider, "groups=staff"), statement("PutObject", f"{bucket}/{home}"),
+                    statement("ListBucket", bucket, Condition={"StringLike": {"s3:prefix": home}}))
+    key_verb(fresh.node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
+    # The provider's pages ask for a font.
+    fresh.origins += (provider.issuer, "https://fonts.")
+    page.route("https://fonts.*/**", lambda route: route.abort())
+
+    def sign_in(subject):
+        page.context.clear_cookies()
+        fresh.button("Sign in with 127.0.0.1").click()
+        page.locator("[name=login]").fill(subject)
+        page.locator("[name=password]").fill("any")
+        fresh.button("Sign-in").click()
+        with page.expect_request(lambda request: "?code=" in request.url) as returned:
+            fresh.button("Continue").click()
+        return returned.value.url
+
+    page.goto(f"{page.url}#/objects?bucket={bucket}")
+    response = sign_in("u-ann")
+    fresh.sees(f"annRole {staff.key_name}")
+    fresh.sees(f"{bucket} / ann", page.get_by_role("navigation", name="Folders"))
+    assert "code=" not in page.url
+    fresh.button("Sign out").click()
+    fresh.sees("Secret key")
+    page.goto(response)
+    fresh.sees("Secret key")
+    sign_in("u-olga")
+    fresh.sees("Choose a role")
+    fresh.look("roles")
+    fresh.button("operators").click()
+    fresh.follow("Overview")
+    fresh.sees("Capacity")
+    fresh.button("Sign out").click()
+    sign_in("u-stranger")
+    fresh.sees("no role accepts")
+    fresh.look("sso-refused")
 
 
 def test_overview(console, cluster, s3):
-    console.sees(f"{cluster.down.name} is down" if cluster.down else "The cluster is healthy", console.card("Health"))
+    if cluster.down:
+        console.sees(f"{cluster.down.name} is down", console.card("Health").get_by_role("listitem").first)
+    else:
+        console.sees("The cluster is healthy", console.card("Health"))
     console.sees("2 of 3 up" if cluster.down else "3 of 3 up", console.card("Nodes"))
     console.sees(re.compile(r"\d MiB used"), console.card("Capacity"))
     # The charts add up the nodes, so requests at another one show.
@@ -185,13 +144,24 @@ def test_overview(console, cluster, s3):
     console.look("overview")
 
 
+def test_charts_show_what_happened_before_they_were_opened(fresh, cluster):
+    other = cluster.leader()
+    other.fill("burst", 5, 8 * MIB)
+    fresh.node.shows(lambda status: not any(core["bytes_in_per_second"] for member in status["members"] for core in (member.get("status") or status)["cores"]))
+    chart = fresh.sign_in(fresh.node).card("Throughput")
+    fresh.sees("In 0 B/s", chart)
+    # The axis would end at 1 MiB/s without the burst.
+    expect(chart.locator("figure > small")).not_to_have_text("1.0 MiB/s")
+
+
 def test_cluster_map_prediction_and_drain(console, cluster):
     console.go("cluster")
     leader, node = cluster.leader(), cluster.asked
     for member in cluster.nodes:
-        console.sees("down" if member is cluster.down else "Core 0", console.card(f"zone {member.zone}").get_by_role("article", name=member.name))
-    console.sees("repair", console.card("Jobs"))
+        console.button(member.name, console.card(f"zone {member.zone}")).click()
+        console.sees(f"{member.name}down" if member is cluster.down else "Core 1", console.card("Details"))
     console.look("cluster")
+    console.button(leader.name).click()
     console.button(f"What if {leader.name} fails?").click()
     console.sees("lose its quorum" if cluster.down else "Every object would stay readable", console.dialog)
     console.look("what-if")
@@ -210,11 +180,72 @@ def test_cluster_map_prediction_and_drain(console, cluster):
     console.close_dialog()
     assert node.member(leader)["state"] == "active"
 
+    console.button(f"Drive 1 of {node.name}: ok").click()
     console.submit(f"Drain drive 1 of {node.name}", "Drain")
     until(lambda: node.member(node)["drives"][0]["state"] == "draining" and node.member(node)["drives"][0]["shards"] == 0, 90)
     console.page.keyboard.press("Escape")
     console.submit(f"Undrain drive 1 of {node.name}", "Undrain")
     assert node.member(node)["drives"][0]["state"] == "active"
+
+
+def test_twenty_nodes_of_24_drives_fit_and_refreshing_keeps_the_focus_and_the_selected_text(console):
+    page, refreshes = console.page, itertools.count()
+
+    def enlarge(route):
+        status, turn = route.fetch().json(), next(refreshes)
+        own = next(member for member in status["members"] if member["number"] == status["number"])
+        status["cores"] = [{**status["cores"][0], "core": core, "utilization": (core * 37 + turn) % 100 / 100} for core in range(64)]
+        report = {"cores": status["cores"], "waits_for": []}
+        drives = [{**own["drives"][0], "number": number, "used_bytes": (number + turn) << 38, "free_bytes": 4 << 40} for number in range(1, 25)]
+        status["members"] = [{**own, "number": number, "name": f"storage-{number:02}", "zone": f"rack-{number % 4}", "role": "voter", "status": report,
+                              "drives": copy.deepcopy(drives)} for number in range(1, 21)]
+        status["members"][6]["drives"][9]["fault"] = "hung"
+        status["members"][11].update(reachable=False, status=None, number=99)
+        route.fulfill(json=status)
+
+    page.route("**/get-status", enlarge)
+    console.go("cluster")
+    console.button("Drive 10 of storage-07: hung").click()
+    console.sees("hung", console.card("drive 10 of storage-07"))
+    console.look("large-cluster")
+    page.set_viewport_size({"width": 1920, "height": 1080})
+    assert page.locator(".zones").bounding_box()["height"] < 950
+    assert page.get_by_role("img", name="Cores of storage-01").locator("span").count() == 64
+
+    focused, used = console.button("Drive 3", console.card("Details")), console.card("drive 10 of storage-07").locator("small").first
+    focused.focus()
+    used.evaluate("element => getSelection().selectAllChildren(element.parentElement)")
+    before = used.inner_text()
+    expect(used).not_to_have_text(before)
+    expect(focused).to_be_focused()
+    assert "Drive 10" in page.evaluate("() => String(getSelection())")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+def test_the_trace_shows_the_requests_of_other_nodes(console, cluster, bucket):
+    other = cluster.leader().s3(6)
+    other.put_bucket_policy(Bucket=bucket, Policy=policy(statement("GetObject", f"{bucket}/*", Principal="*")))
+    console.go("trace")
+    console.page.get_by_label("Buckets").fill(bucket)
+    console.page.get_by_label("Status").select_option("Errors")
+    console.button("Apply").click()
+    rows = console.page.locator("tbody tr")
+
+    def is_traced():
+        other.put_object(Bucket=bucket, Key="fine")
+        outcome(other.get_object, Bucket=bucket, Key="<missing>")
+        console.page.wait_for_timeout(100)
+        return rows.count() > 2
+
+    until(is_traced)
+    console.button("Pause").click()
+    console.sees(re.compile(f"404GetObject{bucket}/<missing> public.*{cluster.leader().name}"), rows.first)
+    assert rows.filter(has_text="fine").count() == 0
+    if cluster.down:
+        console.sees(f"{cluster.down.name}: it is down")
+    console.look("trace")
+    rows.first.get_by_role("button").click()
+    console.sees("404 NoSuchKey", console.dialog)
 
 
 def test_bucket_settings(console, s3):
@@ -233,20 +264,36 @@ def test_bucket_settings(console, s3):
     console.submit("Enable versioning", "Enable versioning")
     console.submit("Enable Object Lock", "Save", {"Default retention": "GOVERNANCE", "Days": "7"})
     console.sees("governance, 7 days")
-    foreign = {"ID": "tagged", "Status": "Enabled", "Filter": {"And": {"Prefix": "x&y", "Tags": [{"Key": "a", "Value": "c"}]}}, "Expiration": {"Days": 99}}
+    foreign = {"ID": "tagged", "Status": "Enabled", "Filter": {"And": {"Prefix": "x&y", "Tags": [{"Key": "a", "Value": "c"}], "ObjectSizeGreaterThan": 5}},
+               "Expiration": {"Days": 99}, "NoncurrentVersionExpiration": {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2}}
     s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [foreign]})
     console.submit("Add rule", "Save", {"Name": "logs", "Prefix": "logs/<", "Expire objects": "30"}, console.card("Lifecycle"))
     console.sees("Expire objects after 30 days")
     added = {"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "logs/<"}, "Expiration": {"Days": 30}}
     assert s3.get_bucket_lifecycle_configuration(Bucket="photos")["Rules"] == [foreign, added]
+    console.button("Edit", console.card("Lifecycle")).first.click()
+    console.look("lifecycle-rule")
+    console.close_dialog()
+    console.submit("Edit", "Save", {"Expire objects": "100", "Enabled": False}, console.card("Lifecycle").get_by_role("row").nth(1))
+    edited = {**foreign, "Status": "Disabled", "Expiration": {"Days": 100}}
+    assert s3.get_bucket_lifecycle_configuration(Bucket="photos")["Rules"] == [edited, added]
     console.submit("Add rule", "Save", {"Origins": "https://app.example.com", "PUT": True}, console.card("CORS"))
-    assert s3.get_bucket_cors(Bucket="photos")["CORSRules"][0]["AllowedMethods"] == ["GET", "PUT"]
+    console.submit("Edit", "Save", {"cache the answer": "60", "GET": False}, console.card("CORS"))
+    [rule] = s3.get_bucket_cors(Bucket="photos")["CORSRules"]
+    assert (rule["AllowedOrigins"], rule["AllowedMethods"], rule["MaxAgeSeconds"]) == (["https://app.example.com"], ["PUT"], 60)
+    console.submit("Enable website", "Save", {"Error document": "404.html"})
+    console.sees("The bucket is private", console.card("Website"))
     console.submit("Edit policy", "Save", {"Policy": "{}"}, closes=False)
     expect(console.dialog.get_by_role("alert")).to_be_visible()
     console.button("Use the example: anyone may download").click()
     console.button("Save").click()
-    console.sees("makes the bucket public")
+    console.sees("The bucket is public")
     assert fetch(f"{console.node.endpoint}/photos/a") == 200
+    s3.put_object(Bucket="photos", Key="index.html", Body=b"<h1>Holiday</h1>", ContentType="text/html")
+    site = console.page.context.new_page()
+    site.goto(console.card("Website").get_by_role("link").get_attribute("href"))
+    expect(site.locator("h1")).to_have_text("Holiday")
+    site.close()
     console.look("bucket")
     console.submit("Remove", "Remove", within=console.card("CORS"))
     assert outcome(s3.get_bucket_cors, Bucket="photos") == "NoSuchCORSConfiguration"
@@ -255,46 +302,31 @@ def test_bucket_settings(console, s3):
     console.look("buckets")
 
 
-def test_browsing_pages_and_hostile_names(console, s3, bucket):
-    for key in [f"many/{number:03}" for number in range(105)] + [f"odd/{name}" for name in HOSTILE]:
-        s3.put_object(Bucket=bucket, Key=key, Body=b"<script>alert(1)</script>" + key.encode(), ContentType="text/html", Metadata={"x": HOSTILE[0]})
-    console.go(f"objects?bucket={bucket}")
-    console.follow("many/")
-    expect(console.page.locator("tbody tr")).to_have_count(100)
-    console.follow("Next page")
-    expect(console.page.locator("tbody tr")).to_have_count(5)
-    console.page.get_by_label("Filter by prefix").fill("02")
-    console.page.keyboard.press("Enter")
-    expect(console.page.locator("tbody tr")).to_have_count(10)
-    for name in HOSTILE:
-        console.go(f"objects?bucket={bucket}&prefix=odd/")
-        console.sees("gpj.\\u{202e}exe")
-        if name == HOSTILE[0]:
-            console.look("objects")
-        for part in re.findall("[^/]+/?", name.replace("\u202e", "\\u{202e}").replace("\n", "\\u{a}")):
-            console.follow(part)
-        console.sees(HOSTILE[0], console.card("Properties"))
-        assert console.download(console.button("Download").first).endswith(f"odd/{name}".encode())
+def test_a_restricted_key_edits_the_rules_that_it_may(fresh, s3, bucket):
+    console = fresh.sign_in(new_key(fresh.node, statement("GetBucketCORS PutBucketCORS GetLifecycleConfiguration", bucket)))
+    console.go(f"bucket?bucket={bucket}")
+    console.sees("nothing expires")
+    console.submit("Add rule", "Save", {"Origins": "https://a.example"})
+    console.submit("Edit", "Save", {"Origins": "https://b.example"})
+    assert s3.get_bucket_cors(Bucket=bucket)["CORSRules"][0]["AllowedOrigins"] == ["https://b.example"]
+    expect(console.page.locator("main h2")).to_have_text(["Lifecycle", "CORS"])
 
 
-def test_upload_download_and_share(console, s3, bucket, tmp_path):
-    files = {"small.txt": b"hello", "large.bin": os.urandom(20 * MIB)}
-    for name, body in files.items():
-        (tmp_path / name).write_bytes(body)
-    console.go(f"objects?bucket={bucket}&prefix=in/")
-    console.page.locator("input[type=file]").set_input_files([tmp_path / name for name in files])
-    expect(console.page.get_by_role("progressbar", name="Upload of large.bin")).to_be_visible()
-    console.sees("20.0 MiB", console.page.get_by_role("row").filter(has_text="large.bin"))
-    stored = s3.get_object(Bucket=bucket, Key="in/large.bin")
-    assert stored["ETag"].endswith('-2"') and stored["Body"].read() == files["large.bin"]
-    assert console.download(console.button("Download in/large.bin")) == files["large.bin"]
-    console.page.locator("input[type=file]").set_input_files([{"name": "small.txt", "mimeType": "text/plain", "buffer": b"other"}])
-    console.sees("Replace the object?")
-    console.close_dialog()
-    console.follow("small.txt")
+def test_download_and_share_end_with_the_key(fresh, s3, bucket):
+    s3.put_object(Bucket=bucket, Key="large.bin", Body=(large := os.urandom(20 * MIB)))
+    key = new_key(fresh.node, "--read", bucket)
+    console = fresh.sign_in(key)
+    console.follow(bucket)
+    assert console.download(console.button("Download large.bin"), "large.bin") == large
+    console.follow("large.bin")
     console.submit("Share", "Create link")
     link = console.dialog.get_by_label("Link", exact=True).input_value()
-    assert console.page.context.request.get(link).body() == b"hello" and console.node.secret_key not in link
+    assert fetch(link) == 200 and key.secret_key not in link
+    console.close_dialog()
+    key_verb(fresh.node, "revoke", key.key_name)
+    console.follow("Buckets")
+    console.sees("Your session has ended")
+    assert fetch(link) == 403
 
 
 def test_versions_tags_retention_and_shards(console, cluster, s3):
@@ -325,13 +357,29 @@ def test_versions_tags_retention_and_shards(console, cluster, s3):
     console.sees("protected by object lock", console.dialog)
 
 
-def test_keys(console, bucket):
+def shown_pair(console):
+    return caller(console.node, *(console.dialog.get_by_label(label, exact=True).input_value() for label in ("Access key ID", "Secret key")))
+
+
+def test_keys(console, bucket, tmp_path):
     console.go("keys")
     console.submit("Create key", "Create", {"Name": "gallery", "may read": bucket, "may write": bucket})
-    key = caller(console.node, *(console.dialog.get_by_label(label, exact=True).input_value() for label in ("Access key ID", "Secret key")))
+    key = shown_pair(console)
     console.look("new-key")
+    environment = {"HOME": str(tmp_path), "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
+    for client, interpreter in (("aws CLI", "sh"), ("rclone", "sh"), ("boto3", sys.executable)):
+        console.dialog.get_by_label("Client").select_option(client)
+        ran = subprocess.run([interpreter, "-c", console.card("Snippet").inner_text()], env=environment, capture_output=True, text=True, timeout=120)
+        assert ran.returncode == 0 and bucket in ran.stdout, ran
     console.close_dialog()
     assert outcome(key.boto3().put_object, Bucket=bucket, Key="k") == "ok"
+    until(lambda: key_verb(console.node, "show", "gallery")["last_used"], 60)
+    console.submit("Rotate gallery", "Rotate")
+    old, key = key, shown_pair(console)
+    console.close_dialog()
+    row = console.page.get_by_role("row").filter(has_text="gallery")
+    console.sees(f"{old.access_key} until", row)
+    assert "Not recorded" not in row.inner_text() and outcome(old.boto3().get_object, Bucket=bucket, Key="k") == "ok"
     console.look("keys")
     console.submit("Edit gallery", "Save", {"may write": ""})
     assert [outcome(call, Bucket=bucket, Key="k") for call in (key.boto3().put_object, key.boto3().get_object)] == ["AccessDenied", "ok"]
@@ -343,57 +391,10 @@ def test_a_read_only_administrator_is_offered_no_change(fresh, bucket):
     console, page = fresh.sign_in(new_key(fresh.node, "--read-only-admin")), fresh.page
     console.sees("Read-only administrator")
     console.sees("Capacity")
-    for address, shown in (("cluster", "What if it fails?"), ("keys", "read-only admin"), ("buckets", bucket), (f"bucket?bucket={bucket}", "No quota")):
+    for address, shown in (("cluster", "What if"), ("keys", "read-only admin"), ("buckets", bucket), (f"bucket?bucket={bucket}", "No quota")):
         console.go(address)
         console.sees(shown, page.locator("main"))
-        expect(page.get_by_role("button", name=re.compile("^(Drain|Undrain|Create key|Edit key|Revoke|Set quota)"))).to_have_count(0)
-
-
-def test_a_restricted_key_sees_and_does_only_what_it_may(fresh, s3, bucket):
-    s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
-    for body in (b"old", b"new"):
-        s3.put_object(Bucket=bucket, Key="k", Body=body)
-    key = new_key(fresh.node, "--read", bucket, statement("PutObject", f"{bucket}/inbox/*"))
-    console, page = fresh.sign_in(key), fresh.page
-    expect(page.get_by_role("navigation", name="Sections").get_by_role("link")).to_have_text(["Buckets"])
-    expect(page.locator("tbody tr")).to_have_text([bucket])
-    console.look("restricted")
-
-    def is_refused(*arguments, **more):
-        console.submit(*arguments, **more, closes=False)
-        console.sees("not authorized", console.dialog)
-        console.close_dialog()
-
-    is_refused("Create bucket", "Create", {"Name": "mine"})
-    for address in ("overview", "cluster", "keys"):
-        console.go(address)
-        console.sees("needs an admin key")
-    console.go(f"objects?bucket={BUCKET}")
-    console.sees("no permission")
-    console.go(f"bucket?bucket={bucket}")
-    for title in ("Lifecycle", "Policy", "CORS"):
-        console.sees("no permission", console.card(title))
-    expect(console.card("Usage and quota")).to_have_count(0)
-    is_refused("Suspend versioning", "Suspend versioning")
-    is_refused("Enable Object Lock", "Save")
-    console.look("restricted-bucket")
-    for prefix, result in (("", "not authorized"), ("inbox/", "Uploaded")):
-        console.go(f"objects?bucket={bucket}&prefix={prefix}")
-        console.sees("inbox" if prefix else "Download", page.locator("main"))
-        page.locator("input[type=file]").set_input_files([{"name": "f", "mimeType": "text/plain", "buffer": b"f"}])
-        console.sees(result, console.card("Uploads"))
-    console.go(f"object?bucket={bucket}&key=k")
-    console.sees("no permission", console.card("Retention"))
-    assert console.download(console.button("Download").first) == b"new" and console.card("Shards").count() == 0
-    is_refused("Edit tags", "Save", {"Key of tag 1": "a"})
-    is_refused("Restore", "Restore")
-    is_refused("Delete", "Delete", within=page.locator("header.page"))
-    console.submit("Share", "Create link")
-    assert fetch(console.dialog.get_by_label("Link", exact=True).input_value()) == 200
-    console.close_dialog()
-    key_verb(fresh.node, "revoke", key.key_name)
-    console.follow("Buckets")
-    console.sees("Your session has ended")
+        expect(page.get_by_role("button", name=re.compile("^(Drain|Undrain|Create key|Edit key|Rotate|Revoke|Set quota)"))).to_have_count(0)
 
 
 def test_a_frozen_node_does_not_look_healthy(browser, lab):
