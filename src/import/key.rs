@@ -147,11 +147,12 @@ impl Bucket<'_> {
         }
     }
 
-    /// Whether Hamster's current version of a hidden key is the one that the source serves.
+    /// Whether Hamster has nothing of a hidden key but the version that the source serves. No other version can be compared.
     fn matches_hidden(&self, key: &str) -> Outcome<bool> {
         let copies = self.list_copies(key)?;
-        let Some(copy) = copies.last().filter(|copy| !copy.is_marker) else {
-            return Ok(true);
+        let copy = match copies.as_slice() {
+            [copy] if !copy.is_marker => copy,
+            others => return Ok(others.iter().all(|version| version.is_marker)),
         };
         match self.call(Side::Source, "HEAD", key, &[]).fetch_headers() {
             Ok(headers) => Ok(
@@ -169,11 +170,13 @@ impl Bucket<'_> {
 
     fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
         if source.is_empty() && self.is_hidden(key)? {
-            if !self.matches_hidden(key)? {
+            let reason = if self.matches_hidden(key)? {
+                "the source has this key but does not list it, so Hamster's copy was left as it is"
+            } else {
                 self.has_own_versions.store(true, Ordering::Relaxed);
-            }
-            let reason =
-                "the source has this key but does not list it, so Hamster's copy was left as it is";
+                "the source has this key but does not list it, and Hamster has versions of it that may be its own: they were \
+                 left as they are, even with --delete, so a new policy or new lifecycle rules must be set by hand"
+            };
             attempt
                 .findings
                 .push((Severity::Differs, String::new(), reason.to_owned()));
@@ -249,9 +252,11 @@ impl Bucket<'_> {
                 Err(failure) => attempt.fail(version, failure.to_string()),
             }
         }
+        if !extra.is_empty() {
+            self.has_own_versions.store(true, Ordering::Relaxed);
+        }
         if !self.importer.options.deletes {
             for version in extra {
-                self.has_own_versions.store(true, Ordering::Relaxed);
                 attempt.findings.push((
                     Severity::Differs,
                     version.id.clone(),

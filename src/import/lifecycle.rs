@@ -150,8 +150,17 @@ pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
             || rule.date_ms.is_some()
             || rule.noncurrent_days.is_some()
             || rule.noncurrent_kept.is_some();
-        rule.is_enabled && deletes_versions && !original_rules.contains(rule)
+        rule.is_enabled && deletes_versions && !original_rules.iter().any(|original| has_same_effect(rule, original))
     })
+}
+
+/// Whether two rules differ at most in their ids. Hamster gives a random one to a rule that has none.
+fn has_same_effect(first: &LifecycleRule, second: &LifecycleRule) -> bool {
+    let renamed = LifecycleRule {
+        id: second.id.clone(),
+        ..first.clone()
+    };
+    renamed == *second
 }
 
 /// Returns the XML of a rule, and adds the names of the actions that it leaves out to `left_out`.

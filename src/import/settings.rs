@@ -19,7 +19,7 @@ const SETTINGS: [(&str, &str); 8] = [
     ("cors", "<CORSRule>"),
     ("website", "<WebsiteConfiguration"),
     ENCRYPTION,
-    ("ownershipControls", "<ObjectOwnership>"),
+    OWNERSHIP,
     PUBLIC_ACCESS_BLOCK,
     LIFECYCLE,
     POLICY,
@@ -33,6 +33,7 @@ const UNSUPPORTED: [(&str, &str); 4] = [
 ];
 
 const ENCRYPTION: (&str, &str) = ("encryption", "<SSEAlgorithm>");
+pub(super) const OWNERSHIP: (&str, &str) = ("ownershipControls", "<ObjectOwnership>");
 pub(super) const PUBLIC_ACCESS_BLOCK: (&str, &str) =
     ("publicAccessBlock", "<PublicAccessBlockConfiguration");
 pub(super) const LIFECYCLE: (&str, &str) = ("lifecycle", "<Rule>");
@@ -75,7 +76,7 @@ impl Bucket<'_> {
         }
     }
 
-    fn set(&self, name: &str, document: &str) -> Outcome<()> {
+    pub(super) fn set(&self, name: &str, document: &str) -> Outcome<()> {
         if self.importer.options.is_dry_run {
             let note = format!(
                 "the {name} setting of {} would be set as at the source",
@@ -257,12 +258,9 @@ impl Bucket<'_> {
                     "its rules would treat the incomplete histories as complete",
                 ));
             }
-            Some(original)
-                if setting == PUBLIC_ACCESS_BLOCK && self.loosens_block(&original)? =>
-            {
-                return Ok(Some(
-                    "Hamster's blocks more, and an import never loosens it",
-                ));
+            Some(_) if setting == PUBLIC_ACCESS_BLOCK => {
+                let blocks_more = self.tighten_block()?;
+                return Ok(blocks_more.then_some("Hamster's blocks more, and an import never loosens it"));
             }
             Some(original) => {
                 let adapted = self.adapt(name, original)?;
@@ -275,6 +273,10 @@ impl Bucket<'_> {
         };
         if let Some(document) = document {
             self.protect_own_versions(setting, Some(&document))?;
+            // Without the source's public access block, the policy could grant more than it does there.
+            if setting == POLICY && self.allows_everyone(&document) {
+                self.tighten_block()?;
+            }
             self.set(name, &document)?;
             return Ok(None);
         }

@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::client::{Failure, Outcome, parse};
 use super::compare::compare;
 use super::settings::{
-    LIFECYCLE, OBJECT_LOCK, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
+    LIFECYCLE, OBJECT_LOCK, OWNERSHIP, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
 };
 use super::{Bucket, Side, lifecycle};
 
@@ -34,13 +34,37 @@ struct LockRule {
     default_retention: Option<BTreeMap<String, String>>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, PartialEq)]
 #[serde(default, rename_all = "PascalCase")]
 struct PublicAccessBlock {
     block_public_acls: bool,
     ignore_public_acls: bool,
     block_public_policy: bool,
     restrict_public_buckets: bool,
+}
+
+impl PublicAccessBlock {
+    /// Returns the block that has the protections of both.
+    fn union(&self, other: &Self) -> Self {
+        Self {
+            block_public_acls: self.block_public_acls || other.block_public_acls,
+            ignore_public_acls: self.ignore_public_acls || other.ignore_public_acls,
+            block_public_policy: self.block_public_policy || other.block_public_policy,
+            restrict_public_buckets: self.restrict_public_buckets || other.restrict_public_buckets,
+        }
+    }
+
+    fn to_xml(&self) -> String {
+        format!(
+            "<PublicAccessBlockConfiguration><BlockPublicAcls>{}</BlockPublicAcls><IgnorePublicAcls>{}</IgnorePublicAcls>\
+             <BlockPublicPolicy>{}</BlockPublicPolicy><RestrictPublicBuckets>{}</RestrictPublicBuckets>\
+             </PublicAccessBlockConfiguration>",
+            self.block_public_acls,
+            self.ignore_public_acls,
+            self.block_public_policy,
+            self.restrict_public_buckets
+        )
+    }
 }
 
 /// What a bucket of Hamster holds.
@@ -96,13 +120,16 @@ impl Bucket<'_> {
     /// the bucket would lose its Denies for an unknown time.
     fn refuse_stale_settings(&self) -> Outcome<()> {
         if let Some(current) = self.setting(Side::Target, POLICY)?
-            && Policy::stored(&current, Holder::Bucket(self.target_name)).allows_everyone()
-            && self.has_other_setting(POLICY)?
+            && self.allows_everyone(&current)
         {
-            return Err(self.stale_setting(
-                "a policy that differs from the source's, and that opens objects to anonymous callers",
-                "remove those Allows, or the whole policy",
-            ));
+            if self.has_other_setting(POLICY)? {
+                return Err(self.stale_setting(
+                    "a policy that differs from the source's, and that opens objects to anonymous callers",
+                    "remove those Allows, or the whole policy",
+                ));
+            }
+            // The source may have suspended the same policy since the last run.
+            self.tighten_block()?;
         }
         if let Some(current) = self.setting(Side::Target, LIFECYCLE)?
             && lifecycle::expires_more(&current, self.adapted_setting(LIFECYCLE)?.as_deref())
@@ -162,20 +189,29 @@ impl Bucket<'_> {
         Ok(original.and_then(|original| self.adapt(name, original).ok()?.document))
     }
 
-    /// Whether this public access block lacks a protection that the bucket in Hamster has.
-    pub(super) fn loosens_block(&self, document: &str) -> Outcome<bool> {
-        if !self.exists_in_target {
-            return Ok(false);
-        }
-        let Some(current) = self.setting(Side::Target, PUBLIC_ACCESS_BLOCK)? else {
+    /// Gives the bucket in Hamster each protection of the source's public access block, and takes none away. Returns whether
+    /// Hamster's then blocks more than the source's.
+    pub(super) fn tighten_block(&self) -> Outcome<bool> {
+        let Some(original) = self.setting(Side::Source, PUBLIC_ACCESS_BLOCK)? else {
             return Ok(false);
         };
-        let current: PublicAccessBlock = parse(&current)?;
-        let new: PublicAccessBlock = parse(document)?;
-        Ok((current.block_public_acls && !new.block_public_acls)
-            || (current.ignore_public_acls && !new.ignore_public_acls)
-            || (current.block_public_policy && !new.block_public_policy)
-            || (current.restrict_public_buckets && !new.restrict_public_buckets))
+        let original: PublicAccessBlock = parse(&original)?;
+        let current: Option<PublicAccessBlock> = if self.exists_in_target {
+            let document = self.setting(Side::Target, PUBLIC_ACCESS_BLOCK)?;
+            document.as_deref().map(parse).transpose()?
+        } else {
+            None
+        };
+        let union = original.union(current.as_ref().unwrap_or(&original));
+        if current.as_ref() != Some(&union) {
+            self.set(PUBLIC_ACCESS_BLOCK.0, &union.to_xml())?;
+        }
+        Ok(union != original)
+    }
+
+    /// Whether a policy of the bucket in Hamster allows anonymous callers something.
+    pub(super) fn allows_everyone(&self, policy: &str) -> bool {
+        Policy::stored(policy, Holder::Bucket(self.target_name)).allows_everyone()
     }
 
     /// Fails if copying a setting would change the bucket in Hamster.
@@ -204,21 +240,31 @@ impl Bucket<'_> {
         setting: (&str, &str),
         document: Option<&str>,
     ) -> Outcome<()> {
-        if ![POLICY, LIFECYCLE].contains(&setting) || !self.has_own_versions.load(Ordering::Relaxed)
+        if ![POLICY, LIFECYCLE, OWNERSHIP].contains(&setting)
+            || !self.has_own_versions.load(Ordering::Relaxed)
         {
             return Ok(());
         }
         let current = self.setting(Side::Target, setting)?;
-        if current
-            .zip(document)
-            .is_some_and(|(current, document)| is_same(&current, document))
-        {
+        let is_harmless = if setting == OWNERSHIP {
+            // A bucket keeps the grants of its objects while ACLs are off.
+            current.as_deref().is_some_and(enables_acls) || !document.is_some_and(enables_acls)
+        } else {
+            current
+                .zip(document)
+                .is_some_and(|(current, document)| is_same(&current, document))
+        };
+        if is_harmless {
             return Ok(());
         }
         Err(Failure::Invalid(
             "the source's would also apply to the versions that only Hamster has; remove those with --delete, or set it by hand".to_owned(),
         ))
     }
+}
+
+fn enables_acls(ownership_controls: &str) -> bool {
+    !ownership_controls.contains("BucketOwnerEnforced")
 }
 
 /// Whether two policies, or two lifecycle configurations, are the same.

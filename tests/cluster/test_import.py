@@ -420,6 +420,33 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     source.kill()
 
 
+@pytest.mark.short
+def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
+    """Regression: it skipped the whole public access block if Hamster's had another flag, and it turned ACLs on for all objects."""
+    source, target = Lab().add(), lab.add()
+    s3, ours = source.s3(), target.s3()
+    s3.put_object(Bucket=BUCKET, Key="k")
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("GetObject", f"{BUCKET}/k", Principal="*")))
+    s3.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True})
+    ours.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"IgnorePublicAcls": True})
+    run_import(source, target)
+    assert ours.get_bucket_policy(Bucket=BUCKET) and fetch(f"{target.endpoint}/{BUCKET}/k") == 403
+    ours.delete_public_access_block(Bucket=BUCKET)
+    run_import(source, target, "--prefix", "k")
+    assert fetch(f"{target.endpoint}/{BUCKET}/k") == 403
+
+    def set_ownership(client, ownership):
+        client.put_bucket_ownership_controls(Bucket=BUCKET, OwnershipControls={"Rules": [{"ObjectOwnership": ownership}]})
+
+    set_ownership(ours, "ObjectWriter")
+    ours.put_object(Bucket=BUCKET, Key="own", ACL="public-read")
+    set_ownership(ours, "BucketOwnerEnforced")
+    set_ownership(s3, "ObjectWriter")
+    assert any("ownershipControls" in it["reason"] for it in run_import(source, target)[1])
+    assert fetch(f"{target.endpoint}/{BUCKET}/own") == 403
+    source.kill()
+
+
 def test_an_import_never_publishes_what_only_hamster_has(lab):
     """Regression: it did after the copy of the same key had failed, and by replacing the public access block."""
     source, target = Lab().add(), lab.add()

@@ -267,12 +267,15 @@ def test_hidden_objects_are_reported_and_their_copies_are_kept(minio, lab):
     target.check({"p": b"parent", "p/child": b"child", "p/folder/k": b"later"})
 
 
-def test_a_policy_that_no_longer_grants_anything_ends_public_access(minio, lab):
+def test_a_policy_that_no_longer_grants_anything_stops_the_import_until_it_is_removed(minio, lab):
     target, s3 = lab.add(), minio.boto3()
     s3.create_bucket(Bucket=BUCKET)
     s3.put_object(Bucket=BUCKET, Key="k")
     for action, path, status in [("GetObject", f"{BUCKET}/*", 200), ("ListenBucketNotification", BUCKET, 403)]:
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement(action, path, Principal={"AWS": ["*"]})))
+        if status == 403:
+            assert "remove those Allows" in run_import(minio, target, code=1)[1][0]["reason"]
+            target.s3().delete_bucket_policy(Bucket=BUCKET)
         run_import(minio, target)
         assert fetch(f"{target.endpoint}/{BUCKET}/k") == status
 

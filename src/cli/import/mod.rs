@@ -69,7 +69,8 @@ pub struct Flags {
     )]
     jobs: u16,
     /// Make the buckets mirror the source: delete versions and settings that it lacks, and weaken
-    /// locks to match it, even those that clients created in Hamster
+    /// locks to match it, even those that clients created in Hamster. A public policy or expiry
+    /// rules that the source lacks must be removed by hand first
     #[arg(long)]
     delete: bool,
     /// Copy the objects of each BUCKET, but none of its settings, into a bucket that has objects or
