@@ -150,7 +150,11 @@ pub(super) fn expires_more(current: &str, original: Option<&str>) -> bool {
             || rule.date_ms.is_some()
             || rule.noncurrent_days.is_some()
             || rule.noncurrent_kept.is_some();
-        rule.is_enabled && deletes_versions && !original_rules.iter().any(|original| has_same_effect(rule, original))
+        rule.is_enabled
+            && deletes_versions
+            && !original_rules
+                .iter()
+                .any(|original| has_same_effect(rule, original))
     })
 }
 

@@ -260,7 +260,9 @@ impl Bucket<'_> {
             }
             Some(_) if setting == PUBLIC_ACCESS_BLOCK => {
                 let blocks_more = self.tighten_block()?;
-                return Ok(blocks_more.then_some("Hamster's blocks more, and an import never loosens it"));
+                return Ok(
+                    blocks_more.then_some("Hamster's blocks more, and an import never loosens it")
+                );
             }
             Some(original) => {
                 let adapted = self.adapt(name, original)?;

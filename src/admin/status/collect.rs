@@ -186,7 +186,7 @@ fn build(
         let drives = drives(admin, &stored_member, topology, redundancy, &reports);
         members.push(Member {
             role: role.into(),
-            status: reports.remove(&stored_member.number).map(Box::new),
+            status: reports.remove(&stored_member.number).map(nested_report),
             ..member(admin, stored_member, drives)
         });
     }
@@ -248,6 +248,17 @@ fn build(
     status.data.tolerates = tolerance::with_quorum(&status, status.data.tolerates);
     status.health = verdict(&status);
     status
+}
+
+/// Prepares a peer's report for its place in the cluster's status. It keeps only the peer's own
+/// drives, because the status would otherwise list every drive once for each member.
+fn nested_report(mut report: Status) -> Box<Status> {
+    for member in &mut report.members {
+        if member.number != report.number {
+            member.drives.clear();
+        }
+    }
+    Box::new(report)
 }
 
 /// Returns the members that were not removed; only this node until it has read its metadata.

@@ -269,6 +269,7 @@ pub struct Member {
     #[schemars(with = "Option<DiskFault>")]
     pub disk_fault: Option<i32>,
     /// The member's own status report; absent if it was not requested, or did not arrive in time.
+    /// It lists no drives of other members.
     #[prost(message, optional, boxed, tag = "12")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<Status>>,
