@@ -441,6 +441,11 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
     let (target, root, child) = draft.random.pick(&[
         ("/scratch?lifecycle", "LifecycleConfiguration", "<Rule/>"),
         ("/scratch?cors", "CORSConfiguration", "<CORSRule/>"),
+        (
+            "/scratch?website",
+            "WebsiteConfiguration",
+            "<RoutingRules/>",
+        ),
         ("/scratch?tagging", "Tagging", "<TagSet/>"),
         ("/scratch?acl", "AccessControlPolicy", "<Owner/>"),
         (
