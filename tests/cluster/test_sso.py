@@ -140,6 +140,21 @@ def test_a_session_ends_with_its_role(cluster, visit):
     assert person.post("v1/get-status", {})[0] == 401 and visit().sign_in("u-max")[0] == 403
 
 
+def test_a_role_that_excludes_people_ends_their_sessions(cluster, visit):
+    """Regression: they kept their sessions, and got the rights that the same update gave the role."""
+    eve, leader = visit(), cluster.leader()
+    key_verb(leader, "create", "changing", "--read-only-admin", *role_flags(cluster.provider, "groups=guests"))
+    try:
+        assert eve.sign_in("u-eve")[0] == 200
+        key_verb(leader, "update", "changing", *role_flags(cluster.provider, "groups=guests"), "--oidc-claim", "groups=others")
+        assert eve.post("v1/get-status", {})[0] == 200
+        report = key_verb(leader, "update", "changing", "--admin", *role_flags(cluster.provider, "groups=others"))
+        assert "sessions of the role have ended" in report["warnings"][0]
+        assert eve.post("v1/create-key", {"name": "made-by-eve"})[0] == 401
+    finally:
+        key_verb(leader, "revoke", "changing")
+
+
 @pytest.mark.parametrize("tampering, reason", [
     ({"signer": "foreign"}, "InvalidSignature"),
     ({"signer": "none"}, "not valid"),

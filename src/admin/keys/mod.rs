@@ -391,8 +391,44 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     }
     let mut key = KeyRecord::clone(&old);
     apply_request(admin, request, &mut key).await?;
+    // A session does not record why it was admitted, so it would get the rights that are now meant for others.
+    let ends_sessions = match (&old.web_identity, &key.web_identity) {
+        (Some(before), Some(after)) => !trusts_all_of(after, before),
+        _ => false,
+    };
+    if ends_sessions {
+        key.pairs = vec![encrypt_pair(admin, &credentials::random()).await?];
+    }
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
-    Ok(report_with_warnings(admin, &key, None))
+    let mut report = report_with_warnings(admin, &key, None);
+    if ends_sessions {
+        report.warnings.push(
+            "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),
+        );
+    }
+    Ok(report)
+}
+
+/// Whether `after` certainly accepts every token that `before` accepts.
+fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
+    let keeps_subjects = after.subjects.is_empty()
+        || (!before.subjects.is_empty()
+            && before
+                .subjects
+                .iter()
+                .all(|subject| after.subjects.contains(subject)));
+    let keeps_claim = |name: &str| {
+        let mut rules = before
+            .claims
+            .iter()
+            .filter(|rule| rule.name == name)
+            .peekable();
+        rules.peek().is_some() && rules.all(|rule| after.claims.contains(rule))
+    };
+    after.issuer == before.issuer
+        && after.audience == before.audience
+        && keeps_subjects
+        && after.claims.iter().all(|rule| keeps_claim(&rule.name))
 }
 
 pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
