@@ -209,6 +209,10 @@ impl Condition {
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
+        let is_unknown = |pattern: &Pattern| pattern.has_unknown_variable(context);
+        if !values.is_empty() && self.patterns().iter().any(is_unknown) {
+            return !allows;
+        }
         let alias_passes =
             matches!(value, Value::Aliased(_, alias) if self.test.passes(alias, context));
         let mut results = values

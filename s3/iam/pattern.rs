@@ -180,6 +180,19 @@ impl Pattern {
         tokens.any(|token| matches!(token, Token::Variable(variable) if variable.key == *key))
     }
 
+    /// Whether the request has a value for one of the variables that the server cannot know.
+    pub(super) fn has_unknown_variable(&self, context: &dyn Context) -> bool {
+        self.tokens.iter().any(|token| {
+            matches!(token, Token::Variable(variable) if context.get(&variable.key) == Value::Unknown)
+        })
+    }
+
+    /// Whether the pattern matches `text`, or might if all its variables were known.
+    pub(super) fn may_match(&self, text: &str, context: &dyn Context) -> bool {
+        self.matches(text, context)
+            || (text.starts_with(self.literal_start()) && self.has_unknown_variable(context))
+    }
+
     /// Whether the pattern has neither wildcards nor variables.
     pub(super) fn is_fixed(&self) -> bool {
         self.tokens

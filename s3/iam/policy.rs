@@ -480,10 +480,17 @@ impl Statement {
         resource: &str,
         context: &dyn Context,
     ) -> bool {
+        // A variable whose value is unknown decides against the caller.
+        let match_grants = self.allows != self.resources.is_negated;
+        let matches_resource = |pattern: &Pattern| {
+            if match_grants {
+                pattern.matches(resource, context)
+            } else {
+                pattern.may_match(resource, context)
+            }
+        };
         self.covers_caller_and_action(principal, action)
-            && self
-                .resources
-                .matches(|pattern| pattern.matches(resource, context))
+            && self.resources.matches(matches_resource)
             && self
                 .conditions
                 .iter()

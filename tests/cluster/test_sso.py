@@ -10,7 +10,7 @@ import urllib.parse
 
 import pytest
 
-from support.access import ACCOUNT, fetch, key_verb, new_key, outcome, session, statement
+from support.access import ACCOUNT, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.admin import bearer, call, send
 from support.lab import BUCKET, Lab, until
 from support.provider import TOOLS, Provider, add_node, role_flags
@@ -108,6 +108,21 @@ def test_a_deny_that_names_the_role_still_covers_its_people(cluster, visit):
         deny = statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=condition)
         s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Statement": deny}))
         assert ann.s3("PUT", "name/ann/file") == expected, condition
+    s3.delete_bucket_policy(Bucket=BUCKET)
+
+
+def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit):
+    """Regression: a resource with such a variable matched nothing, in a Deny too."""
+    impostor, s3 = visit(), cluster.leader().s3(6)
+    impostor.sign_in("u-ann/x")
+    everything = statement("PutObject", f"{BUCKET}/*", Principal={"AWS": f"{ACCOUNT}:role/{cluster.staff}"})
+    own_files = f"{BUCKET}/hr/${{jwt:email}}/*"
+    all_but_own = {key.replace("Resource", "NotResource"): value for key, value in {**everything, **statement("PutObject", own_files)}.items()}
+    own_name = {"StringEquals": {"aws:PrincipalArn": "${jwt:preferred_username}"}}
+    for statements, elsewhere in [([everything, statement("PutObject", own_files, effect="Deny", Principal="*")], 200), ([all_but_own], 200),
+                                  ([everything, statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=own_name)], 403)]:
+        s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(*statements))
+        assert [impostor.s3("PUT", key) for key in ("hr/ann@example.com/file", "elsewhere")] == [403, elsewhere], statements
     s3.delete_bucket_policy(Bucket=BUCKET)
 
 
