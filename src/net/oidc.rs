@@ -207,7 +207,7 @@ impl Provider {
         match (response.error.as_deref(), response.id_token) {
             (None, Some(token)) => Ok(Redemption::IdToken(token)),
             (None, None) => Err(format!("{url} sent no ID token")),
-            (Some("invalid_grant"), _) => Ok(Redemption::InvalidCode),
+            (Some("invalid_grant" | "invalid_request"), _) => Ok(Redemption::InvalidCode),
             (Some(error), _) => Err(format!(
                 "{url} refused the request with {}, {}",
                 quoted(error),

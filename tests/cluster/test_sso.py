@@ -208,6 +208,8 @@ def test_a_response_works_once_and_only_in_its_own_tab(cluster, visit):
     cluster.provider.tamper(replays=True)
     assert "used before" in refusal(thief, response)
     assert "another sign-in" in refusal(thief, own)
+    stranger = visit()
+    assert [stranger.finish({**own, "code": ""})[0] for _ in range(12)][::11] == [401, 429]
     assert 429 in [thief.finish({**own, "state": "guess"})[0] for _ in range(12)]
 
 

@@ -52,6 +52,8 @@ const CALLS_MAX: usize = 16;
 const CALLS_PER_CLIENT: usize = 2;
 /// The maximum number of people who are choosing a role.
 const CHOICES_MAX: usize = 1024;
+/// The maximum length of an authorisation code, bytes.
+const CODE_BYTES_MAX: usize = 4096;
 
 /// The state of single sign-on.
 pub(super) struct Sso {
@@ -218,6 +220,11 @@ impl Sso {
         let issuer = self.config.provider.issuer();
         if response.iss.is_some_and(|named| named != issuer) {
             return Err(refused("the response comes from another provider"));
+        }
+        // The provider might answer such a code with an error that looks like its own failure, which no throttle counts.
+        let is_printable = response.code.bytes().all(|byte| byte.is_ascii_graphic());
+        if !(1..=CODE_BYTES_MAX).contains(&response.code.len()) || !is_printable {
+            return Err(refused("its code is malformed"));
         }
         let (id_token, keys) = self.redeem(client, &flow, response.code).await?;
         let audience = &self.config.registration.client_id;
