@@ -1,5 +1,6 @@
 //! Tells the console what its session may do, so that it offers nothing else. See [`s3::iam::summary`].
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -116,9 +117,12 @@ async fn answer(
     actions: &[Action],
     places: &[PlaceName],
 ) -> ApiResult<Vec<PlaceRights>> {
-    let mut answers = Vec::new();
-    for same_bucket in places.chunk_by(|first, second| first.bucket == second.bucket) {
-        let name = &same_bucket[0].bucket;
+    // Each bucket's policy is parsed once, in whatever order the places come.
+    let mut numbered: Vec<(usize, &PlaceName)> = places.iter().enumerate().collect();
+    numbered.sort_by_key(|(_, place)| &place.bucket);
+    let mut answers = BTreeMap::new();
+    for same_bucket in numbered.chunk_by(|(_, first), (_, second)| first.bucket == second.bucket) {
+        let name = &same_bucket[0].1.bucket;
         let record = match BucketName::parse(name) {
             Ok(_) => backend
                 .admin
@@ -135,9 +139,12 @@ async fn answer(
             policy: policy.as_ref(),
         });
         let rights = Rights::new(principal, name, bucket, known);
-        for PlaceName {
-            path, is_object, ..
-        } in same_bucket
+        for (
+            position,
+            PlaceName {
+                path, is_object, ..
+            },
+        ) in same_bucket
         {
             let place = if *is_object {
                 Place::Object(path)
@@ -155,14 +162,14 @@ async fn answer(
                 }
                 yield_if_needed().await;
             }
-            if answers.is_empty() && !rights.allows(Action::LIST_BUCKET, place) {
+            if *position == 0 && !rights.allows(Action::LIST_BUCKET, place) {
                 answer.entrances = entrances(&rights).await;
             }
-            answers.push(answer);
+            answers.insert(*position, answer);
             yield_if_needed().await;
         }
     }
-    Ok(answers)
+    Ok(answers.into_values().collect())
 }
 
 /// Returns the prefixes that work, without those inside another.
