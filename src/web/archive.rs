@@ -20,6 +20,7 @@ use s3::name::{BucketName, KEY_BYTES_MAX};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 use zip::write::{SimpleFileOptions, StreamWriter};
 use zip::{CompressionMethod, ZipWriter};
@@ -36,9 +37,13 @@ pub(super) const ARCHIVES_MAX: usize = 8;
 pub(super) const ARCHIVES_PER_ACCOUNT: usize = 2;
 /// How long a further archive waits for one of those to end.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// The limits on an archive's objects and on the bytes of their keys. The zip's directory stays in memory until its end.
+/// The limits on an archive's objects and on the bytes of their names. The zip's directory stays in memory until its end.
 const OBJECTS_MAX: usize = 50_000;
 const KEYS_BYTES_MAX: usize = 8 << 20;
+/// The maximum number of folders in a request. Each costs a listing, even if it is empty.
+const FOLDERS_MAX: usize = 1000;
+/// The size at which the list of missing objects is cut off, bytes.
+const MISSING_BYTES_MAX: usize = 1 << 20;
 /// The maximum size of a page of a listing, bytes.
 const PAGE_BYTES_MAX: usize = 8 << 20;
 /// The time limit of each step: a piece of an object from a core, or to the browser.
@@ -73,6 +78,11 @@ impl ArchiveRequest {
             return Err(ApiError::invalid(
                 "a key or a folder is empty, too long, or outside the prefix",
             ));
+        }
+        if self.folders.len() > FOLDERS_MAX {
+            return Err(ApiError::invalid(format!(
+                "it names more than {FOLDERS_MAX} folders: download the folder that holds them"
+            )));
         }
         Ok(())
     }
@@ -130,22 +140,25 @@ struct Archive {
     zip: ZipWriter<StreamWriter<Output>>,
     output: Output,
     pieces: flume::Sender<io::Result<Bytes>>,
-    /// The hashes of the entries' names.
-    names: BTreeSet<[u8; 32]>,
+    names: Names,
     object_count: usize,
     keys_bytes: usize,
     /// A line for each object or folder that is left out.
     missing: String,
+    /// The number of those that `missing` has no room for.
+    unlisted_count: usize,
 }
 
-/// Begins to send an archive.
-pub(super) async fn start(
-    app: Arc<App>,
-    login: Login,
-    caller: &Caller,
-    mut original: Parts,
-    request: Arc<ArchiveRequest>,
-) -> ApiResult<Response> {
+/// The names of an archive's entries. Names that differ only in case count as the same, as they do on macOS and Windows.
+struct Names {
+    hashes: BTreeSet<[u8; 32]>,
+}
+
+/// The permits that an archive holds while it is sent.
+type Permits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+
+/// Waits until the caller may have another archive.
+pub(super) async fn admit(app: &App, caller: &Caller) -> ApiResult<Permits> {
     let busy = || {
         ApiError::unavailable(
             "too many zip files are being downloaded: try again when one has ended",
@@ -156,9 +169,22 @@ pub(super) async fn start(
         .acquire_within(caller.account(), ADMISSION_TIMEOUT)
         .await
         .ok_or_else(busy)?;
-    let permit = timeout(ADMISSION_TIMEOUT, app.archives.clone().acquire_owned())
-        .await
-        .map_err(|_| busy())?;
+    let permit = timeout(ADMISSION_TIMEOUT, app.archives.clone().acquire_owned()).await;
+    Ok((
+        own_permit,
+        permit.ok().and_then(Result::ok).ok_or_else(busy)?,
+    ))
+}
+
+/// Begins to send an archive.
+pub(super) async fn start(
+    app: Arc<App>,
+    login: Login,
+    caller: &Caller,
+    mut original: Parts,
+    request: Arc<ArchiveRequest>,
+) -> ApiResult<Response> {
+    let permits = admit(&app, caller).await?;
     original.method = Method::GET;
     for name in [
         header::RANGE,
@@ -178,7 +204,7 @@ pub(super) async fn start(
     // The stream has an end only if the archive was finished, however its task ends.
     let (finished, is_finished) = flume::bounded(1);
     tokio::spawn(async move {
-        let _permits = (own_permit, permit);
+        let _permits = permits;
         match Archive::new(pieces).write(&source).await {
             Ok(()) => drop(finished.send(())),
             Err(error) => tracing::warn!(
@@ -266,10 +292,11 @@ impl Archive {
             zip: ZipWriter::new_stream(output.clone()),
             output,
             pieces,
-            names: BTreeSet::new(),
+            names: Names::new(),
             object_count: 0,
             keys_bytes: 0,
             missing: String::new(),
+            unlisted_count: 0,
         }
     }
 
@@ -280,9 +307,13 @@ impl Archive {
         for folder in &source.request.folders {
             self.add_folder(source, folder).await?;
         }
+        if self.unlisted_count > 0 {
+            self.missing += &format!("and {} more\n", self.unlisted_count);
+        }
         if !self.missing.is_empty() {
-            let name = self.unique_name(MISSING_NAME.to_owned());
-            self.zip.start_file(name, stored()).map_err(s3_failed)?;
+            self.zip
+                .start_file(MISSING_NAME, stored())
+                .map_err(s3_failed)?;
             self.zip
                 .write_all(self.missing.as_bytes())
                 .map_err(s3_failed)?;
@@ -294,6 +325,7 @@ impl Archive {
     async fn add_folder(&mut self, source: &Source, folder: &str) -> ApiResult<()> {
         let mut token = None;
         loop {
+            self.check_browser()?;
             let listing = match source.list(folder, token.as_deref()).await? {
                 Ok(listing) => listing,
                 Err(status) => return self.leave_out(folder, status),
@@ -314,7 +346,6 @@ impl Archive {
             Ok(response) => response.into_parts(),
             Err(status) => return self.leave_out(key, status),
         };
-        self.count(key)?;
         let size = body.size_hint().exact().unwrap_or(u64::MAX);
         let path = key.strip_prefix(&source.request.prefix).unwrap_or(key);
         let modified = head
@@ -324,15 +355,19 @@ impl Archive {
         let options = stored().last_modified_time(modified.unwrap_or_default());
         if size == 0 && key.ends_with('/') {
             // The object stands for a folder, which may be the archive's own.
-            if let Some(folder) = path.strip_suffix('/') {
-                let name = self.unique_name(safe_name(folder) + "/");
+            let name = path
+                .strip_suffix('/')
+                .and_then(|folder| self.names.add_folder(folder));
+            self.count(name.as_deref().unwrap_or(key))?;
+            if let Some(name) = name {
                 self.zip
                     .start_file(name, options.unix_permissions(0o755))
                     .map_err(s3_failed)?;
             }
             return send_output(&self.output, &self.pieces).await;
         }
-        let name = self.unique_name(safe_name(path));
+        let name = self.names.add_file(path);
+        self.count(&name)?;
         self.zip
             .start_file(name, options.large_file(size >= u32::MAX.into()))
             .map_err(s3_failed)?;
@@ -350,33 +385,86 @@ impl Archive {
 
     fn leave_out(&mut self, path: &str, status: StatusCode) -> ApiResult<()> {
         self.count(path)?;
-        self.missing
-            .push_str(&format!("{}: {status}\n", path.escape_debug()));
-        // Nothing is sent meanwhile, so nothing else would notice.
+        if self.missing.len() < MISSING_BYTES_MAX {
+            self.missing += &format!("{}: {status}\n", path.escape_debug());
+        } else {
+            self.unlisted_count += 1;
+        }
+        self.check_browser()
+    }
+
+    /// Fails if the browser has gone. Steps that send nothing would not notice that.
+    fn check_browser(&self) -> ApiResult<()> {
         if self.pieces.is_disconnected() {
             return Err(browser_gone());
         }
         Ok(())
     }
 
-    fn count(&mut self, key: &str) -> ApiResult<()> {
+    /// Counts an object with this name towards the limits.
+    fn count(&mut self, name: &str) -> ApiResult<()> {
         self.object_count += 1;
-        self.keys_bytes += key.len();
+        self.keys_bytes += name.len();
         if self.object_count > OBJECTS_MAX || self.keys_bytes > KEYS_BYTES_MAX {
             return Err(ApiError::invalid(format!(
-                "it has more than {OBJECTS_MAX} objects, or more than {KEYS_BYTES_MAX} bytes of keys"
+                "it has more than {OBJECTS_MAX} objects, or more than {KEYS_BYTES_MAX} bytes of names"
             )));
         }
         Ok(())
     }
+}
 
-    /// Numbers a name if an entry has it already. Different keys can have the same safe name.
-    fn unique_name(&mut self, mut name: String) -> String {
-        while !self.names.insert(Sha256::digest(&name).into()) {
-            name.push_str(&format!(" ({})", self.names.len()));
-        }
-        name
+impl Names {
+    fn new() -> Names {
+        let mut names = Names {
+            hashes: BTreeSet::new(),
+        };
+        names.add_file(MISSING_NAME);
+        names
     }
+
+    /// Returns the name for a folder; `None` if the archive has that folder already.
+    fn add_folder(&mut self, path: &str) -> Option<String> {
+        let (name, hash) = self.folder_name(path);
+        self.hashes.insert(hash.finalize().into()).then_some(name)
+    }
+
+    /// Returns a name for a file that no other entry has. Different keys can have the same safe name.
+    fn add_file(&mut self, path: &str) -> String {
+        let (folder, folder_hash) = match path.rsplit_once('/') {
+            Some((folder, _)) => self.folder_name(folder),
+            None => (String::new(), Sha256::new()),
+        };
+        let mut file = safe_segment(path.rsplit('/').next().unwrap_or(path));
+        while !self.hashes.insert(hash_with(&folder_hash, &file)) {
+            let stem_bytes = file.rfind('.').filter(|dot| *dot > 0).unwrap_or(file.len());
+            file.insert_str(stem_bytes, &format!(" ({})", self.hashes.len()));
+        }
+        folder + &file
+    }
+
+    /// Returns a folder's name with its last slash, and the hash of that so far. No segment is the name of an earlier file,
+    /// although a bucket can have both `a` and `a/b`.
+    fn folder_name(&self, path: &str) -> (String, Sha256) {
+        let mut name = String::new();
+        let mut hash = Sha256::new();
+        for segment in path.split('/') {
+            let mut segment = safe_segment(segment);
+            while self.hashes.contains(&hash_with(&hash, &segment)) {
+                segment.push_str(" (folder)");
+            }
+            segment.push('/');
+            hash.update(segment.to_lowercase());
+            name.push_str(&segment);
+        }
+        (name, hash)
+    }
+}
+
+/// Returns the hash of a segment's path, given that of its folder.
+fn hash_with(folder_hash: &Sha256, segment: &str) -> [u8; 32] {
+    let hash = folder_hash.clone().chain_update(segment.to_lowercase());
+    hash.finalize().into()
 }
 
 fn stored() -> SimpleFileOptions {
@@ -409,22 +497,16 @@ fn zip_time(date: &[u8]) -> Option<zip::DateTime> {
     .ok()
 }
 
-/// Returns a name that stays inside the folder into which the archive is unpacked, on any system.
-fn safe_name(path: &str) -> String {
-    let safe_segment = |segment: &str| {
-        // Windows ignores the dots and spaces at the end of a name.
-        if segment.trim_end_matches(['.', ' ']).is_empty() {
-            return format!("_{segment}_");
-        }
-        segment.replace(
-            |letter: char| matches!(letter, '\\' | ':') || letter.is_control(),
-            "_",
-        )
-    };
-    path.split('/')
-        .map(safe_segment)
-        .collect::<Vec<_>>()
-        .join("/")
+/// Returns a segment of a name that stays inside the folder into which the archive is unpacked, on any system.
+fn safe_segment(segment: &str) -> String {
+    // Windows ignores the dots and spaces at the end of a name.
+    if segment.trim_end_matches(['.', ' ']).is_empty() {
+        return format!("_{segment}_");
+    }
+    segment.replace(
+        |letter: char| matches!(letter, '\\' | ':') || letter.is_control(),
+        "_",
+    )
 }
 
 #[cfg(test)]
@@ -440,7 +522,22 @@ mod tests {
             ("C:\\..\\x", "C__.._x"),
             ("a/.. /x\n", "a/_.. _/x_"),
         ] {
-            assert_eq!(safe_name(path), name);
+            assert_eq!(Names::new().add_file(path), name);
         }
+    }
+
+    #[test]
+    fn no_entry_replaces_or_blocks_another_when_it_is_unpacked() {
+        let mut names = Names::new();
+        for (path, name) in [
+            ("a", "a"),
+            ("a/b", "a (folder)/b"),
+            ("A/B", "A (folder)/B (3)"),
+            ("missing-files.txt", "missing-files (4).txt"),
+        ] {
+            assert_eq!(names.add_file(path), name);
+        }
+        assert_eq!(names.add_folder("a").unwrap(), "a (folder)/");
+        assert_eq!(names.add_folder("A"), None);
     }
 }

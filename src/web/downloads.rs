@@ -131,8 +131,12 @@ async fn issue_ticket<T: serde::de::DeserializeOwned>(
     target_of: impl FnOnce(T) -> ApiResult<Target>,
 ) -> ApiResult<Response> {
     let (request, body) = request.into_parts();
-    app.session(&request).await?;
+    let (_, caller) = app.session(&request).await?;
     let target = target_of(read_json(body).await?)?;
+    // The console can show a refusal now, but not once the browser has followed the link.
+    if matches!(target, Target::Archive(_)) {
+        drop(archive::admit(app, &caller).await?);
+    }
     let ticket = lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), target);
     let ticket = ticket.ok_or_else(ApiError::session_ended)?;
     Ok(json(&Link {

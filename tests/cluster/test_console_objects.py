@@ -278,7 +278,7 @@ def test_a_folder_is_downloaded_as_a_zip(console, bucket):
     console.go(f"objects?bucket={bucket.name}&prefix=f/")
     archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"), "f.zip")))
     assert archive.testzip() is None
-    assert archive.namelist() == ["_.._/evil", "_.._/evil (1)", "a b+ä.txt", "empty/", "large", "sub/c", "MISSING-FILES.txt"]
+    assert archive.namelist() == ["_.._/evil", "_.._/evil (2)", "a b+ä.txt", "empty/", "large", "sub/c", "MISSING-FILES.txt"]
     assert archive.read("large") == large and archive.read("MISSING-FILES.txt") == b"f/secret: 403 Forbidden\n"
     expect(console.button("Download f/secret")).to_have_count(0)
     archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download", select(console, "f/sub/", "f/large")))))
