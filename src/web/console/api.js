@@ -130,7 +130,11 @@ export async function resume() {
   }
 }
 
-export const signOut = () => post("api/console/sign-out", {}).finally(() => endSession());
+/** Ends the session. If the node does not confirm that, the tab stays signed in and can try again. */
+export async function signOut() {
+  await post("api/console/sign-out", {});
+  endSession();
+}
 
 export const checkRights = (places, actions) => post("api/console/rights", { places, actions });
 
