@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use super::environment::environment;
 use crate::config::credentials::variable_or_file;
+use crate::config::sso::{Registration, SsoConfig};
 use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
-use crate::net::oidc::{self, Provider, Registration, SsoConfig};
+use crate::net::oidc::{self, Provider};
 
 /// The flags of single sign-on.
 #[derive(clap::Args)]
@@ -59,7 +60,8 @@ impl SsoFlags {
             Some(path) => files::read(path, Secrecy::Public)?,
             None => Vec::new(),
         };
-        let provider = Provider::new(&issuer, &String::from_utf8_lossy(&ca))
+        let ca = String::from_utf8_lossy(&ca).into_owned();
+        Provider::new(&issuer, &ca)
             .map_err(|why| Error::usage(format!("cannot use --sso-issuer and --sso-ca: {why}")))?;
         let scopes = if self.sso_scope.is_empty() {
             "profile email".to_owned()
@@ -67,7 +69,8 @@ impl SsoFlags {
             self.sso_scope.join(" ")
         };
         Ok(Some(SsoConfig {
-            provider,
+            issuer,
+            ca,
             registration: Registration {
                 client_id,
                 client_secret: variable_or_file(&environment, "HAMSTER_SSO_CLIENT_SECRET")?,

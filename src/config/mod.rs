@@ -5,6 +5,7 @@ pub mod cpus;
 pub mod credentials;
 pub(crate) mod master_keys;
 pub mod memory;
+pub mod sso;
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -15,9 +16,9 @@ use master_keys::KeySource;
 use s3::service::Settings;
 use s3::service::health::HealthPath;
 
+use self::sso::SsoConfig;
 use crate::data_dir::CORES_MAX;
 use crate::error::{Error, Result};
-use crate::net::oidc::SsoConfig;
 use crate::telemetry::access_log::{AccessLog, LogFormat};
 use crate::telemetry::event_log;
 

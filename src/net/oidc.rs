@@ -11,9 +11,9 @@ use s3::http::uri::{EncodeSet, encode_into};
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::{Response, Uri};
-use zeroize::Zeroizing;
 
 use super::tls_client;
+use crate::config::sso::Registration;
 use crate::text::quoted;
 
 /// The time limit of each request.
@@ -33,36 +33,6 @@ pub struct Discovery {
     token_endpoint: Option<String>,
     #[serde(default)]
     token_endpoint_auth_methods_supported: Vec<String>,
-}
-
-/// Hamster's registration at a provider.
-#[derive(Clone)]
-pub struct Registration {
-    /// The client id, which is the audience of the ID tokens.
-    pub client_id: String,
-    /// `None` for a public client.
-    pub client_secret: Option<Zeroizing<String>>,
-    /// The URL to which the provider sends the browser back.
-    pub redirect_uri: String,
-}
-
-/// The provider through which people sign in.
-#[derive(Clone)]
-pub struct SsoConfig {
-    /// The provider's client.
-    pub provider: Provider,
-    /// Hamster's registration there.
-    pub registration: Registration,
-    /// The scopes to ask for, separated by spaces.
-    pub scope: String,
-}
-
-impl std::fmt::Debug for SsoConfig {
-    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        out.debug_struct("SsoConfig")
-            .field("issuer", &self.provider.issuer())
-            .finish_non_exhaustive()
-    }
 }
 
 /// The body of the token endpoint's response, whether it succeeds or fails.
@@ -131,11 +101,6 @@ impl Provider {
             issuer: require_safe(issuer)?.to_owned(),
             agent: tls_client::agent(config, ca)?,
         })
-    }
-
-    /// The `iss` claim of the provider's tokens.
-    pub fn issuer(&self) -> &str {
-        &self.issuer
     }
 
     /// Fetches the discovery document.

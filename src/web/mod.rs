@@ -50,10 +50,10 @@ use s3::auth::throttle::{Source, Throttle};
 use s3::service::Settings;
 use tokio::sync::Semaphore;
 
+use crate::config::sso::SsoConfig;
 use crate::data_dir::Addresses;
 use crate::error::{Error, Result};
 use crate::health::NodeHealth;
-use crate::net::oidc::SsoConfig;
 use crate::net::tls::FileTls;
 use crate::telemetry::metrics::{self, StatsRegistry};
 

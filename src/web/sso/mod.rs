@@ -36,7 +36,8 @@ use super::error::{ApiError, ApiResult};
 use super::keyed_semaphore::KeyedSemaphore;
 use super::sessions::{self, SessionReport, TokenHash};
 use super::{App, lock};
-use crate::net::oidc::{Discovery, FETCH_TIMEOUT, Redemption, SsoConfig};
+use crate::config::sso::SsoConfig;
+use crate::net::oidc::{Discovery, FETCH_TIMEOUT, Provider, Redemption};
 use crate::telemetry::event_log::AUDIT;
 
 pub(super) const SSO: &str = "/api/console/sso";
@@ -168,7 +169,7 @@ impl Sso {
     async fn call<T: Send + 'static>(
         &self,
         client: IpAddr,
-        call: impl FnOnce(SsoConfig) -> Result<T, String> + Send + 'static,
+        call: impl FnOnce(Provider) -> Result<T, String> + Send + 'static,
     ) -> ApiResult<T> {
         let client_permit = self
             .client_calls
@@ -181,7 +182,7 @@ impl Sso {
         let config = self.config.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let _permits = (client_permit, permit);
-            call(config)
+            call(Provider::new(&config.issuer, &config.ca)?)
         });
         let ended = timeout(FETCH_TIMEOUT, thread)
             .await
@@ -203,7 +204,7 @@ impl Sso {
             return result.clone();
         }
         let result = self
-            .call(client, |config| config.provider.discover().map(Arc::new))
+            .call(client, |provider| provider.discover().map(Arc::new))
             .await;
         let lifetime = if result.is_ok() {
             DISCOVERY_LIFETIME
@@ -217,7 +218,7 @@ impl Sso {
     /// Verifies the provider's response, and uses its flow up.
     async fn identify(&self, client: IpAddr, response: SsoFinish) -> ApiResult<Identified> {
         let flow = lock(&self.flows).resume(&response.flow, &response.state, now())?;
-        let issuer = self.config.provider.issuer();
+        let issuer = self.config.issuer.as_str();
         if response.iss.is_some_and(|named| named != issuer) {
             return Err(refused("the response comes from another provider"));
         }
@@ -256,19 +257,13 @@ impl Sso {
     ) -> ApiResult<(String, String)> {
         let discovery = self.discovery(client).await?;
         let verifier = flow.verifier.clone();
-        let redeemed = self.call(
-            client,
-            move |SsoConfig {
-                      provider,
-                      registration,
-                      ..
-                  }| {
-                match provider.redeem(&discovery, &registration, &code, &verifier)? {
-                    Redemption::IdToken(token) => Ok(Some((token, provider.keys(&discovery)?))),
-                    Redemption::InvalidCode => Ok(None),
-                }
-            },
-        );
+        let registration = self.config.registration.clone();
+        let redeemed = self.call(client, move |provider| {
+            match provider.redeem(&discovery, &registration, &code, &verifier)? {
+                Redemption::IdToken(token) => Ok(Some((token, provider.keys(&discovery)?))),
+                Redemption::InvalidCode => Ok(None),
+            }
+        });
         redeemed
             .await?
             .ok_or_else(|| refused("the provider does not accept its code"))
@@ -311,7 +306,7 @@ impl App {
 pub(super) async fn describe(State(app): State<Arc<App>>) -> Response {
     let config = app.sso.as_ref().map(|sso| &sso.config);
     json(&SsoOffer {
-        issuer: config.map(|config| config.provider.issuer().to_owned()),
+        issuer: config.map(|config| config.issuer.clone()),
         console_url: config.map(|config| config.registration.redirect_uri.clone()),
     })
 }
