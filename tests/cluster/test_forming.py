@@ -136,10 +136,11 @@ def test_a_namesake_at_another_address_evicts_nobody_and_pauses_between_attempts
     namesake.founded, namesake.joining = True, [*namesake.labels(), "--peer", f"127.0.0.1:{first.cluster_port}"]
     namesake.spawn()
     namesake.wait_logged(f"another member is called {third.name}")
-    before = first.metric("hamster_raft_committed_index")
+    # The metrics are up to a second old, and could miss the writes above.
+    before = first.status()["raft"]["committed"]
     time.sleep(6)
     # An attempt takes one entry, and so may the nodes' own work.
-    assert first.metric("hamster_raft_committed_index") - before <= 5
+    assert first.status()["raft"]["committed"] - before <= 5
     namesake.kill()
     third.start()
     third.check(objects)
