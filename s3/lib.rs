@@ -28,6 +28,10 @@ pub use service::{Balancer, Inbox};
 /// `pipeline/import.rs`.
 pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 
+/// The header that tells two writes of the same bytes apart. A HeadObject that has it gets the id of
+/// the object's write, and a DeleteObject with `If-Match` then deletes only that write.
+const WRITE_ID_HEADER: &str = "x-amz-hamster-write-id";
+
 /// The parameter that makes ListObjectVersions give times in milliseconds. `hamster import`
 /// recognises its copies by them.
 pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";

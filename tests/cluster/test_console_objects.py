@@ -254,19 +254,21 @@ def test_copy_and_move(console, bucket):
     expect(names(console)).to_have_text(["second", "top"])
 
 
-def test_a_move_never_deletes_what_it_has_not_copied(console, bucket):
+@pytest.mark.parametrize("body", [b"newer", b"a"])
+def test_a_move_never_deletes_what_it_has_not_copied(console, bucket, body):
+    """Regression: two moves in opposite directions deleted both objects, because a copy has the same ETag."""
     bucket.put("a")
 
     def overwrite_first(route):
         if route.request.method == "DELETE":
-            bucket.put("a", body=b"newer")
+            bucket.put("a", body=body)
         route.continue_()
 
     console.page.route(re.compile("api/console/s3"), overwrite_first)
     console.go(f"objects?bucket={bucket.name}")
     console.submit("Move", "Move", {"Name": "b"}, select(console, "a"))
     console.sees("its source a was not deleted", console.card("Changes"))
-    assert (bucket.get("a"), bucket.get("b")) == (b"newer", b"a")
+    assert (bucket.get("a"), bucket.get("b")) == (body, b"a")
 
 
 def test_a_folder_is_downloaded_as_a_zip(console, bucket):

@@ -37,6 +37,7 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
     let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+    check_write_id(ex, precondition.as_ref())?;
     let delete = CommandKind::DeleteVersion(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),
@@ -69,6 +70,22 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
     }
     Ok(reply)
+}
+
+/// Fails if the request names a write other than the one that its precondition is bound to.
+fn check_write_id(ex: &Exchange<'_, '_>, precondition: Option<&Precondition>) -> S3Result<()> {
+    let Some(named) = ex.head.header(crate::WRITE_ID_HEADER) else {
+        return Ok(());
+    };
+    let Some(current) = precondition.and_then(|precondition| precondition.base_version) else {
+        return Err(Code::InvalidArgument
+            .with("A write id needs If-Match.")
+            .field("ArgumentName", crate::WRITE_ID_HEADER));
+    };
+    if current.to_hex().as_bytes() != named {
+        return Err(Code::PreconditionFailed.field("Condition", crate::WRITE_ID_HEADER));
+    }
+    Ok(())
 }
 
 /// Returns the error for a conditional delete with a version id. AWS rejects it too: it evaluates

@@ -198,6 +198,10 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let selection = read.select(&object)?;
     let mut reply = read.reply_head(ex, &object, &selection);
+    if ex.head.header(crate::WRITE_ID_HEADER).is_some() {
+        let id = object.version.write_id();
+        reply.lines().header(crate::WRITE_ID_HEADER, id.to_hex());
+    }
     reply.body = ReplyBody::LengthOnly(selection.length);
     Ok(reply)
 }

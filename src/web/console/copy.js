@@ -14,6 +14,8 @@ const COPY_BYTES_MAX = 5 * 2 ** 30;
 const PART_BYTES = 2 ** 30;
 /** The most objects in one copy. Their names stay in the tab's memory. */
 const OBJECTS_MAX = 100000;
+/** Tells two writes of the same bytes apart. */
+const WRITE_ID = "x-amz-hamster-write-id";
 /** The headers that a copy has only if its request repeats them. */
 const REPEATED_HEADERS = ["x-amz-storage-class", "x-amz-website-redirect-location"];
 
@@ -85,17 +87,21 @@ function start(verb, bucket, entries, targetBucket, rename) {
     const sources = new Set(bucket === targetBucket ? items.map((item) => item.from) : []);
     const overlap = items.find((item) => sources.has(item.key));
     if (overlap) throw new Error(`${overlap.key} is both a source and a destination.`);
+    if (items.some((item) => item.key === ""))
+      throw new Error("The folder's own object would have no name there. Choose a folder.");
     const write = async (item, headers) => {
       const source = { bucket, key: item.from };
-      const found = (await attempt(() => s3("HEAD", source))).headers;
+      const head = () => s3("HEAD", source, undefined, { [WRITE_ID]: "?" });
+      const found = (await attempt(head)).headers;
       await copyObject(
         source,
         found,
         { bucket: targetBucket, key: item.key },
         { headers, attempt },
       );
-      // An object that was replaced meanwhile has no copy, and must stay.
-      if (verb === "Move") await removeCopied(attempt, source, found.get("etag"));
+      // An object that was written meanwhile must stay, even with the same bytes: it may be the
+      // result of a move in the other direction.
+      if (verb === "Move") await removeCopied(attempt, source, found);
       done++;
       task.report(
         `${number(done)} of ${counted(items.length, "object")}`,
@@ -110,9 +116,10 @@ function start(verb, bucket, entries, targetBucket, rename) {
   startTask(CHANGES, `${verb} to ${targetBucket}`, run, summarise);
 }
 
-async function removeCopied(attempt, source, etag) {
+async function removeCopied(attempt, source, found) {
+  const conditions = { "if-match": found.get("etag"), [WRITE_ID]: found.get(WRITE_ID) };
   try {
-    await attempt(() => s3("DELETE", source, undefined, { "if-match": etag }));
+    await attempt(() => s3("DELETE", source, undefined, conditions));
   } catch (error) {
     if (error.code === "NoSuchKey") return;
     const message = `It was copied, but its source ${source.key} was not deleted: ${error.message}`;

@@ -75,8 +75,8 @@ class Task {
   }
 
   /**
-   * Calls `step` for each item, several at a time. An item that fails is noted by its `key`. The
-   * task ends if the node does not respond.
+   * Calls `step` for each item, several at a time. An item that fails is noted by its source
+   * `from`, or else its `key`. The task ends if the node does not respond.
    */
   async forEach(items, step) {
     const pending = items.values();
@@ -88,7 +88,7 @@ class Task {
           await step(item);
         } catch (error) {
           if (error.name === "AbortError") return;
-          this.fail(item.key, error.message);
+          this.fail(item.from ?? item.key, error.message);
           if (error.code === "Unreachable" && !error.mayBeRefusal) outage = error;
         }
       }
