@@ -387,6 +387,28 @@ def test_keys(console, bucket, tmp_path):
     assert outcome(key.boto3().get_object, Bucket=bucket, Key="k") == "InvalidAccessKeyId"
 
 
+def test_a_form_undoes_no_change_that_was_made_meanwhile(console, s3, bucket):
+    """Regression: editing a key's expiry made it an administrator again, and saving a policy removed a new Deny."""
+    name = new_key(console.node, "--admin").key_name
+    console.go("keys")
+    console.button(f"Edit {name}").click()
+    expect(console.dialog.get_by_label("Admin: can use")).to_be_checked()
+    key_verb(console.node, "update", name, "--read", bucket)
+    console.button("Save").click()
+    console.sees("Somebody has changed this", console.dialog)
+    console.close_dialog()
+    console.submit(f"Edit {name}", "Save", {"Expires": "2099-01-01T00:00"})
+    assert not key_verb(console.node, "show", name)["admin"]
+
+    console.go(f"bucket?bucket={bucket}")
+    console.button("Edit policy").click()
+    deny = policy(statement("GetObject", f"{bucket}/secret", effect="Deny", Principal="*"))
+    s3.put_bucket_policy(Bucket=bucket, Policy=deny)
+    console.button("Save").click()
+    console.sees("Somebody has changed this", console.dialog)
+    assert "Deny" in s3.get_bucket_policy(Bucket=bucket)["Policy"]
+
+
 def test_a_read_only_administrator_is_offered_no_change(fresh, bucket):
     console, page = fresh.sign_in(new_key(fresh.node, "--read-only-admin")), fresh.page
     console.sees("Read-only administrator")

@@ -310,6 +310,20 @@ def test_metadata_is_edited_and_all_else_stays(console, bucket):
     assert bucket.s3.head_object(**name)["Metadata"] == {}
 
 
+def test_editing_metadata_keeps_a_lock_that_was_set_after_the_page_had_loaded(console, bucket):
+    name = {"Bucket": bucket.name, "Key": "k"}
+    bucket.keep_versions()
+    bucket.s3.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    bucket.put("k")
+    console.go(f"object?bucket={bucket.name}&key=k")
+    console.button("Edit metadata").click()
+    console.dialog.get_by_label("Cache-Control").fill("no-store")
+    bucket.s3.put_object_retention(**name, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": "2099-01-01T00:00:00Z"})
+    console.button("Save").click()
+    console.sees("no-store", console.card("Properties"))
+    assert bucket.s3.head_object(**name)["ObjectLockMode"] == "GOVERNANCE"
+
+
 def png():
     def chunk(kind, data):
         return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))

@@ -207,6 +207,18 @@ export async function s3(method, parameters, text, headers = {}) {
 export const setting = (parameters) =>
   orNull(s3("GET", parameters), (error) => error.status === 404 && error.code !== "NoSuchBucket");
 
+/** Fails unless `current` is what the page has `shown`. Saving a form would otherwise undo a change. */
+export function requireUnchanged(shown, current) {
+  if (JSON.stringify(shown) !== JSON.stringify(current))
+    throw new Error("Somebody has changed this meanwhile. Reload the page, and edit it again.");
+}
+
+/** Replaces a setting whose response was `shown`, unless it has changed. Without a text, deletes it. */
+export async function replaceSetting(parameters, shown, text) {
+  requireUnchanged(shown?.body, (await setting(parameters))?.body);
+  return text ? s3("PUT", parameters, text) : s3("DELETE", parameters);
+}
+
 /** PUTs a blob, and reports the bytes sent. Returns its ETag. */
 export function put(parameters, blob, headers, signal, onProgress) {
   return new Promise((resolve, reject) => {

@@ -1,7 +1,7 @@
 // The settings of a bucket. Each card loads and fails by itself, and appears only if the key may
 // read it.
 
-import { admin, mayOperate, s3, session, setting, xml } from "./api.js";
+import { admin, mayOperate, replaceSetting, s3, session, setting, xml } from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
 import { emptyDialog } from "./delete.js";
 import { bytes, counted, href, number } from "./format.js";
@@ -103,9 +103,9 @@ async function lock({ bucket, may }, reload) {
     field(unit, count("period", period)),
   ];
   const submit = ({ mode, period }) =>
-    s3(
-      "PUT",
+    replaceSetting(
       { bucket, "object-lock": "" },
+      current,
       xml(
         "ObjectLockConfiguration",
         xml("ObjectLockEnabled", "Enabled"),
@@ -151,10 +151,7 @@ async function policy({ bucket, may, isPublic }) {
       h(".actions", button("Use the example: anyone may download", useExample, "small")),
     ];
   };
-  const submit = ({ policy }) =>
-    policy.trim()
-      ? s3("PUT", { bucket, policy: "" }, policy)
-      : s3("DELETE", { bucket, policy: "" });
+  const submit = ({ policy }) => replaceSetting({ bucket, policy: "" }, current, policy.trim());
   return body(
     [
       isPublic && notice("warn", "The bucket is public: its policy or its ACL lets anyone in."),

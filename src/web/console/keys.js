@@ -1,6 +1,6 @@
 // Creates, restricts, rotates and revokes access keys.
 
-import { admin, allPages, mayOperate } from "./api.js";
+import { admin, allPages, mayOperate, requireUnchanged } from "./api.js";
 import { localTime, time, words } from "./format.js";
 import { bucketRights } from "./rights.js";
 import { pairDialog } from "./snippets.js";
@@ -115,18 +115,25 @@ async function rotate(key, reload) {
   await reload();
 }
 
-async function change(key, reload) {
+const EDITED_FIELDS = ["read", "write", "admin", "read_only_admin", "policy", "expires"];
+
+async function change(listed, reload) {
+  const load = () => admin("show-key", { name: listed.name });
+  const editedPart = (report) => EDITED_FIELDS.map((field) => report[field]);
+  const key = await load();
   // An expiry in the past cannot be sent again.
   const expiry = (values) =>
     key.expires && Math.abs(expiryOf(values) - new Date(key.expires)) < 1000
       ? null
       : expiryOf(values);
-  const submit = (values) =>
-    admin("update-key", {
+  const submit = async (values) => {
+    requireUnchanged(editedPart(key), editedPart(await load()));
+    return admin("update-key", {
       name: key.name,
       permissions: permissionsOf(values),
       expires_ms: expiry(values),
     });
+  };
   const isSaved = await dialog(`Permissions of ${key.name}`, permissionFields(key), {
     action: "Save",
     submit,

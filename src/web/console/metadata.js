@@ -1,6 +1,6 @@
 // Shows and edits the headers and the user metadata that are stored with an object.
 
-import { orNull, s3 } from "./api.js";
+import { orNull, requireUnchanged, s3 } from "./api.js";
 import { copyObject } from "./copy.js";
 import { dialog, field, h, input, pairEditor } from "./ui.js";
 
@@ -57,8 +57,11 @@ async function inheritedHeaders(object, found) {
   return headers;
 }
 
-/** Lets the user edit the metadata of the current version, whose response to HEAD was `found`. */
-export function metadataDialog(object, found) {
+/** Lets the user edit the metadata of the current version. */
+export async function metadataDialog(object) {
+  const head = async () => (await s3("HEAD", object)).headers;
+  const editedPart = (found) => [found.get("etag"), storedHeaders(found), userMetadata(found)];
+  const found = await head();
   const editor = pairEditor("entry", userMetadata(found));
   const fields = [
     h(
@@ -83,8 +86,12 @@ export function metadataDialog(object, found) {
         throw new Error(`The key "${key}" must consist of letters, digits and hyphens.`);
       metadata[USER_PREFIX + key.toLowerCase()] = encodeWords(value);
     }
-    const headers = { ...(await inheritedHeaders(object, found)), "if-match": found.get("etag") };
-    await copyObject(object, found, object, { metadata, headers });
+    // A lock or the storage class may have changed without the metadata.
+    const current = await head();
+    requireUnchanged(editedPart(found), editedPart(current));
+    const inherited = await inheritedHeaders(object, current);
+    const headers = { ...inherited, "if-match": current.get("etag") };
+    await copyObject(object, current, object, { metadata, headers });
   };
   return dialog("Edit metadata", fields, { action: "Save", submit });
 }

@@ -5,6 +5,7 @@ import {
   download,
   guessedEndpoint,
   orNull,
+  replaceSetting,
   s3,
   s3Endpoint,
   session,
@@ -140,7 +141,7 @@ async function restore({ bucket, key, versionId }) {
   const submit = async () =>
     copyObject(source, (await s3("HEAD", source)).headers, { bucket, key });
   const effect =
-    "A copy of this version becomes the current one. If versioning is suspended, the copy replaces the version with the ID null.";
+    "A copy of this version becomes the current one, without its ACL and its retention. If versioning is suspended, the copy replaces the version with the ID null.";
   if (!(await dialog("Restore the version?", h("p", effect), { action: "Restore", submit })))
     return;
   toast("Restored");
@@ -164,9 +165,8 @@ function properties(headers) {
 }
 
 async function tags(object, mayChange, reload) {
-  const all = (await s3("GET", { ...object, tagging: "" })).xml
-    .find("TagSet")
-    .children.map((tag) => [tag.get("Key"), tag.get("Value")]);
+  const shown = await s3("GET", { ...object, tagging: "" });
+  const all = shown.xml.find("TagSet").children.map((tag) => [tag.get("Key"), tag.get("Value")]);
   let editor;
   const fields = () => {
     editor = pairEditor("tag", all, TAGS_MAX);
@@ -176,7 +176,7 @@ async function tags(object, mayChange, reload) {
     const set = editor
       .pairs()
       .map(([key, value]) => xml("Tag", xml("Key", key), xml("Value", value)));
-    return s3("PUT", { ...object, tagging: "" }, xml("Tagging", xml("TagSet", set)));
+    return replaceSetting({ ...object, tagging: "" }, shown, xml("Tagging", xml("TagSet", set)));
   };
   return h(
     ".stack",
@@ -352,7 +352,7 @@ function objectActions(object, may) {
 function attributes(object, headers, may) {
   const tagging = object.versionId ? "ObjectVersionTagging" : "ObjectTagging";
   const editMetadata = async () => {
-    if (!(await metadataDialog(object, headers))) return;
+    if (!(await metadataDialog(object))) return;
     toast("Saved");
     reloadPage();
   };

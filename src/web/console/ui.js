@@ -229,6 +229,12 @@ export function field(label, control, hint) {
 export const input = (name, attributes = {}) =>
   h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes });
 
+/** A text field drops the line breaks of its value, so one that was not edited gives the original. */
+function valueOf(control) {
+  const isUnedited = control.value === control.defaultValue.replace(/[\r\n]/g, "");
+  return isUnedited ? control.defaultValue : control.value;
+}
+
 export const editor = (name, text, placeholder) =>
   h("textarea", { name, rows: 12, spellcheck: "false", placeholder }, text);
 
@@ -262,10 +268,12 @@ export function pairEditor(noun, initial, limit = Infinity) {
     button("Add a row", () => addRow(), "small"),
     h("small", `Clear a key to remove its ${noun}.`),
   );
-  const pairs = () =>
-    [...rows.children]
-      .map((row) => [...row.children].map((control) => control.value))
-      .filter(([key]) => key);
+  const pairs = () => {
+    const all = [...rows.children].map((row) => [...row.children].map(valueOf));
+    const unnamed = all.slice(initial.length).find(([key, value]) => value && !key);
+    if (unnamed) throw new Error(`The value "${unnamed[1]}" needs a key.`);
+    return all.filter(([key]) => key);
+  };
   return { element: h(".stack.pairs", rows, footer), pairs };
 }
 
@@ -278,7 +286,10 @@ export function form(content, buttons, submit) {
     element.ariaBusy = "true";
     show(problem);
     try {
-      await submit(Object.fromEntries(new FormData(element, event.submitter)));
+      const values = Object.fromEntries(new FormData(element, event.submitter));
+      for (const control of element.querySelectorAll("input[name]:not([type])"))
+        values[control.name] = valueOf(control);
+      await submit(values);
     } catch (error) {
       show(problem, notice("error", prose(error.message)));
     }

@@ -1,6 +1,6 @@
 // The website configuration of a bucket.
 
-import { s3, session, setting, xml } from "./api.js";
+import { replaceSetting, s3, session, setting, xml } from "./api.js";
 import { counted } from "./format.js";
 import { edit, facts, field, h, input, name, notice, prose } from "./ui.js";
 
@@ -60,7 +60,8 @@ function describe(bucket, configuration, isPublic) {
 
 export async function website({ bucket, may, isPublic }, reload) {
   const request = { bucket, website: "" };
-  const current = (await setting(request))?.xml;
+  const shown = await setting(request);
+  const current = shown?.xml;
   const fields = () => [
     field(
       "Index document",
@@ -73,7 +74,7 @@ export async function website({ bucket, may, isPublic }, reload) {
     ),
     h("small", "This makes nothing public. The bucket's policy decides what visitors may read."),
   ];
-  const save = async (values) => s3("PUT", request, build(values, (await setting(request))?.xml));
+  const save = (values) => replaceSetting(request, shown, build(values, current));
   const explain = () => h("p", "The website's settings and routing rules are deleted.");
   return h(
     ".stack",
