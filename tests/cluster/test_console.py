@@ -264,9 +264,17 @@ def test_bucket_settings(console, s3):
     console.submit("Enable versioning", "Enable versioning")
     console.submit("Enable Object Lock", "Save", {"Default retention": "GOVERNANCE", "Days": "7"})
     console.sees("governance, 7 days")
-    foreign = {"ID": "tagged", "Status": "Enabled", "Filter": {"And": {"Prefix": "x&y", "Tags": [{"Key": "a", "Value": "c"}], "ObjectSizeGreaterThan": 5}},
+    foreign = {"ID": "tagged", "Status": "Enabled", "Filter": {"And": {"Prefix": "x&\ny", "Tags": [{"Key": "a", "Value": "c"}], "ObjectSizeGreaterThan": 5}},
                "Expiration": {"Days": 99}, "NoncurrentVersionExpiration": {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2}}
     s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [foreign]})
+    console.button("Add rule", console.card("Lifecycle")).click()
+    console.dialog.get_by_text("Only objects with tags").click()
+    for label, value, refusal in [("Name", "all", None), ("Expire objects", "1", "in the whole bucket. Limit it"), ("Value of tag 1", "temporary", "needs a key")]:
+        console.dialog.get_by_label(label).first.fill(value)
+        if refusal:
+            console.button("Save", console.dialog).click()
+            console.sees(refusal, console.dialog)
+    console.close_dialog()
     console.submit("Add rule", "Save", {"Name": "logs", "Prefix": "logs/<", "Expire objects": "30"}, console.card("Lifecycle"))
     console.sees("Expire objects after 30 days")
     added = {"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "logs/<"}, "Expiration": {"Days": 30}}

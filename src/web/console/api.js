@@ -289,7 +289,7 @@ class Element {
   }
 }
 
-function parseXml(text) {
+export function parseXml(text) {
   // A token is a declaration, a tag, or the text between two tags.
   const tokens = text.matchAll(/<\?[^>]*>|<(\/?)([\w:]+)[^>]*?(\/?)>|([^<]+)/g);
   const open = [new Element("")];

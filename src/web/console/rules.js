@@ -1,6 +1,6 @@
 // The settings of a bucket that are lists of rules: lifecycle and CORS.
 
-import { s3, setting, xml } from "./api.js";
+import { parseXml, s3, setting, xml } from "./api.js";
 import { bytes, counted, words } from "./format.js";
 import { badge, checkbox, edit, field, h, input, name, notice, pairEditor, table } from "./ui.js";
 
@@ -128,9 +128,36 @@ function lifecycleForm(rule) {
       "Remove delete markers that have no versions left",
       rule?.get("Expiration", "ExpiredObjectDeleteMarker") === "true",
     ),
+    checkbox(
+      "everything",
+      "Without a prefix, tag or size, let the rule delete in the whole bucket",
+    ),
     notice("warn", "A rule also applies to existing objects, and may delete them at once."),
   ];
-  return { fields, build: (values) => lifecycleRule(values, tags.pairs()) };
+  const build = (values) => {
+    const built = lifecycleRule(values, tags.pairs());
+    const deletions = unlimitedDeletions(parseXml(String(built)));
+    const earlier = rule ? unlimitedDeletions(rule) : [];
+    if (deletions.some((deletion) => !earlier.includes(deletion)) && !values.everything)
+      throw new Error("This rule would delete in the whole bucket. Limit it, or confirm that.");
+    return built;
+  };
+  return { fields, build };
+}
+
+/** Returns a text for each way in which a rule deletes versions in the whole bucket. */
+function unlimitedDeletions(rule) {
+  const filter = filterOf(rule);
+  const isLimited =
+    filter.get("Prefix") ||
+    Number(filter.get("ObjectSizeGreaterThan")) > 0 ||
+    filter.all("Tag", "ObjectSizeLessThan").length > 0;
+  if (isLimited || rule.get("Status") !== "Enabled") return [];
+  const paths = [["Expiration", "Days"], ["Expiration", "Date"], ["NoncurrentVersionExpiration"]];
+  return paths
+    .map((path) => rule.find(...path))
+    .filter(Boolean)
+    .map(String);
 }
 
 function lifecycleRule(values, tags) {
