@@ -184,6 +184,17 @@ def test_one_question_about_replacing(console, bucket):
         assert bucket.get("a") == content and ("c" in bucket.keys()) == (answer != "Cancel")
 
 
+def test_replacing_covers_only_the_objects_that_the_question_has_named(console, bucket):
+    bucket.put("a")
+    console.go(f"objects?bucket={bucket.name}")
+    choose_files(console, a=b"new", b=b"new")
+    console.sees("This object exists already", console.dialog)
+    bucket.put("b")
+    console.button("Replace", console.dialog).click()
+    console.sees("Uploaded 1 of 2 files.1 failure.b: An object with this name has appeared", console.card("Uploads"))
+    assert (bucket.get("a"), bucket.get("b")) == (b"new", b"b")
+
+
 def test_a_cancelled_upload_leaves_nothing(console, bucket):
     held = []
     console.page.route(re.compile("partNumber=2"), lambda route: held.append(route))

@@ -89,6 +89,11 @@ export async function writeAll(task, bucket, items, { write, skip }) {
         return await write(item, { "if-none-match": "*" });
       } catch (error) {
         if (error.code !== "PreconditionFailed") throw error;
+        // The question has named all objects that its answer covers.
+        if (existing.size > 0 && isComplete && (await answer))
+          throw new Error("An object with this name has appeared meanwhile, and was kept.", {
+            cause: error,
+          });
         answer ??= askToReplace(task, [item.key], false);
       }
     }
