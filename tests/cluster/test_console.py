@@ -417,6 +417,34 @@ def test_a_form_undoes_no_change_that_was_made_meanwhile(console, s3, bucket):
     assert "Deny" in s3.get_bucket_policy(Bucket=bucket)["Policy"]
 
 
+def test_a_new_secret_is_shown_although_its_dialog_was_closed(console):
+    name, held = new_key(console.node).key_name, []
+    console.page.route(re.compile("rotate-access-key"), lambda route: held.append(route))
+    console.go("keys")
+    console.submit(f"Rotate {name}", "Rotate", closes=False)
+    expect(console.button("Cancel")).to_be_disabled()
+    console.dialog.evaluate("dialog => dialog.close()")
+    until(lambda: console.page.wait_for_timeout(50) or held)
+    held[0].continue_()
+    expect(console.dialog.get_by_label("Secret").first).not_to_have_value("")
+
+
+def test_a_stalled_upload_ends_and_a_task_outlives_its_session_on_the_screen(fresh, bucket):
+    key, held = new_key(fresh.node, "--read", bucket, "--write", bucket), []
+    console = fresh.sign_in(key)
+    console.page.clock.install()
+    console.page.route(re.compile("key=stalled"), lambda route: held.append(route) if route.request.method == "PUT" else route.continue_())
+    console.go(f"objects?bucket={bucket}")
+    console.page.locator("input[type=file][multiple]").set_input_files({"name": "stalled", "mimeType": "text/plain", "buffer": b"x"})
+    until(lambda: console.page.wait_for_timeout(50) or held)
+    console.page.clock.fast_forward(61_000)
+    until(lambda: console.page.wait_for_timeout(50) or len(held) == 2)
+    key_verb(console.node, "revoke", key.key_name)
+    held[1].continue_()
+    console.sees("Your session has ended")
+    console.sees("Uploaded 0 of 1 file.", console.card("Uploads"))
+
+
 def test_a_read_only_administrator_is_offered_no_change(fresh, bucket):
     console, page = fresh.sign_in(new_key(fresh.node, "--read-only-admin")), fresh.page
     console.sees("Read-only administrator")

@@ -219,6 +219,9 @@ export async function replaceSetting(parameters, shown, text) {
   return text ? s3("PUT", parameters, text) : s3("DELETE", parameters);
 }
 
+/** An upload fails if it has neither progress nor a response for this long. */
+const STALL_MS = 60000;
+
 /** PUTs a blob, and reports the bytes sent. Returns its ETag. */
 export function put(parameters, blob, headers, signal, onProgress) {
   return new Promise((resolve, reject) => {
@@ -228,7 +231,18 @@ export function put(parameters, blob, headers, signal, onProgress) {
     for (const [name, value] of Object.entries({ ...authorization(), ...headers })) {
       request.setRequestHeader(name, value);
     }
-    request.upload.onprogress = (event) => onProgress(event.loaded);
+    let timer;
+    const awaitProgress = () => {
+      clearTimeout(timer);
+      timer = setTimeout(() => {
+        reject(failure(0, "Unreachable", "The upload has made no progress for a minute."));
+        request.abort();
+      }, STALL_MS);
+    };
+    request.upload.onprogress = (event) => {
+      awaitProgress();
+      onProgress(event.loaded);
+    };
     request.onload = () => {
       if (request.status === 200) resolve(request.getResponseHeader("etag"));
       else reject(errorOf(request.status, request.responseText));
@@ -240,7 +254,11 @@ export function put(parameters, blob, headers, signal, onProgress) {
     request.onabort = () => reject(signal.reason);
     const abort = () => request.abort();
     signal.addEventListener("abort", abort);
-    request.onloadend = () => signal.removeEventListener("abort", abort);
+    request.onloadend = () => {
+      clearTimeout(timer);
+      signal.removeEventListener("abort", abort);
+    };
+    awaitProgress();
     request.send(blob);
   });
 }

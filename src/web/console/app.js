@@ -11,7 +11,7 @@ import { objectPage } from "./object.js";
 import { objectsPage } from "./objects.js";
 import { overviewPage } from "./overview.js";
 import { brand, returnFromProvider, signInPage } from "./sign-in.js";
-import { cancelTasks, taskPanel } from "./tasks.js";
+import { cancelTasks, interruptTasks, taskPanel } from "./tasks.js";
 import { tracePage } from "./trace.js";
 import { button, empty, failure, h, header, icon, name, show } from "./ui.js";
 
@@ -109,9 +109,12 @@ async function start() {
 
 addEventListener("hashchange", render);
 addEventListener("signout", (event) => {
-  cancelTasks();
+  // Only a session that the user has not ended has a reason.
+  if (event.detail) interruptTasks();
+  else cancelTasks();
   closeDialogs();
   signInPage(app, render, event.detail);
+  app.append(taskPanel);
 });
 // Another tab has signed in or out.
 addEventListener("storage", (event) => {

@@ -21,6 +21,11 @@ const running = new Set();
 
 addEventListener("beforeunload", (event) => running.size > 0 && event.preventDefault());
 
+/** Stops all tasks because the session has ended. The panel goes on saying how far they got. */
+export function interruptTasks() {
+  running.forEach((task) => task.cancel("Stopped: the session has ended."));
+}
+
 export function cancelTasks() {
   running.forEach((task) => task.cancel());
   show(UPLOADS.element);
@@ -30,6 +35,7 @@ export function cancelTasks() {
 class Task {
   #controller = new AbortController();
   #progress = h("div", h("small", "Waiting"));
+  #interruption;
   #failures = h("ul.failures", { tabindex: 0, "aria-label": "Failures" });
   #button = button(
     "Cancel",
@@ -45,7 +51,10 @@ class Task {
     this.row = h(".task", h(".row", name(title), this.#button), this.#progress, this.#failures);
   }
 
-  cancel() {
+  /** `interruption` says why the task ends, unless the user has chosen that. */
+  cancel(interruption) {
+    this.#interruption = interruption;
+    this.#button.textContent = "Cancelling";
     this.#controller.abort();
   }
 
@@ -102,7 +111,8 @@ class Task {
   conclude(summary, error) {
     const problems = [
       this.failureCount > 0 && `${counted(this.failureCount, "failure")}.`,
-      error && (this.signal.aborted ? "Cancelled." : `Stopped: ${error.message}`),
+      error &&
+        (this.signal.aborted ? (this.#interruption ?? "Cancelled.") : `Stopped: ${error.message}`),
     ].filter(Boolean);
     show(
       this.#progress,

@@ -307,11 +307,16 @@ export function form(content, buttons, submit) {
 export function dialog(title, content, { action, alternative, submit, danger, signal } = {}) {
   return new Promise((resolve) => {
     let result = false;
+    let submission;
     const cancel = h(
       "button.plain",
-      { type: "button", onclick: () => element.close() },
+      { type: "button", onclick: () => submission || element.close() },
       action ? "Cancel" : "Close",
     );
+    const run = async (values) => {
+      result = (await submit?.(values)) ?? true;
+      element.close();
+    };
     const body = form(
       content,
       [
@@ -320,15 +325,25 @@ export function dialog(title, content, { action, alternative, submit, danger, si
         action && h(danger ? "button.danger.solid" : "button.primary", action),
       ],
       async (values) => {
-        result = (await submit?.(values)) ?? true;
-        element.close();
+        // A request that was sent cannot be cancelled.
+        cancel.ariaDisabled = "true";
+        submission = run(values);
+        try {
+          await submission;
+        } finally {
+          submission = null;
+          cancel.ariaDisabled = null;
+        }
       },
     );
-    const onclose = () => {
+    const oncancel = (event) => submission && event.preventDefault();
+    // A browser can close a dialog at any time. The result still counts: it may be a new secret.
+    const onclose = async () => {
       element.remove();
+      await submission?.catch((error) => toast(error.message, "error"));
       resolve(result);
     };
-    const element = h("dialog", { "aria-label": title, onclose }, h("h2", title), body);
+    const element = h("dialog", { "aria-label": title, oncancel, onclose }, h("h2", title), body);
     document.body.append(element);
     element.showModal();
     signal?.addEventListener("abort", () => element.close());
