@@ -228,19 +228,20 @@ def test_a_bucket_is_emptied_and_what_stays_is_named(console, bucket):
     bucket.keep_versions()
     bucket.s3.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
     bucket.put("held", ObjectLockLegalHoldStatus="ON")
+    bucket.s3.delete_object(Bucket=bucket.name, Key="held")
     # Delete markers are the quickest way to more than one page of versions.
     for _ in range(2):
         bucket.s3.delete_objects(Bucket=bucket.name, Delete={"Objects": [{"Key": f"k{number}"} for number in range(600)]})
     bucket.s3.create_multipart_upload(Bucket=bucket.name, Key="open")
     console.go(f"bucket?bucket={bucket.name}")
     console.submit("Empty bucket", "Empty", {"to confirm": "another"}, closes=False)
-    console.sees("1,201 versions", console.dialog)
+    console.sees("1,202 versions", console.dialog)
     console.sees("not the name", console.dialog)
     console.dialog.get_by_label("to confirm").fill(bucket.name)
     console.button("Empty", console.dialog).click()
     console.sees("Deleted 1,200 versions.1 failure.held: ", console.card("Changes"))
     console.look("emptied")
-    assert bucket.version_count() == 1 and "Uploads" not in bucket.s3.list_multipart_uploads(Bucket=bucket.name)
+    assert (bucket.version_count(), bucket.keys()) == (2, []) and "Uploads" not in bucket.s3.list_multipart_uploads(Bucket=bucket.name)
 
 
 def test_copy_and_move(console, bucket):

@@ -31,8 +31,8 @@ const amount = (bucket, entries, hasVersions) =>
     return h("p", "This deletes ", h("strong", total.isComplete ? size : `at least ${size}`), ".");
   });
 
-/** Deletes objects, or their versions. Returns the number that are gone. */
-async function deleteBatch(task, bucket, objects, hasVersions) {
+/** Deletes objects or versions. Returns the number that are gone, and adds the other keys to `kept`. */
+async function deleteBatch(task, bucket, objects, hasVersions, kept) {
   const idOf = (object) => (hasVersions ? object.versionId : undefined);
   const listed = objects.filter((object) => !NOT_IN_XML.test(object.key));
   let deleted = 0;
@@ -43,13 +43,21 @@ async function deleteBatch(task, bucket, objects, hasVersions) {
     const document = xml("Delete", xml("Quiet", "true"), elements);
     const result = await task.retry(() => s3("POST", { bucket, delete: "" }, document));
     const errors = result.xml.all("Error");
-    for (const error of errors) task.fail(error.get("Key"), error.get("Message"));
+    for (const error of errors) {
+      kept.add(error.get("Key"));
+      task.fail(error.get("Key"), error.get("Message"));
+    }
     deleted += listed.length - errors.length;
   }
   await task.forEach(
     objects.filter((object) => NOT_IN_XML.test(object.key)),
     async (object) => {
-      await task.retry(() => s3("DELETE", { bucket, key: object.key, versionId: idOf(object) }));
+      try {
+        await task.retry(() => s3("DELETE", { bucket, key: object.key, versionId: idOf(object) }));
+      } catch (error) {
+        kept.add(object.key);
+        throw error;
+      }
       deleted++;
     },
   );
@@ -89,14 +97,29 @@ function start(title, bucket, entries, { hasVersions, abortsUploads }) {
     };
     report();
     const attempt = (request) => task.retry(request);
-    for await (const objects of expand(bucket, entries, hasVersions, attempt)) {
+    const kept = new Set();
+    const deleteAll = async (objects) => {
       for (let first = 0; first < objects.length; first += BATCH_KEYS) {
         const batch = objects.slice(first, first + BATCH_KEYS);
-        const count = await deleteBatch(task, bucket, batch, hasVersions);
+        const count = await deleteBatch(task, bucket, batch, hasVersions, kept);
         deleted += count;
         report();
       }
+    };
+    // A key's newest version goes last, and only with all others. An old one would otherwise
+    // become current, even if the object was deleted.
+    const isNewest = (object) => hasVersions && object.isLatest;
+    const deleteNewest = (objects) => deleteAll(objects.filter(({ key }) => !kept.has(key)));
+    let newest = [];
+    for await (const objects of expand(bucket, entries, hasVersions, attempt)) {
+      await deleteAll(objects.filter((object) => !isNewest(object)));
+      newest.push(...objects.filter(isNewest));
+      // The next page may have more versions of the last key.
+      const lastKey = objects.at(-1)?.key;
+      await deleteNewest(newest.filter(({ key }) => key !== lastKey));
+      newest = newest.filter(({ key }) => key === lastKey);
     }
+    await deleteNewest(newest);
     if (abortsUploads) await abortUploads(task, bucket);
   };
   startTask(CHANGES, title, run, () => `Deleted ${counted(deleted, noun)}.`);
