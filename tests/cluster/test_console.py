@@ -156,6 +156,9 @@ def test_charts_show_what_happened_before_they_were_opened(fresh, cluster):
 
 def test_cluster_map_prediction_and_drain(console, cluster):
     console.go("cluster")
+    if cluster.down:
+        console.sees("See the findings")
+    console.go("cluster")
     leader, node = cluster.leader(), cluster.asked
     for member in cluster.nodes:
         console.button(member.name, console.card(f"zone {member.zone}")).click()

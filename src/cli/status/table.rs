@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::page::Page;
+use crate::health::Check;
 use crate::health::RECENT_ERROR;
 use crate::health::Severity;
 use crate::health::report::{
@@ -167,22 +168,39 @@ pub fn jobs(status: &Status, shows_idle: bool) -> String {
     page.text.trim_start().to_owned()
 }
 
+/// The most findings of one kind that are shown in a row. Many faulty drives must not push an error off the screen.
+const FINDINGS_PER_KIND: usize = 3;
+
 fn write_health(page: &mut Page, status: &Status) {
     let verdict = status.health.status();
     let start = page.text.len();
     page.paragraph("health", &json_name(verdict));
     page.highlight(start, &json_name(verdict), verdict);
-    for check in &status.health.checks {
-        let start = page.text.len();
-        if check.status() == Severity::Ok {
-            page.paragraph("  note", &check.message);
-        } else {
-            let label = json_name(check.status());
-            page.paragraph(&format!("  {label}"), &check.message);
-            page.highlight(start, &label, check.status());
+    let checks = &status.health.checks;
+    for same_kind in checks.chunk_by(|first, second| first.name == second.name) {
+        for check in same_kind.iter().take(FINDINGS_PER_KIND) {
+            write_check(page, check);
         }
-        page.paragraph("", &format!("next: {}", check.next_step));
+        if same_kind.len() > FINDINGS_PER_KIND {
+            let hidden = same_kind.len() - FINDINGS_PER_KIND;
+            page.paragraph(
+                "",
+                &format!("and {hidden} more of this kind, which --json lists"),
+            );
+        }
     }
+}
+
+fn write_check(page: &mut Page, check: &Check) {
+    let start = page.text.len();
+    if check.status() == Severity::Ok {
+        page.paragraph("  note", &check.message);
+    } else {
+        let label = json_name(check.status());
+        page.paragraph(&format!("  {label}"), &check.message);
+        page.highlight(start, &label, check.status());
+    }
+    page.paragraph("", &format!("next: {}", check.next_step));
 }
 
 fn write_data(page: &mut Page, status: &Status) {
@@ -599,6 +617,23 @@ mod tests {
         );
         assert!(
             text.contains("n-end  h") && text.contains("  missing  "),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn many_faulty_drives_leave_room_for_the_errors() {
+        let mut status = cluster(3);
+        let drives = &mut status.members[1].drives;
+        drives[0].set_fault(DiskFault::Missing);
+        drives.resize(24, drives[0].clone());
+        status.data.accepts_writes = false;
+        status.health = crate::health::verdict(&status);
+        let mut page = Page::default();
+        write_health(&mut page, &status);
+        let text = page.text;
+        assert!(
+            text.contains("and 21 more") && text.lines().count() < 24,
             "{text}"
         );
     }

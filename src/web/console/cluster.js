@@ -3,7 +3,7 @@
 
 import { admin, mayOperate } from "./api.js";
 import { blobs, bytes, counted, duration, micros, number, sum } from "./format.js";
-import { live, reportOf } from "./overview.js";
+import { healthNotice, live, reportOf } from "./overview.js";
 import {
   badge,
   button,
@@ -416,6 +416,7 @@ export function clusterPage() {
       ".cluster",
       h(
         ".stack",
+        healthNotice(status),
         h(
           ".zones",
           zones.map((entry) => zone(status, entry, selection)),

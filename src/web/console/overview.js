@@ -2,7 +2,7 @@
 
 import { admin } from "./api.js";
 import { chart } from "./chart.js";
-import { blobs, bytes, counted, micros, number, sum } from "./format.js";
+import { blobs, bytes, counted, href, micros, number, sum } from "./format.js";
 import {
   badge,
   card,
@@ -34,6 +34,7 @@ const STATES = {
   lost: "error",
 };
 
+const FINDINGS_PER_KIND = 3;
 const HISTORY_POLL_MS = 10000;
 
 /** Returns a member's own report; undefined if it did not respond. */
@@ -85,12 +86,41 @@ function checkItem(check) {
   );
 }
 
+/** Lists findings of one kind. Many faulty drives must not push an error off the screen. */
+function checkItems(checks) {
+  const hidden = checks.slice(FINDINGS_PER_KIND);
+  const more = h("summary", `${number(hidden.length)} more of this kind`);
+  return [
+    checks.slice(0, FINDINGS_PER_KIND).map(checkItem),
+    hidden.length > 0 &&
+      h(
+        "li",
+        { "data-key": `more-${checks[0].name}` },
+        h("details", more, h("ul.checks", hidden.map(checkItem))),
+      ),
+  ];
+}
+
+/** A notice for pages that have no room for the findings; nothing while the cluster is healthy. */
+export function healthNotice({ health, data }) {
+  if (!data.is_current)
+    return notice(
+      "error",
+      "This node has no quorum. What it shows may be out of date, and it can change nothing.",
+    );
+  const link = h("a", { href: href("") }, "See the findings");
+  return (
+    health.status !== "OK" && notice(TONES[health.status], [`${VERDICTS[health.status]}. `, link])
+  );
+}
+
 function health({ status, checks }) {
+  const kinds = [...Map.groupBy(checks, (check) => check.name).values()];
   return h(
     `section.card.health.${TONES[status]}`,
     { "aria-label": "Health" },
     h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])),
-    checks.length > 0 && h("ul.checks", checks.map(checkItem)),
+    checks.length > 0 && h("ul.checks", kinds.map(checkItems)),
   );
 }
 

@@ -31,8 +31,8 @@ function patchText(node, text) {
 
 function patchAttributes(element, model) {
   for (const attribute of element.getAttributeNames()) {
-    // A button is marked as disabled while its action runs.
-    if (!model.hasAttribute(attribute) && attribute !== "aria-disabled")
+    // A button is marked as disabled while its action runs, and the user opens details.
+    if (!model.hasAttribute(attribute) && !["aria-disabled", "open"].includes(attribute))
       element.removeAttribute(attribute);
   }
   for (const { name, value } of model.attributes) {
