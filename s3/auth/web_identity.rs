@@ -178,6 +178,16 @@ pub fn normalise_keys(jwks: &str) -> Result<String, KeySetError> {
     Ok(serde_json::json!({ "keys": keys }).to_string())
 }
 
+/// Whether the key set `jwks` has every key of `other`. False if either is not a key set.
+pub fn has_all_keys(jwks: &str, other: &str) -> bool {
+    let (Ok(keys), Ok(wanted)) = (public_keys(jwks), public_keys(other)) else {
+        return false;
+    };
+    wanted
+        .iter()
+        .all(|(wanted, _)| keys.iter().any(|(key, _)| key == wanted))
+}
+
 /// Verifies a token against a role's trust.
 ///
 /// # Errors

@@ -130,3 +130,18 @@ def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, 
     assert outcome(assume_with, text=token(claims), name=new_key(server, "--admin").key_name) == DENIED
     key_verb(server, "revoke", role)
     assert outcome(client.put_object, Bucket=bucket, Key="team-a/k") == "InvalidAccessKeyId"
+
+
+def test_removing_a_signing_key_of_a_role_ends_its_sessions(server, bucket, tmp_path):
+    def trust(*key_ids):
+        keys = [{"kty": "RSA", "kid": key_id, "n": encode((P * Q).to_bytes(SIZE, "big")), "e": "AQAB"} for key_id in key_ids]
+        (tmp_path / "keys").write_text(json.dumps({"keys": keys}))
+        return ["--oidc-issuer", "https://id.example", "--oidc-audience", "hamster", "--oidc-subject", "a", "--oidc-keys", str(tmp_path / "keys")]
+
+    role = new_key(server, *trust("one"), "--write", bucket).key_name
+    claims = {"iss": "https://id.example", "aud": "hamster", "sub": "a", "exp": int(time.time()) + 600}
+    assumed = server.boto3("sts").assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{role}", RoleSessionName="test", WebIdentityToken=token(claims))
+    client = session(server, assumed).boto3()
+    for key_ids, expected in [(["one", "two"], "ok"), (["two"], "InvalidAccessKeyId")]:
+        key_verb(server, "update", role, *trust(*key_ids))
+        assert outcome(client.put_object, Bucket=bucket, Key="k") == expected

@@ -425,8 +425,13 @@ fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
             .peekable();
         rules.peek().is_some() && rules.all(|rule| after.claims.contains(rule))
     };
+    // Keys that are fetched change without an update. An operator who removes a given one may know that it has leaked.
+    let keeps_keys = !after.is_static || web_identity::has_all_keys(&after.jwks, &before.jwks);
     after.issuer == before.issuer
         && after.audience == before.audience
+        && after.ca == before.ca
+        && after.is_static == before.is_static
+        && keeps_keys
         && keeps_subjects
         && after.claims.iter().all(|rule| keeps_claim(&rule.name))
 }
