@@ -209,15 +209,14 @@ impl Condition {
         if values.iter().any(|value| value.len() > VALUE_BYTES_MAX) {
             return !allows;
         }
+        // So does a pattern with an unknown variable: it matches if that takes rights away.
+        let match_grants = allows != self.is_negated;
         let is_unknown = |pattern: &Pattern| pattern.has_unknown_variable(context);
-        if !values.is_empty() && self.patterns().iter().any(is_unknown) {
-            return !allows;
-        }
-        let alias_passes =
-            matches!(value, Value::Aliased(_, alias) if self.test.passes(alias, context));
+        let all_pass = (!match_grants && self.patterns().iter().any(is_unknown))
+            || matches!(value, Value::Aliased(_, alias) if self.test.passes(alias, context));
         let mut results = values
             .iter()
-            .map(|value| (alias_passes || self.test.passes(value, context)) != self.is_negated);
+            .map(|value| (all_pass || self.test.passes(value, context)) != self.is_negated);
         match (self.quantifier, self.is_negated) {
             _ if values.is_empty() && self.if_exists => true,
             (Some(Quantifier::All), _) | (None, true) => results.all(|passes| passes),

@@ -7,7 +7,7 @@ use std::cell::OnceCell;
 use smallvec::SmallVec;
 
 use super::PolicyError;
-use super::context::{Context, Key, Value};
+use super::context::{CallerKey, Context, Key, Value};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Token {
@@ -30,6 +30,21 @@ impl Variable {
         match context.get(&self.key) {
             Value::One(value) | Value::Aliased(value, _) => Some(value),
             _ => self.default.as_deref().map(Cow::Borrowed),
+        }
+    }
+
+    /// Whether the variable stands for something that the server cannot know. That includes a name that
+    /// a person's token lacks, because people can often remove their names at the provider.
+    fn is_unknown(&self, context: &dyn Context) -> bool {
+        match context.get(&self.key) {
+            Value::Unknown => true,
+            Value::Absent if self.default.is_none() => {
+                matches!(
+                    self.key,
+                    Key::Caller(CallerKey::Email | CallerKey::Username)
+                ) && context.get(&Key::Caller(CallerKey::Subject)) != Value::Absent
+            }
+            _ => false,
         }
     }
 }
@@ -180,11 +195,11 @@ impl Pattern {
         tokens.any(|token| matches!(token, Token::Variable(variable) if variable.key == *key))
     }
 
-    /// Whether the request has a value for one of the variables that the server cannot know.
+    /// Whether the pattern has a variable whose value is unknown.
     pub(super) fn has_unknown_variable(&self, context: &dyn Context) -> bool {
-        self.tokens.iter().any(|token| {
-            matches!(token, Token::Variable(variable) if context.get(&variable.key) == Value::Unknown)
-        })
+        let mut tokens = self.tokens.iter();
+        tokens
+            .any(|token| matches!(token, Token::Variable(variable) if variable.is_unknown(context)))
     }
 
     /// Whether the pattern matches `text`, or might if all its variables were known.

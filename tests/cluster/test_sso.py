@@ -20,6 +20,7 @@ PEOPLE = {
     "u-ann": {"email": "ann@example.com", "email_verified": True, "preferred_username": "ann", "groups": ["staff"]},
     "u-bob": {"email": "bob@example.com", "email_verified": True, "preferred_username": "bob", "groups": ["staff"]},
     "u-ann/x": {"email": "ann@example.com", "email_verified": False, "preferred_username": "ann/x", "groups": ["staff"]},
+    "u-nameless": {"groups": ["staff"]},
     "u-eve": {"preferred_username": "eve", "groups": ["guests"]},
     "u-olga": {"email": "olga@example.com", "email_verified": True, "groups": ["ops", "staff"]},
     "u-max": {"preferred_username": "max", "groups": ["auditors"]},
@@ -111,10 +112,11 @@ def test_a_deny_that_names_the_role_still_covers_its_people(cluster, visit):
     s3.delete_bucket_policy(Bucket=BUCKET)
 
 
-def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit):
+@pytest.mark.parametrize("subject", ["u-ann/x", "u-nameless"])
+def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit, subject):
     """Regression: a resource with such a variable matched nothing, in a Deny too."""
     impostor, s3 = visit(), cluster.leader().s3(6)
-    impostor.sign_in("u-ann/x")
+    impostor.sign_in(subject)
     everything = statement("PutObject", f"{BUCKET}/*", Principal={"AWS": f"{ACCOUNT}:role/{cluster.staff}"})
     own_files = f"{BUCKET}/hr/${{jwt:email}}/*"
     all_but_own = {key.replace("Resource", "NotResource"): value for key, value in {**everything, **statement("PutObject", own_files)}.items()}
@@ -123,6 +125,9 @@ def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit):
                                   ([everything, statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=own_name)], 403)]:
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(*statements))
         assert [impostor.s3("PUT", key) for key in ("hr/ann@example.com/file", "elsewhere")] == [403, elsewhere], statements
+    either_name = {"StringLike": {"aws:PrincipalArn": ["${jwt:email}", "arn:*"]}}
+    s3.put_bucket_policy(Bucket=BUCKET, Policy=policy({**everything, "Condition": either_name}))
+    assert impostor.s3("PUT", "elsewhere") == 200
     s3.delete_bucket_policy(Bucket=BUCKET)
 
 
