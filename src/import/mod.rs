@@ -77,6 +77,8 @@ struct Bucket<'a> {
     source_kind: ServerKind,
     /// False in a dry run that would create the bucket.
     exists_in_target: bool,
+    /// The bucket in Hamster had objects before this run.
+    had_objects: bool,
     /// Whether the source's bucket keeps or kept versions, and whether it has Object Lock.
     is_versioned: bool,
     has_lock: bool,
@@ -273,6 +275,7 @@ impl<'a> Bucket<'a> {
             target_name: importer.options.new_name.as_deref().unwrap_or(name),
             source_kind: ServerKind::Other,
             exists_in_target: true,
+            had_objects: false,
             is_versioned: false,
             has_lock: false,
             is_incomplete: AtomicBool::new(false),

@@ -29,10 +29,11 @@ const UNSUPPORTED: [(&str, &str); 4] = [
     ("replication", "<Rule>"),
     ("notification", "<Event>"),
     ("logging", "<LoggingEnabled>"),
-    ("acl", "<URI>"),
+    ACL,
 ];
 
 const ENCRYPTION: (&str, &str) = ("encryption", "<SSEAlgorithm>");
+pub(super) const ACL: (&str, &str) = ("acl", "<URI>");
 pub(super) const OWNERSHIP: (&str, &str) = ("ownershipControls", "<ObjectOwnership>");
 pub(super) const PUBLIC_ACCESS_BLOCK: (&str, &str) =
     ("publicAccessBlock", "<PublicAccessBlockConfiguration");
@@ -106,6 +107,9 @@ impl Bucket<'_> {
         self.has_lock = lock.is_some();
         self.source_kind = server::kind_of(&self.importer.source, self.name)?;
         self.create()?;
+        if self.exists_in_target {
+            self.had_objects = self.list_target().under("").next().transpose()?.is_some();
+        }
         self.check_target(versioning.as_deref(), lock.as_deref())?;
         if self.source_kind != ServerKind::Hamster
             && self
@@ -264,6 +268,11 @@ impl Bucket<'_> {
                     blocks_more.then_some("Hamster's blocks more, and an import never loosens it")
                 );
             }
+            Some(original) if setting == OWNERSHIP && self.may_revive_grants(&original)? => {
+                return Ok(Some(
+                    "turning ACLs on could revive the grants of objects in Hamster, so do that by hand",
+                ));
+            }
             Some(original) => {
                 let adapted = self.adapt(name, original)?;
                 for difference in adapted.differences {
@@ -279,7 +288,10 @@ impl Bucket<'_> {
             if setting == POLICY && self.allows_everyone(&document) {
                 self.tighten_block()?;
             }
-            self.set(name, &document)?;
+            // The block may by now refuse the very policy that the bucket has.
+            if setting != POLICY || !self.has_setting(setting, &document)? {
+                self.set(name, &document)?;
+            }
             return Ok(None);
         }
         if !self.target_has_setting(setting)? {

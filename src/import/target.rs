@@ -4,7 +4,7 @@
 //! Its own objects could be replaced, or come under the source's settings. The import keeps no state, so it takes a bucket for
 //! the result of an earlier run if one of its first keys has a copy of a version of the source.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 use s3::iam::policy::{Holder, Policy};
@@ -15,7 +15,7 @@ use serde_json::Value;
 use super::client::{Failure, Outcome, parse};
 use super::compare::compare;
 use super::settings::{
-    LIFECYCLE, OBJECT_LOCK, OWNERSHIP, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
+    ACL, LIFECYCLE, OBJECT_LOCK, OWNERSHIP, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
 };
 use super::{Bucket, Side, lifecycle};
 
@@ -32,6 +32,31 @@ struct ObjectLock {
 #[serde(rename_all = "PascalCase")]
 struct LockRule {
     default_retention: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Acl {
+    access_control_list: Grants,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Grants {
+    grant: Vec<Grant>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Grant {
+    grantee: Grantee,
+    permission: String,
+}
+
+#[derive(Deserialize)]
+struct Grantee {
+    #[serde(rename = "URI")]
+    uri: Option<String>,
 }
 
 #[derive(Default, Deserialize, PartialEq)]
@@ -131,6 +156,16 @@ impl Bucket<'_> {
             // The source may have suspended the same policy since the last run.
             self.tighten_block()?;
         }
+        let grants = self.group_grants(Side::Target)?;
+        if !grants.is_empty() {
+            if !grants.is_subset(&self.group_grants(Side::Source)?) {
+                return Err(self.stale_setting(
+                    "an ACL with grants to groups that the source lacks",
+                    "make its ACL private",
+                ));
+            }
+            self.tighten_block()?;
+        }
         if let Some(current) = self.setting(Side::Target, LIFECYCLE)?
             && lifecycle::expires_more(&current, self.adapted_setting(LIFECYCLE)?.as_deref())
         {
@@ -140,6 +175,18 @@ impl Bucket<'_> {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the group and the permission of each grant that a bucket's ACL makes to a group.
+    fn group_grants(&self, side: Side) -> Outcome<BTreeSet<(String, String)>> {
+        let Some(document) = self.setting(side, ACL)? else {
+            return Ok(BTreeSet::new());
+        };
+        let acl: Acl = parse(&document)?;
+        let grants = acl.access_control_list.grant.into_iter();
+        Ok(grants
+            .filter_map(|grant| Some((grant.grantee.uri?, grant.permission)))
+            .collect())
     }
 
     fn stale_setting(&self, possession: &str, remedy: &str) -> Failure {
@@ -234,27 +281,37 @@ impl Bucket<'_> {
         )))
     }
 
+    /// Whether the bucket in Hamster has this policy, or these lifecycle rules.
+    pub(super) fn has_setting(&self, setting: (&str, &str), document: &str) -> Outcome<bool> {
+        if !self.exists_in_target {
+            return Ok(false);
+        }
+        let current = self.setting(Side::Target, setting)?;
+        Ok(current.is_some_and(|current| is_same(&current, document)))
+    }
+
+    /// Whether these ownership controls could revive grants. Objects keep theirs while ACLs are off, and copies have none.
+    pub(super) fn may_revive_grants(&self, ownership_controls: &str) -> Outcome<bool> {
+        if !self.had_objects || !enables_acls(ownership_controls) {
+            return Ok(false);
+        }
+        let current = self.setting(Side::Target, OWNERSHIP)?;
+        Ok(!current.as_deref().is_some_and(enables_acls))
+    }
+
     /// Fails if giving the bucket this document, or none, could expire or publish versions that the source lacks.
     pub(super) fn protect_own_versions(
         &self,
         setting: (&str, &str),
         document: Option<&str>,
     ) -> Outcome<()> {
-        if ![POLICY, LIFECYCLE, OWNERSHIP].contains(&setting)
-            || !self.has_own_versions.load(Ordering::Relaxed)
+        if ![POLICY, LIFECYCLE].contains(&setting) || !self.has_own_versions.load(Ordering::Relaxed)
         {
             return Ok(());
         }
-        let current = self.setting(Side::Target, setting)?;
-        let is_harmless = if setting == OWNERSHIP {
-            // A bucket keeps the grants of its objects while ACLs are off.
-            current.as_deref().is_some_and(enables_acls) || !document.is_some_and(enables_acls)
-        } else {
-            current
-                .zip(document)
-                .is_some_and(|(current, document)| is_same(&current, document))
-        };
-        if is_harmless {
+        if let Some(document) = document
+            && self.has_setting(setting, document)?
+        {
             return Ok(());
         }
         Err(Failure::Invalid(

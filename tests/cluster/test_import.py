@@ -444,6 +444,12 @@ def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     set_ownership(s3, "ObjectWriter")
     assert any("ownershipControls" in it["reason"] for it in run_import(source, target)[1])
     assert fetch(f"{target.endpoint}/{BUCKET}/own") == 403
+    s3.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True, "BlockPublicPolicy": True})
+    run_import(source, target)
+    set_ownership(ours, "ObjectWriter")
+    ours.put_bucket_acl(Bucket=BUCKET, ACL="public-read")
+    s3.put_bucket_acl(Bucket=BUCKET, ACL="authenticated-read")
+    assert "make its ACL private" in run_import(source, target, code=1)[1][0]["reason"]
     source.kill()
 
 
