@@ -1,7 +1,16 @@
 // The settings of a bucket. Each card loads and fails by itself, and appears only if the key may
 // read it.
 
-import { admin, mayOperate, replaceSetting, s3, session, setting, xml } from "./api.js";
+import {
+  admin,
+  mayOperate,
+  replaceSetting,
+  requireUnchanged,
+  s3,
+  session,
+  setting,
+  xml,
+} from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
 import { emptyDialog } from "./delete.js";
 import { bytes, counted, href, number } from "./format.js";
@@ -50,12 +59,15 @@ async function usage({ bucket }, reload) {
     ),
     field("Limit of objects", count("objects", report.quota_objects), "Every version counts."),
   ];
-  const submit = (values) =>
-    admin("change-quota", {
+  const limits = (report) => [report.quota_bytes, report.quota_objects];
+  const submit = async (values) => {
+    requireUnchanged(limits(report), limits(await admin("change-quota", { bucket })));
+    return admin("change-quota", {
       bucket,
       bytes: Math.ceil(values.gib * GIB),
       objects: Number(values.objects),
     });
+  };
   return body(usageFacts(report), mayOperate() && edit("Set quota", fields, submit, reload));
 }
 

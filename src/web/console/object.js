@@ -6,6 +6,7 @@ import {
   guessedEndpoint,
   orNull,
   replaceSetting,
+  requireUnchanged,
   s3,
   s3Endpoint,
   session,
@@ -206,7 +207,8 @@ async function lock(object, may, reload) {
       checkbox("bypass", "Bypass the current retention, to shorten or remove it"),
     notice("warn", "A compliance retention can only ever be extended."),
   ];
-  const retain = (values) => {
+  const retain = async (values) => {
+    requireUnchanged(String(current), String(await read("retention")));
     if (values.mode && !values.until) throw new Error("Give the time at which the retention ends.");
     const retention = values.mode
       ? [xml("Mode", values.mode), xml("RetainUntilDate", new Date(values.until).toISOString())]
@@ -351,6 +353,8 @@ function objectActions(object, may) {
 /** The cards of a version whose response to HEAD had these headers. */
 function attributes(object, headers, may) {
   const tagging = object.versionId ? "ObjectVersionTagging" : "ObjectTagging";
+  // A lock must not land on a version that was written after the page had loaded.
+  const shownVersion = { ...object, versionId: headers.get("x-amz-version-id") ?? undefined };
   const editMetadata = async () => {
     if (!(await metadataDialog(object))) return;
     toast("Saved");
@@ -374,7 +378,7 @@ function attributes(object, headers, may) {
       may("GetObjectRetention", "GetObjectLegalHold") &&
         card(
           "Retention",
-          lazy((reload) => lock(object, may, reload)),
+          lazy((reload) => lock(shownVersion, may, reload)),
         ),
     ),
   );
