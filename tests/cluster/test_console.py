@@ -432,6 +432,16 @@ def test_a_new_secret_is_shown_although_its_dialog_was_closed(console):
     expect(console.dialog.get_by_label("Secret").first).not_to_have_value("")
 
 
+def test_a_new_secret_outlasts_the_session_of_its_own_key(fresh):
+    key = new_key(fresh.node, "--admin")
+    console = fresh.sign_in(key)
+    console.go("keys")
+    console.submit(f"Rotate {key.key_name}", "Rotate", {"present secret": "0"})
+    console.page.evaluate("() => location.hash = '#/overview'")
+    console.sees("Your session has ended")
+    expect(console.dialog.get_by_label("Secret").first).not_to_have_value("")
+
+
 def test_a_stalled_upload_ends_and_a_task_outlives_its_session_on_the_screen(fresh, bucket):
     key, held = new_key(fresh.node, "--read", bucket, "--write", bucket), []
     console = fresh.sign_in(key)

@@ -25,7 +25,11 @@ function endSession(reason) {
 }
 
 /** Messages for responses without a body, such as those to HEAD. */
-const DEFAULT_MESSAGES = { 403: "Access is denied.", 404: "It does not exist." };
+const DEFAULT_MESSAGES = {
+  400: "The request was refused. The console cannot read an object that is encrypted with a client's key.",
+  403: "Access is denied.",
+  404: "It does not exist.",
+};
 
 function parseErrorBody(body) {
   if (body.startsWith("{")) return JSON.parse(body);
@@ -133,6 +137,8 @@ export async function resume() {
 /** Ends the session. If the node does not confirm that, the tab stays signed in and can try again. */
 export async function signOut() {
   await post("api/console/sign-out", {});
+  // This tells the other tabs that the user is leaving, and that the session has not just ended.
+  localStorage.setItem("signed-out", Date.now());
   endSession();
 }
 

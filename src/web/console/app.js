@@ -42,16 +42,22 @@ function applyTheme() {
   document.documentElement.style.colorScheme = localStorage.getItem("theme") ?? "";
 }
 
-const closeDialogs = () => document.querySelectorAll("dialog").forEach((dialog) => dialog.close());
+const closeDialogs = () =>
+  document.querySelectorAll("dialog:not(.lasting)").forEach((dialog) => dialog.close());
 
 function describeSession() {
   if (session.person) return `Role ${session.name}`;
   return ROLES[session.level] ?? "Restricted key";
 }
 
+function showSignIn(reason) {
+  signInPage(app, render, reason);
+  app.append(taskPanel);
+}
+
 function render() {
   closeDialogs();
-  if (!session) return signInPage(app, render);
+  if (!session) return showSignIn();
   const [, path = "", query] = location.hash.match(/^#\/([^?]*)\??(.*)$/) ?? [];
   const sections = SECTIONS.filter((section) => session.level || !section.needsAdmin);
   const page = path || sections[0].name;
@@ -113,14 +119,17 @@ addEventListener("signout", (event) => {
   if (event.detail) interruptTasks();
   else cancelTasks();
   closeDialogs();
-  signInPage(app, render, event.detail);
-  app.append(taskPanel);
+  showSignIn(event.detail);
 });
 // Another tab has signed in or out.
 addEventListener("storage", (event) => {
   if (event.key === "theme") applyTheme();
+  if (event.key === "signed-out") {
+    cancelTasks();
+    document.querySelector("dialog.lasting")?.close();
+  }
   if (event.key !== "token") return;
-  cancelTasks();
+  interruptTasks();
   closeDialogs();
   show(app);
   start();

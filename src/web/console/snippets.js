@@ -55,12 +55,16 @@ export function pairDialog(key) {
   client.onchange = update;
   update();
   const copy = () => copyText(snippet.textContent, () => getSelection().selectAllChildren(snippet));
-  return dialog(`The key ${key.name} is ready`, [
-    copyable("Access key ID", key.access_key_id),
-    copyable("Secret key", key.secret_access_key),
-    notice("warn", "Copy the secret now. It cannot be shown again."),
-    h(".pair", field("S3 endpoint", endpoint), field("Client", client)),
-    snippet,
-    h(".actions", button("Copy the snippet", copy, "small")),
-  ]);
+  return dialog(
+    `The key ${key.name} is ready`,
+    [
+      copyable("Access key ID", key.access_key_id),
+      copyable("Secret key", key.secret_access_key),
+      notice("warn", "Copy the secret now. It cannot be shown again."),
+      h(".pair", field("S3 endpoint", endpoint), field("Client", client)),
+      snippet,
+      h(".actions", button("Copy the snippet", copy, "small")),
+    ],
+    { isLasting: true },
+  );
 }

@@ -302,9 +302,10 @@ export function form(content, buttons, submit) {
 /**
  * Opens a modal dialog. Resolves when it closes: to the result of `submit`, or true, or to false if
  * it was cancelled. If the user chooses the button `alternative`, the values have that name.
- * `signal` closes the dialog.
+ * `signal` closes the dialog. One that `isLasting` stays open when the page or the session changes.
  */
-export function dialog(title, content, { action, alternative, submit, danger, signal } = {}) {
+export function dialog(title, content, options = {}) {
+  const { action, alternative, submit, danger, signal, isLasting } = options;
   return new Promise((resolve) => {
     let result = false;
     let submission;
@@ -344,6 +345,7 @@ export function dialog(title, content, { action, alternative, submit, danger, si
       resolve(result);
     };
     const element = h("dialog", { "aria-label": title, oncancel, onclose }, h("h2", title), body);
+    element.classList.toggle("lasting", Boolean(isLasting));
     document.body.append(element);
     element.showModal();
     signal?.addEventListener("abort", () => element.close());
