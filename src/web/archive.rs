@@ -151,7 +151,10 @@ struct Archive {
 
 /// The names of an archive's entries. Names that differ only in case count as the same, as they do on macOS and Windows.
 struct Names {
+    /// The hashes of the files' names.
     hashes: BTreeSet<[u8; 32]>,
+    /// The hashes of the first [`OBJECTS_MAX`] folders, with or without an entry of their own.
+    folders: BTreeSet<[u8; 32]>,
 }
 
 /// The permits that an archive holds while it is sent.
@@ -418,6 +421,7 @@ impl Names {
     fn new() -> Names {
         let mut names = Names {
             hashes: BTreeSet::new(),
+            folders: BTreeSet::new(),
         };
         names.add_file(MISSING_NAME);
         names
@@ -436,16 +440,19 @@ impl Names {
             None => (String::new(), Sha256::new()),
         };
         let mut file = safe_segment(path.rsplit('/').next().unwrap_or(path));
-        while !self.hashes.insert(hash_with(&folder_hash, &file)) {
+        loop {
+            let hash = hash_with(&folder_hash, &file);
+            if !self.folders.contains(&hash) && self.hashes.insert(hash) {
+                return folder + &file;
+            }
             let stem_bytes = file.rfind('.').filter(|dot| *dot > 0).unwrap_or(file.len());
             file.insert_str(stem_bytes, &format!(" ({})", self.hashes.len()));
         }
-        folder + &file
     }
 
     /// Returns a folder's name with its last slash, and the hash of that so far. No segment is the name of an earlier file,
     /// although a bucket can have both `a` and `a/b`.
-    fn folder_name(&self, path: &str) -> (String, Sha256) {
+    fn folder_name(&mut self, path: &str) -> (String, Sha256) {
         let mut name = String::new();
         let mut hash = Sha256::new();
         for segment in path.split('/') {
@@ -453,9 +460,12 @@ impl Names {
             while self.hashes.contains(&hash_with(&hash, &segment)) {
                 segment.push_str(" (folder)");
             }
-            segment.push('/');
-            hash.update(segment.to_lowercase());
+            if self.folders.len() < OBJECTS_MAX {
+                self.folders.insert(hash_with(&hash, &segment));
+            }
+            hash.update(comparable(&segment) + "/");
             name.push_str(&segment);
+            name.push('/');
         }
         (name, hash)
     }
@@ -463,8 +473,13 @@ impl Names {
 
 /// Returns the hash of a segment's path, given that of its folder.
 fn hash_with(folder_hash: &Sha256, segment: &str) -> [u8; 32] {
-    let hash = folder_hash.clone().chain_update(segment.to_lowercase());
+    let hash = folder_hash.clone().chain_update(comparable(segment));
     hash.finalize().into()
+}
+
+/// Returns a segment without what some file systems ignore: case, and dots and spaces at its end.
+fn comparable(segment: &str) -> String {
+    segment.trim_end_matches(['.', ' ']).to_lowercase()
 }
 
 fn stored() -> SimpleFileOptions {
@@ -534,6 +549,8 @@ mod tests {
             ("a/b", "a (folder)/b"),
             ("A/B", "A (folder)/B (3)"),
             ("missing-files.txt", "missing-files (4).txt"),
+            ("c:/d", "c_/d"),
+            ("C_.", "C_ (6)."),
         ] {
             assert_eq!(names.add_file(path), name);
         }
