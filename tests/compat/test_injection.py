@@ -240,7 +240,7 @@ def test_no_client_can_forge_a_line_of_the_log(own_server, tmp_path_disk, form):
             assert entry["status"] < 300 or entry["error"], entry
         else:
             words = re.findall(r'"(?:[^"\\]|\\.)*"|[^ "]+', line)
-            assert len(words) == 22 and " ".join(words) == line, line
+            assert len(words) == 23 and " ".join(words) == line, line
             assert words[2].startswith("127.0.0.1:") and re.fullmatch("[2-5][0-9][0-9]", words[7]), line
     if form == "json":
         assert HOSTILE in {json.loads(line)["key"] for line in lines}
