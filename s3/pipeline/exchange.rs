@@ -47,7 +47,29 @@ pub(crate) struct Exchange<'r, 'w> {
     pub(crate) turns: &'r Turns<'r>,
 }
 
-impl<'r> Exchange<'r, '_> {
+impl<'r, 'w> Exchange<'r, 'w> {
+    /// Returns the exchange of a request that this one stands for, such as the PUT of a form. It has
+    /// the same caller and connection, and no signed payload.
+    pub(crate) fn derive<'d>(
+        &'d mut self,
+        head: &'d RequestHead,
+        route: Route,
+    ) -> Exchange<'d, 'w> {
+        Exchange {
+            service: self.service,
+            head,
+            head_values: HeadValues::default(),
+            access: &mut *self.access,
+            route,
+            now_ms: self.now_ms,
+            payload: PayloadMode::Unsigned,
+            holder: self.holder,
+            early_reply: &mut *self.early_reply,
+            body: &mut *self.body,
+            turns: self.turns,
+        }
+    }
+
     /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its
     /// caller, and admits it there. Until then the request skips the admission queue, because
     /// unauthenticated clients could fill the anonymous share.

@@ -13,7 +13,6 @@ use raft::state::record::VersionRecord;
 
 use super::put;
 use crate::auth::post_policy::PostPolicy;
-use crate::auth::sigv4::PayloadMode;
 use crate::conn::{BodyEvent, Reply};
 use crate::error::{Code, S3Result};
 use crate::http::form::{self, FIELDS_BYTES_MAX, Fields, Form};
@@ -24,7 +23,7 @@ use crate::name::ObjectKey;
 use crate::op::multipart::complete;
 use crate::operation::Operation;
 use crate::pipeline::receive::{self, Received};
-use crate::pipeline::{Exchange, HeadValues, check_head};
+use crate::pipeline::{Exchange, check_head};
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::tags;
 use crate::service::access::Barrier;
@@ -158,23 +157,12 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             .with("The form's bucket field does not match the bucket of the request."));
     }
     let head = equivalent_head(ex.head, &form.fields).await?;
-    let mut put = Exchange {
-        service: ex.service,
-        head: &head,
-        head_values: HeadValues::default(),
-        access: &mut *ex.access,
-        route: ex.route.clone(),
-        now_ms: ex.now_ms,
-        payload: PayloadMode::Unsigned,
-        holder: ex.holder,
-        early_reply: &mut *ex.early_reply,
-        body: &mut *ex.body,
-        turns: ex.turns,
-    };
+    let holder = ex.holder;
+    let mut put = ex.derive(&head, ex.route.clone());
     let sizes = policy.map_or(0..=u64::MAX, |policy| policy.sizes);
     let (version, put_reply) = admitted
         .run(
-            ex.holder,
+            holder,
             Box::pin(store(&mut put, &form, buffer, sizes)).as_mut(),
         )
         .await?;

@@ -12,7 +12,6 @@ use quick_xml::escape::escape;
 use raft::state::record::Website;
 
 use self::redirect::Location;
-use crate::auth::sigv4::PayloadMode;
 use crate::conn::reply::{Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{CONDITIONS, Method, RequestHead};
@@ -21,7 +20,7 @@ use crate::http::uri::{self, Plus};
 use crate::name::{BucketName, ObjectKey};
 use crate::op::object::get::{self, Page};
 use crate::operation::{Class, Operation};
-use crate::pipeline::{Exchange, HeadValues, check_head};
+use crate::pipeline::{Exchange, check_head};
 use crate::route::{Route, bucket_of_host};
 use crate::service::RequestId;
 
@@ -201,24 +200,13 @@ async fn read(ex: &mut Exchange<'_, '_>, key: ObjectKey, purpose: Purpose) -> S3
     };
     ex.access.is_fresh.set(true);
     ex.access.depends_on_object = false;
-    let mut get = Exchange {
-        service: ex.service,
-        head: &head,
-        head_values: HeadValues::default(),
-        access: &mut *ex.access,
-        route: Route {
-            bucket: ex.route.bucket.clone(),
-            key: Some(key),
-            operation,
-            virtual_host: true,
-        },
-        now_ms: ex.now_ms,
-        payload: PayloadMode::Unsigned,
-        holder: ex.holder,
-        early_reply: &mut *ex.early_reply,
-        body: &mut *ex.body,
-        turns: ex.turns,
+    let route = Route {
+        bucket: ex.route.bucket.clone(),
+        key: Some(key),
+        operation,
+        virtual_host: true,
     };
+    let mut get = ex.derive(&head, route);
     check_head(&mut get, operation).await?;
     Box::pin(get::page(&get)).await
 }
