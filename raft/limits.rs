@@ -91,3 +91,15 @@ pub const LIFECYCLE_DAY_MS: u64 = if cfg!(any(sim, feature = "short-days")) {
 } else {
     86_400_000
 };
+/// The default of the maximum number of events in a bucket's change log. They take about 1 GB on each node.
+pub const CHANGE_LOG_EVENTS: u64 = 10_000_000;
+/// Maximum number of events that one command trims.
+pub const TRIM_EVENTS: u64 = if cfg!(any(sim, test)) { 5 } else { 2048 };
+/// Maximum number of versions that one command sets aside or resolves.
+pub const DEFERRED_PER_SAVE: usize = if cfg!(sim) { 3 } else { 256 };
+/// Maximum number of targets.
+pub const TARGETS_MAX: u32 = 100;
+/// Maximum number of consumers of one bucket, including those whose rules were removed and that are not done yet.
+pub const CONSUMERS_PER_BUCKET_MAX: usize = 32;
+/// Maximum number of consumers of all buckets. Every node looks at each of them about once a second.
+pub const CONSUMERS_MAX: usize = 10_000;

@@ -511,6 +511,7 @@ impl<K: Kv> ApplyThread<K> {
             preemption_point().await;
         }
         self.progress.set_applied(last.log_id.index);
+        self.progress.log_signals.raise(&self.applier.changed_logs);
         Ok(())
     }
 
@@ -652,6 +653,7 @@ impl<K: Kv> ApplyThread<K> {
             let _ = feed.send(Feed::Installed(self.applied.last_index())).await;
         }
         self.progress.set_applied(self.applied.last_index());
+        self.progress.log_signals.raise_all();
         Ok(self.applied.clone())
     }
 }

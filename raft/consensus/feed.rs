@@ -11,6 +11,7 @@ use engine::FixedState;
 use tokio::sync::Notify;
 
 use crate::consensus::freshness::digest::Digests;
+use crate::consensus::log_signals::LogSignals;
 use crate::limits::CORES_PER_RECLAIMER;
 use crate::state::apply::Change;
 use crate::state::cluster::census::SharedCensus;
@@ -74,6 +75,8 @@ pub struct Progress {
     pub census: SharedCensus,
     /// The hashes of the applied entries.
     pub digests: Digests,
+    /// Wakes those who wait for a change log.
+    pub log_signals: LogSignals,
 }
 
 #[derive(Debug, Default)]
@@ -124,6 +127,7 @@ impl Progress {
             generation: AtomicU32::new(0),
             census: SharedCensus::default(),
             digests: Digests::default(),
+            log_signals: LogSignals::default(),
         }
     }
 

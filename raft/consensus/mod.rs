@@ -7,6 +7,7 @@ pub(crate) mod freshness;
 pub(crate) mod group;
 pub(crate) mod lifetime;
 pub(crate) mod log;
+pub mod log_signals;
 pub mod node;
 pub mod offline;
 pub(crate) mod prefetch;

@@ -148,8 +148,13 @@ pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Re
     let (term, index) = AppliedState::read(&rows)?
         .last
         .map_or((0, 0), |last| (last.leader_id.term, last.index));
-    let (mut batch, incarnation) =
-        recovery::refound(&rows, survivor, random_u64().max(1), (term, index))?;
+    let (mut batch, incarnation) = recovery::refound(
+        &rows,
+        survivor,
+        random_u64().max(1),
+        (term, index),
+        engine::io::unix_ms(),
+    )?;
     let vote = Vote::new(term + 1, id);
     let last = log_id(term + 1, id, index + 1);
     let nodes = BTreeMap::from([(

@@ -140,7 +140,7 @@ impl Metadata {
     }
 
     /// Calls `chunk` with the same view until it returns a value.
-    async fn scan_for_job<T: Send + 'static>(
+    pub(super) async fn scan_for_job<T: Send + 'static>(
         &self,
         mut chunk: impl FnMut(&View<'_>) -> Result<Option<T>> + Send + 'static,
     ) -> Result<T> {

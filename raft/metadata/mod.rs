@@ -15,6 +15,7 @@
 mod blobs;
 mod buckets;
 pub mod cache;
+mod changes;
 mod delete_bucket;
 mod home;
 mod index;
@@ -33,6 +34,7 @@ use std::time::Duration;
 pub use blobs::Resolved;
 pub use buckets::BucketState;
 use cache::{Cache, CacheStats};
+pub use changes::{ConsumerState, EventPage, LogState};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
 use engine::io::{
@@ -133,6 +135,7 @@ struct CoreMetadata {
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
     buckets_version: Cell<u64>,
+    replicated: changes::ReplicatedCache,
     keys: KeyTable,
     pending: RefCell<HashMap<Bytes16, PendingCommand, FixedState>>,
     pending_permits: Semaphore,
@@ -193,6 +196,7 @@ impl MetadataInit {
                 size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
             })),
             buckets_version: Cell::new(0),
+            replicated: changes::ReplicatedCache::default(),
             keys: KeyTable::default(),
             pending: RefCell::default(),
             pending_permits: Semaphore::new(MAX_PENDING),

@@ -27,6 +27,9 @@ pub use super::catalog::object::command::{
 };
 pub use super::catalog::object::import::Import;
 pub use super::catalog::usage::command::ChangeUsage;
+pub use super::changes::command::{
+    ChangeTarget, ClaimConsumer, SaveConsumer, SteerConsumer, Steering, TrimLog, WatchBucket,
+};
 pub use super::cluster::blob::command::{ChangeBlob, RewrapKeys, RewrappedKey};
 pub use super::cluster::ca::command::{CaStep, ChangeCa};
 pub use super::cluster::incarnation::command::{Noop, StartIncarnation};
@@ -37,7 +40,9 @@ pub use super::cluster::topology::command::{
     ChangeLabels, ChangeTopology, StatedProfile, TopologyChange,
 };
 use super::kv::Reader;
-pub use super::outcome::{JoinRefusal, KeyRefusal, Outcome, TopologyRefusal};
+pub use super::outcome::{
+    JoinRefusal, KeyRefusal, Outcome, ReplicaRefusal, TargetRefusal, TopologyRefusal,
+};
 use super::record::{BlobRecord, Bytes16, DigestRecord};
 use crate::Result;
 
@@ -58,7 +63,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -184,6 +189,24 @@ pub enum CommandKind {
     /// Records that access keys were used: [`Outcome::Done`].
     #[prost(message, tag = "45")]
     RecordKeyUse(RecordKeyUse),
+    /// Creates, replaces or deletes a target: [`Outcome::Done`].
+    #[prost(message, boxed, tag = "46")]
+    ChangeTarget(Box<ChangeTarget>),
+    /// Extends the lease of a bucket's watchers: [`Outcome::Done`].
+    #[prost(message, tag = "47")]
+    WatchBucket(WatchBucket),
+    /// Deletes events that nobody needs: [`Outcome::Done`].
+    #[prost(message, tag = "48")]
+    TrimLog(TrimLog),
+    /// Makes a node the owner of a consumer: [`Outcome::Done`].
+    #[prost(message, tag = "49")]
+    ClaimConsumer(ClaimConsumer),
+    /// Saves a consumer's progress: [`Outcome::Done`].
+    #[prost(message, boxed, tag = "50")]
+    SaveConsumer(Box<SaveConsumer>),
+    /// Changes a consumer's progress for an operator: [`Outcome::Done`].
+    #[prost(message, tag = "51")]
+    SteerConsumer(SteerConsumer),
 }
 
 /// What a kind of command declares about itself, beside its definition.
@@ -308,6 +331,12 @@ macro_rules! dispatch {
             CommandKind::Authorised($command) => $body,
             CommandKind::ReportDrives($command) => $body,
             CommandKind::RecordKeyUse($command) => $body,
+            CommandKind::ChangeTarget($command) => $body,
+            CommandKind::WatchBucket($command) => $body,
+            CommandKind::TrimLog($command) => $body,
+            CommandKind::ClaimConsumer($command) => $body,
+            CommandKind::SaveConsumer($command) => $body,
+            CommandKind::SteerConsumer($command) => $body,
         }
     };
 }

@@ -20,7 +20,8 @@ pub const FIRST_GENERATION: u32 = 5;
 pub const TENANCY_GENERATION: u32 = 6;
 /// The generation that added imported versions.
 pub const IMPORT_GENERATION: u32 = 7;
-/// The generation that added the safeguards against late commands, revoked rights and hostile callers.
+/// The generation that added the safeguards against late commands, revoked rights and hostile callers, and the
+/// change log.
 pub const SAFEGUARD_GENERATION: u32 = 8;
 
 impl SettingsRecord {

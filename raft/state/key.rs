@@ -15,6 +15,8 @@
 //! | census | `c` number (4, big-endian) |
 //! | access key or role | `k` name |
 //! | blobs to reclaim | `g` data id of the first (16) |
+//! | event of a change log | `l` bucket NUL sequence number (8, big-endian) |
+//! | version that replication has set aside | `r` consumer (8, big-endian), state (1), key NUL id (16) |
 //!
 //! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
 //! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
@@ -23,7 +25,7 @@
 use engine::placement::Partition;
 use engine::placement::group::Group;
 
-use super::record::Bytes16;
+use super::record::{Bytes16, DeferredRecord, DeferredState};
 use crate::{Error, Result};
 
 /// The maximum length of an object key, in bytes of UTF-8.
@@ -53,6 +55,10 @@ pub const TAG_UPLOAD: u8 = b'u';
 pub const TAG_CREDENTIAL: u8 = b'k';
 /// Tag of reclaim rows.
 pub const TAG_RECLAIM: u8 = b'g';
+/// Tag of the events of change logs.
+pub const TAG_EVENT: u8 = b'l';
+/// Tag of the rows of versions that replication has set aside.
+pub const TAG_DEFERRED: u8 = b'r';
 
 /// The row of the state machine's applied state, which has its own encoding.
 pub const APPLIED: &[u8] = b"sapplied";
@@ -247,6 +253,65 @@ pub fn lifecycle(bucket: &str) -> Vec<u8> {
     [b"slifecycle", bucket.as_bytes()].concat()
 }
 
+/// The row of the counters that all change logs share.
+pub const CHANGE_COUNTERS: &[u8] = b"schangecounters";
+/// The prefix of the rows of the change logs' extents.
+pub const CHANGE_LOGS: &[u8] = b"schangelog";
+/// The prefix of the rows of targets.
+pub const TARGETS: &[u8] = b"starget";
+
+/// The row of the extent of a bucket's change log.
+pub fn change_log(bucket: &str) -> Vec<u8> {
+    [CHANGE_LOGS, bucket.as_bytes()].concat()
+}
+
+/// The row of a target.
+pub fn target(name: &str) -> Vec<u8> {
+    [TARGETS, name.as_bytes()].concat()
+}
+
+/// The row of a consumer.
+pub fn consumer(id: u64) -> Vec<u8> {
+    [&b"sconsumer"[..], &id.to_be_bytes()].concat()
+}
+
+/// The `l/` row of an event.
+pub fn event(bucket: &str, sequence: u64) -> Vec<u8> {
+    [
+        &[TAG_EVENT],
+        bucket.as_bytes(),
+        &[0],
+        &sequence.to_be_bytes(),
+    ]
+    .concat()
+}
+
+/// The prefix of a consumer's `r/` rows in one state.
+pub fn deferred_in(consumer: u64, state: DeferredState) -> Vec<u8> {
+    [&[TAG_DEFERRED], &consumer.to_be_bytes()[..], &[state as u8]].concat()
+}
+
+/// The `r/` row of a version.
+pub fn deferred_version(consumer: u64, state: DeferredState, key: &str, id: Bytes16) -> Vec<u8> {
+    [
+        &deferred_in(consumer, state),
+        key.as_bytes(),
+        &[0],
+        &id.to_bytes(),
+    ]
+    .concat()
+}
+
+/// The `r/` row that holds a record.
+pub fn deferred(consumer: u64, record: &DeferredRecord) -> Vec<u8> {
+    deferred_version(
+        consumer,
+        record.state(),
+        &record.key,
+        record.version.version_id,
+    )
+}
+
 /// The `c/` row with this number.
 pub fn census(number: u32) -> Vec<u8> {
     [&[TAG_CENSUS], &number.to_be_bytes()[..]].concat()
@@ -344,6 +409,10 @@ pub enum RowKey<'a> {
     Credential(&'a [u8]),
     /// `g/`: blobs to reclaim, keyed by the data id of the first.
     Reclaim(Bytes16),
+    /// `l/`: an event, with its bucket and its sequence number.
+    Event(&'a str, u64),
+    /// `r/`: a version that a consumer has set aside, with its key and its id.
+    Deferred(u64, DeferredState, &'a str, Bytes16),
 }
 
 /// Returns the bucket and key of the object that a row with a blob belongs to.
@@ -373,6 +442,25 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
         TAG_CENSUS => Some(RowKey::Census(u32::from_be_bytes(rest.try_into().ok()?))),
         TAG_CREDENTIAL => Some(RowKey::Credential(rest)),
         TAG_RECLAIM => Some(RowKey::Reclaim(Bytes16::from_slice(rest)?)),
+        TAG_EVENT => {
+            let (bucket, tail) = component(rest)?;
+            Some(RowKey::Event(
+                bucket,
+                u64::from_be_bytes(tail.try_into().ok()?),
+            ))
+        }
+        TAG_DEFERRED => {
+            let (consumer, tail) = rest.split_first_chunk()?;
+            let (&state, tail) = tail.split_first()?;
+            let state = DeferredState::try_from(i32::from(state)).ok()?;
+            let (key, id) = component(tail)?;
+            Some(RowKey::Deferred(
+                u64::from_be_bytes(*consumer),
+                state,
+                key,
+                Bytes16::from_slice(id)?,
+            ))
+        }
         TAG_BUCKET => {
             let (bucket, tail) = component(rest)?;
             (tail.is_empty() && check_bucket(bucket).is_ok()).then_some(RowKey::Bucket(bucket))

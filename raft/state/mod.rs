@@ -4,6 +4,7 @@
 
 pub mod apply;
 pub mod catalog;
+pub mod changes;
 pub mod cluster;
 pub mod command;
 pub mod generation;

@@ -114,6 +114,12 @@ pub enum Outcome {
     AclsDisabled,
     /// Refused: a change of an access key.
     KeyRefused(KeyRefusal),
+    /// Refused: a change of a target, or of the rules that use targets.
+    TargetRefused(TargetRefusal),
+    /// Refused: a version that another cluster has replicated.
+    ReplicaRefused(ReplicaRefusal),
+    /// Refused: the bucket would have replication rules without versioning enabled.
+    ReplicationNeedsVersioning,
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
@@ -160,6 +166,9 @@ impl fmt::Display for Outcome {
             Outcome::QuotaExceeded => "the quota would be exceeded",
             Outcome::AclsDisabled => "the bucket's ACLs are disabled",
             Outcome::KeyRefused(_) => "the change of the access key was refused",
+            Outcome::TargetRefused(_) => "the target cannot be used or changed",
+            Outcome::ReplicaRefused(_) => "the replica was refused",
+            Outcome::ReplicationNeedsVersioning => "replication needs versioning",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
             Outcome::InvalidRecord => "the command's record is inconsistent",
             Outcome::TopologyRefused(refusal) => match refusal {
@@ -186,6 +195,36 @@ pub enum KeyRefusal {
     IdTaken,
     /// The cluster has [`KEYS_MAX`](crate::limits::KEYS_MAX) keys.
     TooMany,
+}
+
+/// Why a change of a target, or of the rules that use targets, is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TargetRefusal {
+    /// The target does not exist.
+    NotFound,
+    /// The target exists, or differs from the expected revision.
+    Changed,
+    /// A target for notifications would be used for replication, or the reverse.
+    WrongKind,
+    /// Consumers use the target.
+    InUse,
+    /// The cluster has [`TARGETS_MAX`](crate::limits::TARGETS_MAX) targets.
+    TooManyTargets,
+    /// The bucket or the cluster would have too many consumers.
+    TooManyConsumers,
+}
+
+/// Why a replica is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaRefusal {
+    /// The key has a version with its id.
+    Exists,
+    /// It is a null version, and would replace another one.
+    OtherNullVersion,
+    /// Its place is too far down in the key's list.
+    TooManyNewerVersions,
+    /// The bucket's versioning is not enabled.
+    NoVersioning,
 }
 
 /// Why a node may not join.

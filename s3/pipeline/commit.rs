@@ -158,6 +158,7 @@ impl Exchange<'_, '_> {
             bucket: bucket.and_then(|bucket| bucket.record.access_version),
             source: source.map(|source| source.access_version()),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
+            requester: None,
         })
     }
 

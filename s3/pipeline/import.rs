@@ -74,6 +74,7 @@ pub(crate) fn add_to(
             .get("follows")?
             .map(|id| parse_version_id(&id))
             .transpose()?,
+        replica_id: None,
     };
     Ok(Some(Precondition {
         import: Some(Box::new(import)),

@@ -1,7 +1,8 @@
 //! Maps the outcomes of Raft commands, and the errors of the `raft` and `engine` crates, to S3
 //! errors.
 
-use raft::state::command::Outcome;
+use raft::limits::{CONSUMERS_MAX, CONSUMERS_PER_BUCKET_MAX};
+use raft::state::command::{Outcome, ReplicaRefusal, TargetRefusal};
 
 use crate::error::{Code, S3Error, S3Result, retry};
 use crate::request::object_lock;
@@ -51,6 +52,11 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         Outcome::QuotaExceeded => Code::QuotaExceeded.into(),
         Outcome::AclsDisabled => Code::AccessControlListNotSupported.into(),
         Outcome::InvalidKey => Code::InvalidURI.into(),
+        Outcome::ReplicationNeedsVersioning => Code::InvalidBucketState.with(
+            "Replication needs versioning to be enabled. Versioning cannot be suspended on a bucket with a replication configuration.",
+        ),
+        Outcome::TargetRefused(refusal) => target_refused(refusal),
+        Outcome::ReplicaRefused(refusal) => replica_refused(refusal),
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
         | Outcome::Cancelled
@@ -64,6 +70,32 @@ pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
+}
+
+fn target_refused(refusal: TargetRefusal) -> S3Error {
+    match refusal {
+        TargetRefusal::NotFound | TargetRefusal::WrongKind => {
+            Code::InvalidArgument.with("A target of the configuration was removed meanwhile.")
+        }
+        TargetRefusal::TooManyConsumers => Code::InvalidRequest.with(format!(
+            "A bucket can have {CONSUMERS_PER_BUCKET_MAX} targets and replication rules, and a cluster {CONSUMERS_MAX}. \
+             A removed one counts until its events are delivered."
+        )),
+        TargetRefusal::Changed | TargetRefusal::InUse | TargetRefusal::TooManyTargets => Code::InternalError.into(),
+    }
+}
+
+fn replica_refused(refusal: ReplicaRefusal) -> S3Error {
+    match refusal {
+        ReplicaRefusal::Exists => Code::PreconditionFailed.with("The key has a version with this id already."),
+        ReplicaRefusal::OtherNullVersion => Code::InvalidBucketState
+            .with("The key has another null version, which a replica never replaces. Delete that version."),
+        ReplicaRefusal::TooManyNewerVersions => Code::InvalidBucketState
+            .with("The key has more than 1,000 newer versions, so this one cannot be inserted below them."),
+        ReplicaRefusal::NoVersioning => {
+            Code::InvalidBucketState.with("A bucket receives replicas only while its versioning is enabled.")
+        }
+    }
 }
 
 /// The error for a write whose permissions changed before each of its attempts took effect.

@@ -15,6 +15,7 @@
 //!   command stay with its proposer.
 //! - The version ids of a key increase in log order. If clock skew between nodes would break this, apply replaces the
 //!   proposed id with one after the newest. No id is used twice.
+//!   Only a replica brings its own id, and may be inserted below newer versions.
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
 //! - Commands that a removed member proposed are not executed.
 //!
@@ -37,8 +38,8 @@ use super::command::{Command, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};
 use super::record::{
-    BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
-    ReclaimEntry, Record, ReleasedBlob, SettingsRecord, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, ChangeLog, EncryptionRecord, IncarnationRecord, KeyRecord,
+    Member, ReclaimEntry, Record, ReleasedBlob, Requester, SettingsRecord, VersionRecord,
 };
 use crate::{Error, Result};
 
@@ -111,6 +112,8 @@ pub struct Applier {
     pub(super) keys: Option<KeyIndex>,
     pub(super) usages: Usages,
     pub(super) derived: Derived,
+    /// The buckets whose change logs or consumers the last batch has changed.
+    pub(crate) changed_logs: Vec<String>,
 }
 
 impl Applier {
@@ -138,6 +141,8 @@ impl Applier {
             is_from_member: true,
             released: Vec::new(),
             dirty_incarnations: Vec::new(),
+            requester: None,
+            change_logs: BTreeMap::new(),
         }
     }
 }
@@ -158,6 +163,10 @@ pub struct Session<'a, R> {
     pub(super) released: Vec<ReleasedBlob>,
     /// The nodes whose incarnation records changed.
     pub(super) dirty_incarnations: Vec<u16>,
+    /// The request that has made the command, if its bucket logs changes.
+    pub(super) requester: Option<Requester>,
+    /// The change logs that this session has changed, by bucket.
+    pub(super) change_logs: BTreeMap<String, ChangeLog>,
 }
 
 impl<R: Reader> Session<'_, R> {
@@ -174,6 +183,7 @@ impl<R: Reader> Session<'_, R> {
         }
         self.load_derived()?;
         self.command_id = command.command_id;
+        self.requester = None;
         let kind = command.kind.ok_or_else(Error::later_version)?;
         kind.apply(self, changes).map(Some)
     }
@@ -189,6 +199,7 @@ impl<R: Reader> Session<'_, R> {
         self.write_census();
         self.write_incarnations();
         self.write_usages();
+        self.write_change_logs();
         self.rows.into_batch()
     }
 

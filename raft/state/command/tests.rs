@@ -590,6 +590,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
         bucket: Some(Bytes16::default()),
         source: Some(named),
         expires_ms: Some(7),
+        requester: None,
     };
     let write = CommandKind::DeleteBucket(DeleteBucket {
         name: "b".into(),

@@ -32,6 +32,21 @@ pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
 pub use super::catalog::object::tag::{Tag, Tags};
 pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{NullRecord, VersionKind, VersionRecord, public_id};
+pub use super::changes::consumer::{
+    ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, Scan, TargetOutage,
+    Verification, VerificationPhase,
+};
+pub use super::changes::event::{
+    EventKind, EventRecord, Recipient, Requester, Sequencer, VersionSummary,
+};
+pub use super::changes::log::{ChangeCounters, ChangeLog, Watch};
+pub use super::changes::rules::{
+    NotificationRule, Notifications, Replication, ReplicationRule, RuleElement,
+};
+pub use super::changes::target::{
+    KafkaServer, S3Server, SaslMechanism, TargetRecord, TargetServer, WebhookServer,
+    is_valid_target_name,
+};
 pub use super::cluster::blob::record::BlobRecord;
 pub use super::cluster::ca::record::{CaPhase, CaRecord};
 pub use super::cluster::incarnation::record::{DigestRecord, ExecutedCommands, IncarnationRecord};

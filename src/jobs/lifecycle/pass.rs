@@ -78,6 +78,8 @@ impl Pass {
                 for entry in page.entries {
                     if let Listed::Row(mut row) = entry {
                         row.version.modified_ms = clock.latest_ms(row.version.modified_ms);
+                        row.version.arrived_ms =
+                            row.version.arrived_ms.map(|ms| clock.latest_ms(ms));
                         self.visit(row, now_ms, &mut rounds);
                     }
                 }
@@ -161,7 +163,7 @@ impl Pass {
         } else {
             self.candidate(&chain.key, &version, position, now_ms)
         };
-        chain.since_ms = version.modified_ms;
+        chain.since_ms = version.supersedes_ms();
         if !is_latest && !version.is_delete_marker() {
             chain.newer = chain.newer.saturating_add(1);
         }

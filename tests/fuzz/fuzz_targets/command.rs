@@ -17,8 +17,8 @@ use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, CensusRecord, NullRecord, PartRecord, ReclaimRecord, Record,
-    Totals, UploadRecord, VersionRecord, Versioning,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, NullRecord,
+    PartRecord, ReclaimRecord, Record, Totals, UploadRecord, VersionRecord, Versioning,
 };
 
 /// A store with a bucket of each kind.
@@ -135,6 +135,17 @@ fn squeeze(command: &mut Command) {
             squeeze_id(&mut c.id);
             squeeze_id(&mut c.marker_version_id);
         }
+        Some(CommandKind::ChangeTarget(c)) => {
+            squeeze_name(&mut c.name);
+            if let Some(new) = &mut c.new {
+                squeeze_name(&mut new.name);
+            }
+        }
+        Some(CommandKind::WatchBucket(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::TrimLog(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::ClaimConsumer(c)) => c.id %= 8,
+        Some(CommandKind::SaveConsumer(c)) => c.id %= 8,
+        Some(CommandKind::SteerConsumer(c)) => c.id %= 8,
         Some(CommandKind::ChangeCa(c)) => c.node %= 4,
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
         Some(
@@ -386,6 +397,12 @@ fn check(rows: &Rows) {
                         .is_empty(),
                     "{id:?}"
                 );
+            }
+            RowKey::Event(..) => {
+                EventRecord::from_row(value).expect("an event");
+            }
+            RowKey::Deferred(..) => {
+                DeferredRecord::from_row(value).expect("a deferred version");
             }
             RowKey::Cluster(_) | RowKey::Credential(_) | RowKey::Index | RowKey::Census(_) => {}
         }

@@ -69,6 +69,10 @@ fn row_key(row: &[u8]) {
         RowKey::Part(name, id, number) => name.part(id, number),
         RowKey::Credential(name) => [&[key::TAG_CREDENTIAL], name].concat(),
         RowKey::Reclaim(id) => key::reclaim(id),
+        RowKey::Event(bucket, sequence) => key::event(bucket, sequence),
+        RowKey::Deferred(consumer, state, name, id) => {
+            key::deferred_version(consumer, state, name, id)
+        }
     };
     assert_eq!(again, row, "{parts:?}");
     let end = key::prefix_end(row);

@@ -75,6 +75,7 @@ fn authority(world: &World) -> Authority {
         ["b", "source"].map(|name| read::bucket(&rows, name).unwrap().unwrap().access_version);
     let key = read::keys(&rows).unwrap().remove(0);
     Authority {
+        requester: None,
         keys: vec![AccessVersion {
             name: key.name,
             version: key.access_version,

@@ -11,6 +11,7 @@ fn import(modified_ms: u64, is_null: bool, follows: Option<Selector>) -> Option<
             modified_ms,
             is_null,
             follows,
+            replica_id: None,
         })),
         ..Precondition::default()
     })

@@ -3,6 +3,7 @@
 mod authority;
 mod blobs;
 mod buckets;
+mod changes;
 mod encryption;
 mod history;
 mod import;
@@ -14,6 +15,7 @@ mod multipart;
 mod objects;
 mod plain_settings;
 mod random;
+mod replicas;
 mod scan;
 mod tenancy;
 mod topology;
@@ -443,7 +445,8 @@ fn sorted_without_duplicates(mut shards: Vec<Shard>) -> Vec<Shard> {
 fn check_neighbours(newer: &VersionRecord, older: &VersionRecord) {
     assert!(newer.version_id > older.version_id);
     let lead_ms = older.modified_ms.saturating_sub(newer.modified_ms);
-    assert!(!(1..=60_000).contains(&lead_ms));
+    let has_replica = newer.arrived_ms.or(older.arrived_ms).is_some();
+    assert!(has_replica || !(1..=60_000).contains(&lead_ms));
     assert_eq!(
         (newer.older, older.newer),
         (Some(older.version_id), Some(newer.version_id)),

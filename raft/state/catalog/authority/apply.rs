@@ -34,6 +34,7 @@ impl<R: Reader> Session<'_, R> {
                 .unwrap_or_default();
             return Ok(self.refuse(Outcome::CredentialsExpired, new_blobs, changes));
         }
+        self.requester = authority.requester.map(|requester| *requester);
         kind.apply(self, changes)
     }
 

@@ -12,7 +12,7 @@ use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
 use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::Reader;
-use crate::state::record::{BlobRecord, Bytes16};
+use crate::state::record::{BlobRecord, Bytes16, Requester};
 
 /// A write, and the authority under which a client makes it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -86,6 +86,9 @@ pub struct Authority {
     /// When the caller's credentials expire, milliseconds since 1970.
     #[prost(uint64, optional, tag = "4")]
     pub expires_ms: Option<u64>,
+    /// The request, for the event of the write. It is given only if the bucket logs changes.
+    #[prost(message, optional, boxed, tag = "5")]
+    pub requester: Option<Box<Requester>>,
 }
 
 /// An access key or a bucket, as a node saw it.

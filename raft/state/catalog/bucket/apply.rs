@@ -89,6 +89,9 @@ impl<R: Reader> Session<'_, R> {
                 Ok(Versioning::Suspended) if bucket.object_lock.is_some() => {
                     return Ok(Outcome::LockNeedsVersioning);
                 }
+                Ok(Versioning::Suspended) if bucket.replication.is_some() => {
+                    return Ok(Outcome::ReplicationNeedsVersioning);
+                }
                 Ok(Versioning::Enabled | Versioning::Suspended) => bucket.versioning = state,
                 Ok(Versioning::Unversioned) | Err(_) => return Ok(Outcome::InvalidRecord),
             },
@@ -130,11 +133,34 @@ impl<R: Reader> Session<'_, R> {
             Setting::NoPublicAccessBlock(_) => bucket.public_access_block = None,
             Setting::Ownership(ownership) => bucket.ownership = ownership,
             Setting::Grants(grants) => bucket.grants = grants,
+            Setting::Notifications(notifications) => {
+                if let Some(refusal) = self.set_notifications(&mut bucket, notifications)? {
+                    return Ok(Outcome::TargetRefused(refusal));
+                }
+            }
+            Setting::Replication(replication) => {
+                if !replication.rules.is_empty() && bucket.versioning() != Versioning::Enabled {
+                    return Ok(Outcome::ReplicationNeedsVersioning);
+                }
+                if let Some(refusal) = self.set_replication(&mut bucket, replication)? {
+                    return Ok(Outcome::TargetRefused(refusal));
+                }
+            }
         }
-        if !bucket.has_same_access(&old) {
-            bucket.access_version = self.new_access_version();
+        self.replace_bucket(&old, bucket, changes)
+    }
+
+    /// Stores the changed record of a bucket, with a new access version if it needs one.
+    pub(crate) fn replace_bucket(
+        &mut self,
+        old: &BucketRecord,
+        mut new: BucketRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        if !new.has_same_access(old) {
+            new.access_version = self.new_access_version();
         }
-        self.put_bucket(bucket, changes)
+        self.put_bucket(new, changes)
     }
 
     /// Invalidates an emptiness check in progress. Called when the bucket gets a version or an upload.
@@ -257,6 +283,7 @@ impl<R: Reader> Session<'_, R> {
         self.totals().buckets = self.totals().buckets.saturating_sub(1);
         self.cache_bucket(name, None);
         self.end_usage(name);
+        self.end_readers(&bucket)?;
         changes.push(Change::Bucket {
             name: name.to_owned(),
             record: None,

@@ -6,8 +6,8 @@ use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope, without_ne
 use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{
-    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PlainSetting, PublicAccessBlock,
-    StoredSetting, Tags, Versioning,
+    BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
+    PublicAccessBlock, Replication, StoredSetting, Tags, Versioning,
 };
 
 /// Creates a bucket.
@@ -123,7 +123,10 @@ pub struct ChangeBucket {
     #[prost(string, tag = "1")]
     pub name: String,
     /// The new value of the setting.
-    #[prost(oneof = "Setting", tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14")]
+    #[prost(
+        oneof = "Setting",
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16"
+    )]
     pub setting: Option<Setting>,
 }
 
@@ -210,6 +213,12 @@ pub enum Setting {
     /// A setting that apply does not interpret. Create it with [`PlainSetting::into_change`].
     #[prost(message, tag = "14")]
     Plain(StoredSetting),
+    /// The bucket's notification rules; none to delete the configuration.
+    #[prost(message, tag = "15")]
+    Notifications(Notifications),
+    /// The bucket's replication rules; none to delete the configuration. Rules require versioning.
+    #[prost(message, tag = "16")]
+    Replication(Replication),
 }
 
 /// Stands for the name of a setting that only a later version knows.
@@ -232,6 +241,8 @@ impl Setting {
             }
             Setting::Ownership(_) => "object ownership",
             Setting::Grants(_) => "ACL",
+            Setting::Notifications(_) => "notification rules",
+            Setting::Replication(_) => "replication rules",
             Setting::Plain(stored) => stored
                 .setting
                 .as_ref()
@@ -247,6 +258,7 @@ impl Setting {
             | Setting::LegacyEncryption(_)
             | Setting::DeleteFence(_) => FIRST_GENERATION,
             Setting::Lifecycle(lifecycle) if lifecycle.minimum_size_varies => SAFEGUARD_GENERATION,
+            Setting::Notifications(_) | Setting::Replication(_) => SAFEGUARD_GENERATION,
             Setting::Policy(_)
             | Setting::LegacyCors(_)
             | Setting::Lifecycle(_)

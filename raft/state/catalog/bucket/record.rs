@@ -1,7 +1,8 @@
 //! The bucket record (`b/` row) and its versioning state.
 
 use crate::state::record::{
-    BucketLock, Bytes16, Cors, Lifecycle, Ownership, PublicAccessBlock, Record, StoredSetting, Tags,
+    BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PublicAccessBlock, Record,
+    Replication, StoredSetting, Tags,
 };
 
 /// Whether a bucket keeps replaced versions. Numbers are frozen.
@@ -61,13 +62,23 @@ pub struct BucketRecord {
     /// The grants of its ACL to groups, as a bit set that the S3 front end defines; 0 if it is private.
     #[prost(uint32, tag = "14")]
     pub grants: u32,
-    /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL. See
+    /// The id of the command that created it, or last changed its policy, public access block, ownership or ACL, or
+    /// whether it logs changes. See
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "15")]
     pub access_version: Option<Bytes16>,
     /// The settings that apply does not interpret, at most one of each kind.
     #[prost(message, repeated, tag = "16")]
     pub plain: Vec<StoredSetting>,
+    /// The bucket's notification rules, if it has any.
+    #[prost(message, optional, tag = "17")]
+    pub notifications: Option<Notifications>,
+    /// The bucket's replication rules, if it has any.
+    #[prost(message, optional, tag = "18")]
+    pub replication: Option<Replication>,
+    /// Whether its change log has a [`Watch`](crate::state::record::Watch).
+    #[prost(bool, tag = "19")]
+    pub is_watched: bool,
 }
 
 impl BucketRecord {
@@ -76,12 +87,14 @@ impl BucketRecord {
         self.ownership() != Ownership::BucketOwnerEnforced
     }
 
-    /// Whether it allows exactly the same requests as `other`.
+    /// Whether it allows exactly the same requests as `other`, and needs the same [`Authority`](crate::state::command::Authority)
+    /// from them.
     pub(crate) fn has_same_access(&self, other: &BucketRecord) -> bool {
         self.policy == other.policy
             && self.public_access_block == other.public_access_block
             && self.ownership == other.ownership
             && self.grants == other.grants
+            && self.logs_changes() == other.logs_changes()
     }
 }
 

@@ -5,18 +5,19 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::object::apply::delete_marker;
+use crate::state::changes::read::{ReplicationStatus, replication_status};
 use crate::state::command::{AbortUpload, Expire, Outcome, SaveLifecycle};
 use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{Lifecycle, Position, Record, VersionRecord, Versioning};
+use crate::state::record::{EventKind, Lifecycle, Position, Record, VersionRecord, Versioning};
 
 /// Maximum number of newer versions that one command visits. Further versions are not counted,
 /// which can only keep a version from expiring.
 const NEWER_VERSIONS_MAX: usize = 1000;
 
 impl<R: Reader> Session<'_, R> {
-    /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due, and
+    /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due or awaits replication, and
     /// `ExpiryUnconfirmed` if it is due by the job's clock but not yet by a quorum of clocks.
     pub(crate) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Ok(name) = Name::new(&command.bucket, &command.key) else {
@@ -59,9 +60,14 @@ impl<R: Reader> Session<'_, R> {
         if let Some(refusal) = self.refuse_expiry(due.map(|(due_ms, _)| due_ms), command.seen_ms) {
             return Ok(refusal);
         }
+        let status = replication_status(&self.rows, &bucket, &command.key, &version)?;
+        if status > Some(ReplicationStatus::Completed) {
+            engine::reach!("expiry-awaits-replication");
+            return Ok(Outcome::NotExpired);
+        }
         let bypasses_governance = false;
         if bucket.versioning() == Versioning::Unversioned {
-            self.remove_unversioned(name, &version, changes)?;
+            self.remove_unversioned(name, &bucket, &version, EventKind::Expire, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
             let state = self.key_state(name, bucket.versioning())?;
             self.add_version(
@@ -69,12 +75,13 @@ impl<R: Reader> Session<'_, R> {
                 &bucket,
                 state,
                 delete_marker(command.marker_version_id),
+                EventKind::ExpireMarker,
                 changes,
             )?;
         } else if self.is_protected(&version, bypasses_governance) {
             return Ok(Outcome::ObjectLocked);
         } else {
-            self.remove_version(name, &version, changes)?;
+            self.remove_version(name, &bucket, &version, EventKind::Expire, changes)?;
         }
         engine::reach!("version-expired");
         Ok(Outcome::Done)
@@ -127,14 +134,14 @@ impl<R: Reader> Session<'_, R> {
             let Some(successor) = self.record::<VersionRecord>(&name.version(id))? else {
                 break;
             };
-            since_ms.get_or_insert(successor.modified_ms);
+            since_ms.get_or_insert(successor.supersedes_ms());
             next = successor.newer;
             newer += u32::from(!successor.is_delete_marker());
         }
         Ok(Some((
             version,
             Position::Noncurrent {
-                since_ms: since_ms.unwrap_or(newest.modified_ms),
+                since_ms: since_ms.unwrap_or(newest.supersedes_ms()),
                 newer,
             },
         )))

@@ -18,8 +18,8 @@ use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BlobRecord, Bytes16, Checksum, ChecksumSpec, PartRecord, Record, UploadRecord, VersionKind,
-    VersionRecord,
+    BlobRecord, Bytes16, Checksum, ChecksumSpec, EventKind, PartRecord, Record, UploadRecord,
+    VersionKind, VersionRecord,
 };
 
 /// The maximum size of an object, bytes: 10,000 parts of 5 GiB.
@@ -187,7 +187,14 @@ impl<R: Reader> Session<'_, R> {
         let mut kept = chosen_parts.iter().map(|part| part.number).peekable();
         let unused = |part: &PartRecord| kept.next_if_eq(&part.number).is_none();
         self.end_upload(name, command.upload_id, &parts, unused, changes);
-        let version = self.add_version(name, &bucket, state, version, changes)?;
+        let version = self.add_version(
+            name,
+            &bucket,
+            state,
+            version,
+            EventKind::CompleteUpload,
+            changes,
+        )?;
         Ok(Outcome::Written { version })
     }
 

@@ -2,10 +2,8 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Outcome, Precondition, Scope, without_new_blob};
-use crate::state::generation::{
-    FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
-};
+use crate::state::command::{CommandSpec, Import, Outcome, Precondition, Scope, without_new_blob};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{
     BlobRecord, Bytes16, Checksum, ObjectHeaders, PartRecord, UploadRecord,
@@ -216,11 +214,8 @@ pub struct CompleteUpload {
 
 impl CommandSpec for CompleteUpload {
     fn generation(&self) -> u32 {
-        if Precondition::import_of(self.precondition.as_ref()).is_some() {
-            IMPORT_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        Precondition::import_of(self.precondition.as_ref())
+            .map_or(FIRST_GENERATION, Import::generation)
     }
 
     fn scope(&self) -> Scope<'_> {

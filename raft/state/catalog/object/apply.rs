@@ -10,7 +10,9 @@ use crate::state::command::{
 use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{BucketRecord, Bytes16, Record, VersionKind, VersionRecord, Versioning};
+use crate::state::record::{
+    BucketRecord, Bytes16, EventKind, Record, VersionKind, VersionRecord, Versioning,
+};
 use crate::{Error, Result};
 
 impl<R: Reader> Session<'_, R> {
@@ -64,7 +66,7 @@ impl<R: Reader> Session<'_, R> {
         if !self.accept_blobs(&mut version.blobs) {
             return Ok(self.refuse(Outcome::LayoutChanged, &version.blobs, changes));
         }
-        let version = self.add_version(name, &record, state, version, changes)?;
+        let version = self.add_version(name, &record, state, version, EventKind::Put, changes)?;
         Ok(Outcome::Written { version })
     }
 
@@ -92,7 +94,7 @@ impl<R: Reader> Session<'_, R> {
         }
         let version = match selector {
             Selector::Current(_) | Selector::Null(_) if versioning == Versioning::Unversioned => {
-                return self.delete_unversioned(name, command, changes);
+                return self.delete_unversioned(name, &record, command, changes);
             }
             Selector::Current(_) => return self.add_delete_marker(name, &record, command, changes),
             Selector::Null(_) | Selector::Id(_) => read::version_row(&self.rows, name, selector)?,
@@ -107,7 +109,7 @@ impl<R: Reader> Session<'_, R> {
         if self.is_protected(&version, command.bypasses_governance) {
             return Ok(Outcome::ObjectLocked);
         }
-        self.remove_version(name, &version, changes)?;
+        self.remove_version(name, &record, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
 
@@ -115,6 +117,7 @@ impl<R: Reader> Session<'_, R> {
     fn delete_unversioned(
         &mut self,
         name: Name<'_>,
+        bucket: &BucketRecord,
         command: &DeleteVersion,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
@@ -128,7 +131,7 @@ impl<R: Reader> Session<'_, R> {
         let Some(version) = version else {
             return Ok(nothing_deleted());
         };
-        self.remove_unversioned(name, &version, changes)?;
+        self.remove_unversioned(name, bucket, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
 
@@ -146,7 +149,14 @@ impl<R: Reader> Session<'_, R> {
         }
         let existed = state.target().is_some();
         let marker = delete_marker(command.marker_version_id);
-        let marker = self.add_version(name, bucket, state, marker, changes)?;
+        let marker = self.add_version(
+            name,
+            bucket,
+            state,
+            marker,
+            EventKind::DeleteMarker,
+            changes,
+        )?;
         Ok(deleted(&marker, existed))
     }
 
@@ -179,6 +189,7 @@ impl<R: Reader> Session<'_, R> {
         if expected.is_some_and(|id| id != version.write_id()) {
             return Ok(Outcome::VersionReplaced);
         }
+        let kind = event_kind(&change);
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
@@ -215,7 +226,18 @@ impl<R: Reader> Session<'_, R> {
         if version.check().is_err() {
             return Ok(Outcome::InvalidRecord);
         }
-        self.rewrite(name, version, changes)
+        self.rewrite(name, &bucket, version, kind, changes)
+    }
+}
+
+fn event_kind(change: &VersionChange) -> EventKind {
+    match change {
+        VersionChange::Retention(_) => EventKind::PutRetention,
+        VersionChange::LegalHold(_) => EventKind::PutLegalHold,
+        VersionChange::Tags(tags) if tags.all.is_empty() => EventKind::DeleteTags,
+        VersionChange::Tags(_) => EventKind::PutTags,
+        VersionChange::Grants(_) => EventKind::PutAcl,
+        VersionChange::Metadata(_) => EventKind::Copy,
     }
 }
 

@@ -4,9 +4,7 @@ use super::import::Import;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{
-    FIRST_GENERATION, IMPORT_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION,
-};
+use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
@@ -70,8 +68,8 @@ impl CommandSpec for PutVersion {
     fn generation(&self) -> u32 {
         if ObjectHeaders::has_redirect(self.version.headers.as_ref()) {
             SAFEGUARD_GENERATION
-        } else if Precondition::import_of(self.precondition.as_ref()).is_some() {
-            IMPORT_GENERATION
+        } else if let Some(import) = Precondition::import_of(self.precondition.as_ref()) {
+            import.generation()
         } else if self.version.grants != 0 {
             TENANCY_GENERATION
         } else {
@@ -156,11 +154,8 @@ pub struct DeleteVersion {
 
 impl CommandSpec for DeleteVersion {
     fn generation(&self) -> u32 {
-        if Precondition::import_of(self.precondition.as_ref()).is_some() {
-            IMPORT_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        Precondition::import_of(self.precondition.as_ref())
+            .map_or(FIRST_GENERATION, Import::generation)
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -1,8 +1,10 @@
 //! The part of a write's precondition that makes it an import. Field numbers are frozen.
 
 use crate::state::command::Selector;
+use crate::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::record::Bytes16;
 
-/// Describes a version that is copied from another server. The bucket's default retention does not apply to it.
+/// Describes a version that is copied from another server. The bucket's default retention applies only to a replica.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Import {
     /// Its Last-Modified time, milliseconds since 1970.
@@ -15,4 +17,18 @@ pub struct Import {
     /// no version.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub follows: Option<Selector>,
+    /// Makes the version a replica with this id, which decides its place instead of `follows`. Since generation 8.
+    #[prost(message, optional, tag = "6")]
+    pub replica_id: Option<Bytes16>,
+}
+
+impl Import {
+    /// Returns the generation that a command with this import needs.
+    pub(crate) fn generation(&self) -> u32 {
+        if self.replica_id.is_some() {
+            SAFEGUARD_GENERATION
+        } else {
+            IMPORT_GENERATION
+        }
+    }
 }

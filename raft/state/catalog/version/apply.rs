@@ -5,12 +5,14 @@ use std::sync::Arc;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::object::precondition::{Target, refusal};
-use crate::state::command::{Import, Outcome, Precondition, Selector};
+use crate::state::catalog::version::replica::ReplicaPlace;
+use crate::state::changes::log::Standing;
+use crate::state::command::{Import, Outcome, Precondition, ReplicaRefusal, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, NullRecord, Record, Usage, VersionRecord, Versioning,
+    BucketRecord, Bytes16, EventKind, NullRecord, Record, Usage, VersionRecord, Versioning,
 };
 
 /// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
@@ -22,6 +24,8 @@ pub(crate) struct KeyState {
     versioning: Versioning,
     /// The Last-Modified time of an imported version.
     imported_ms: Option<u64>,
+    /// Set if the imported version is a replica.
+    replica: Option<ReplicaPlace>,
 }
 
 impl KeyState {
@@ -67,6 +71,7 @@ impl<R: Reader> Session<'_, R> {
             older_null,
             versioning,
             imported_ms: None,
+            replica: None,
         })
     }
 
@@ -81,12 +86,30 @@ impl<R: Reader> Session<'_, R> {
             modified_ms,
             is_null,
             follows,
+            replica_id,
         }) = Precondition::import_of(precondition)
         else {
             let state = self.key_state(name, bucket.versioning())?;
             let refused = refusal(precondition, state.target());
             return Ok((state, refused));
         };
+        if let Some(id) = replica_id {
+            let mut state = self.key_state(name, Versioning::Enabled)?;
+            state.imported_ms = Some(*modified_ms);
+            let place = if bucket.versioning() == Versioning::Enabled {
+                self.place_replica(name, state.newest.as_ref(), *id, *is_null)?
+            } else {
+                Err(ReplicaRefusal::NoVersioning)
+            };
+            let refused = match place {
+                Ok(place) => {
+                    state.replica = Some(place);
+                    refusal(precondition, state.target())
+                }
+                Err(why) => Some(Outcome::ReplicaRefused(why)),
+            };
+            return Ok((state, refused));
+        }
         let versioning = match (bucket.versioning(), is_null) {
             (Versioning::Unversioned, _) => Versioning::Unversioned,
             (_, true) => Versioning::Suspended,
@@ -118,17 +141,20 @@ impl<R: Reader> Session<'_, R> {
         Ok((state, refused))
     }
 
-    /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so.
+    /// Adds the newest version of a key, replacing the null version if the bucket's versioning state says so. Only a replica
+    /// may go below the newest version.
     pub(crate) fn add_version(
         &mut self,
         name: Name<'_>,
         bucket: &BucketRecord,
         mut state: KeyState,
         mut version: VersionRecord,
+        kind: EventKind,
         changes: &mut Vec<Change>,
     ) -> Result<Arc<VersionRecord>> {
         let versioning = state.versioning;
-        if !version.is_delete_marker() && state.imported_ms.is_none() {
+        let keeps_its_lock = state.imported_ms.is_some() && state.replica.is_none();
+        if !version.is_delete_marker() && !keeps_its_lock {
             version.lock = self.lock_of_new(bucket, version.lock);
         }
         version.modified_ms = state
@@ -141,6 +167,17 @@ impl<R: Reader> Session<'_, R> {
             state.newest = read::newest_row(&self.rows, name)?;
         }
         self.clear_delete_fence(bucket, changes)?;
+        version.sequence = 0;
+        version.arrived_ms = None;
+        if let Some(replica) = state.replica {
+            version.version_id = replica.id;
+            version.null_version = replica.is_null;
+            version.arrived_ms = Some(self.now_ms);
+            if let Some(newer) = replica.newer {
+                self.log_write(bucket, name, kind, &mut version, Standing::Noncurrent)?;
+                return self.insert_older(name, newer, version, changes);
+            }
+        }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
         if let Some(newest) = &state.newest {
@@ -170,25 +207,44 @@ impl<R: Reader> Session<'_, R> {
                 }
             }
         }
-        let version = Arc::new(self.put_newest(name, version));
+        self.log_write(bucket, name, kind, &mut version, Standing::Current)?;
+        let version = Arc::new(self.put_rows(name, name.newest(), version));
         announce(name, Some(version.clone()), changes);
         Ok(version)
+    }
+
+    /// Logs the event of a version whose row is about to be written, and notes in it what replication must reach.
+    fn log_write(
+        &mut self,
+        bucket: &BucketRecord,
+        name: Name<'_>,
+        kind: EventKind,
+        version: &mut VersionRecord,
+        standing: Standing<'_>,
+    ) -> Result<()> {
+        if let Some(sequence) = self.log_event(bucket, name, kind, version, standing)? {
+            version.sequence = sequence;
+        }
+        Ok(())
     }
 
     /// Overwrites the row of an existing version. The outcome has that row, without a separate blob list.
     pub(crate) fn rewrite(
         &mut self,
         name: Name<'_>,
-        version: VersionRecord,
+        bucket: &BucketRecord,
+        mut version: VersionRecord,
+        kind: EventKind,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let newest = read::newest_row(&self.rows, name)?;
         let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
-        let row = if is_newest {
-            name.newest()
+        let (row, standing) = if is_newest {
+            (name.newest(), Standing::Current)
         } else {
-            name.version(version.version_id)
+            (name.version(version.version_id), Standing::Noncurrent)
         };
+        self.log_write(bucket, name, kind, &mut version, standing)?;
         self.rows.put(row, version.to_row());
         let version = Arc::new(version);
         if is_newest {
@@ -197,19 +253,24 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes and indexes the rows of a new newest version: its own, and one per blob if it has several.
-    fn put_newest(&mut self, name: Name<'_>, mut version: VersionRecord) -> VersionRecord {
+    /// Writes and indexes the rows of a new version: its own, and one per blob if it has several.
+    pub(super) fn put_rows(
+        &mut self,
+        name: Name<'_>,
+        own_row: Vec<u8>,
+        mut version: VersionRecord,
+    ) -> VersionRecord {
         self.count_object(name, &version, u64::wrapping_add);
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
-            self.rows.put(name.newest(), version.to_row());
+            self.rows.put(own_row, version.to_row());
             for blob in &version.blobs {
                 self.index_blob(name.version(version.version_id), blob);
             }
             return version;
         }
         let blobs = std::mem::take(&mut version.blobs);
-        self.rows.put(name.newest(), version.to_row());
+        self.rows.put(own_row, version.to_row());
         for (position, blob) in (0..).zip(&blobs) {
             let row = name.version_part(version.version_id, position);
             self.index_blob(row.clone(), blob);
@@ -248,9 +309,12 @@ impl<R: Reader> Session<'_, R> {
     pub(crate) fn remove_unversioned(
         &mut self,
         name: Name<'_>,
+        bucket: &BucketRecord,
         version: &VersionRecord,
+        kind: EventKind,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
+        self.log_event(bucket, name, kind, version, Standing::Current)?;
         self.release_blobs(name, version, changes)?;
         self.rows.delete(name.newest());
         announce(name, None, changes);
@@ -261,7 +325,9 @@ impl<R: Reader> Session<'_, R> {
     pub(crate) fn remove_version(
         &mut self,
         name: Name<'_>,
+        bucket: &BucketRecord,
         version: &VersionRecord,
+        kind: EventKind,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         let mut newest = read::newest_row(&self.rows, name)?;
@@ -271,7 +337,12 @@ impl<R: Reader> Session<'_, R> {
         {
             self.release_blobs(name, version, changes)?;
             newest = self.promote_older(name, version)?;
+            let standing = newest
+                .as_ref()
+                .map_or(Standing::Current, Standing::Uncovers);
+            self.log_event(bucket, name, kind, version, standing)?;
         } else {
+            self.log_event(bucket, name, kind, version, Standing::Noncurrent)?;
             self.drop_older(name, version, changes)?;
             newest = read::newest_row(&self.rows, name)?;
         }

@@ -84,17 +84,24 @@ pub struct VersionRecord {
     /// The id of the last command that copied the version onto itself in place.
     #[prost(message, optional, tag = "21")]
     pub rewritten_by: Option<Bytes16>,
+    /// The sequence number of its last event that a replica must follow; 0 if it has had none. Set by apply.
+    #[prost(uint64, tag = "22")]
+    pub sequence: u64,
+    /// Set if the version is a replica: when it has arrived, milliseconds since 1970. Set by apply.
+    #[prost(uint64, optional, tag = "23")]
+    pub arrived_ms: Option<u64>,
 }
 
 impl VersionRecord {
     /// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
     pub fn etag(&self) -> String {
-        let md5 = self.md5.to_hex();
-        if self.part_count == 0 {
-            md5
-        } else {
-            format!("{md5}-{}", self.part_count)
-        }
+        etag(self.md5, self.part_count)
+    }
+
+    /// When the version made its predecessor noncurrent in this cluster, milliseconds since 1970. The time that the sender of
+    /// a replica claims does not count, because it could make lifecycle rules delete the predecessor early.
+    pub fn supersedes_ms(&self) -> u64 {
+        self.arrived_ms.unwrap_or(self.modified_ms)
     }
 
     /// The id by which clients know the version, in a bucket that keeps or kept versions.
@@ -158,5 +165,15 @@ pub fn public_id(version_id: Bytes16, null_version: bool) -> String {
         "null".to_owned()
     } else {
         version_id.to_hex()
+    }
+}
+
+/// See [`VersionRecord::etag`].
+pub(crate) fn etag(md5: Bytes16, part_count: u32) -> String {
+    let md5 = md5.to_hex();
+    if part_count == 0 {
+        md5
+    } else {
+        format!("{md5}-{part_count}")
     }
 }

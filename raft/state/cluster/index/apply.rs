@@ -20,6 +20,8 @@ pub(crate) struct Derived {
     pub(crate) layout: Layout,
     /// The cluster's generation.
     pub(crate) generation: u32,
+    /// The maximum number of events in a bucket's change log.
+    pub(crate) change_log_limit: u64,
     /// The counts that the current batch has changed, in order.
     changed: Vec<(Group, BlobCount)>,
     /// How many of the `changed` counts have been written to a `c/` row.
@@ -78,6 +80,7 @@ impl<R: Reader> Session<'_, R> {
         let settings = read::settings(&self.rows)?;
         self.applier.derived.layout = layout(&read::members(&self.rows)?, &settings);
         self.applier.derived.generation = settings.generation();
+        self.applier.derived.change_log_limit = settings.change_log_limit();
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use crate::state::{key, read};
 const INCARNATION_GAP: u32 = 1 << 16;
 
 /// Returns the changes, and the survivor's last incarnation, which gets this `nonce`. `end` is the term and the index
-/// of the last log entry in the rows.
+/// of the last log entry in the rows, and `now_ms` the time.
 ///
 /// The other members become detached. They are draining, so that the survivor accepts writes on its own, and their shards
 /// count again once they are readmitted.
@@ -26,6 +26,7 @@ pub fn refound(
     survivor: &Member,
     nonce: u64,
     end: (u64, u64),
+    now_ms: u64,
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
     let mut ca = read::ca(rows)?;
@@ -67,6 +68,7 @@ pub fn refound(
             is_recovering: true,
             recovered_term,
             recovered_index,
+            epoch: next_epoch(&old, now_ms),
             ..old.clone()
         }
         .to_row(),
@@ -85,6 +87,15 @@ pub fn refound(
     batch.delete(key::DIGEST);
     batch.delete(key::BACKUP);
     Ok((batch, skip_ahead(rows, survivor.number, nonce)?))
+}
+
+/// Returns the epoch after a recovery. It is the time in seconds, so that it also rises if one backup is recovered twice.
+fn next_epoch(old: &SettingsRecord, now_ms: u64) -> u32 {
+    if old.generation() < SAFEGUARD_GENERATION {
+        return old.epoch;
+    }
+    let now_s = u32::try_from(now_ms / 1000).unwrap_or(0);
+    now_s.max(old.epoch.saturating_add(1))
 }
 
 /// Returns a record for a node whose incarnation number is [`INCARNATION_GAP`] after its latest.

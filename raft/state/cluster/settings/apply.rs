@@ -22,6 +22,7 @@ impl<R: Reader> Session<'_, R> {
             scrub_bytes_per_second: command.scrub_rate.unwrap_or(old.scrub_bytes_per_second),
             backup_interval_ms: command.backup_interval_ms.unwrap_or(old.backup_interval_ms),
             acls_by_default: command.acls_by_default.unwrap_or(old.acls_by_default),
+            change_log_events: command.change_log_limit.unwrap_or(old.change_log_events),
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };

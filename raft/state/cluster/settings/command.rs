@@ -46,11 +46,14 @@ pub struct ChangeSettings {
     /// The CORS rules of the buckets that have none of their own; without a rule, it removes them.
     #[prost(message, optional, tag = "12")]
     pub default_cors: Option<Cors>,
+    /// The maximum number of events in a bucket's change log.
+    #[prost(uint64, optional, tag = "13")]
+    pub change_log_limit: Option<u64>,
 }
 
 impl CommandSpec for ChangeSettings {
     fn generation(&self) -> u32 {
-        if self.default_cors.is_some() {
+        if self.default_cors.is_some() || self.change_log_limit.is_some() {
             SAFEGUARD_GENERATION
         } else if self.acls_by_default.is_some() {
             TENANCY_GENERATION
@@ -79,6 +82,7 @@ impl CommandSpec for ChangeSettings {
             ("backup interval", self.backup_interval_ms.is_some()),
             ("ACLs by default", self.acls_by_default.is_some()),
             ("default CORS rules", self.default_cors.is_some()),
+            ("limit of change logs", self.change_log_limit.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();

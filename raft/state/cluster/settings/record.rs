@@ -102,11 +102,26 @@ pub struct SettingsRecord {
     /// The CORS rules of the buckets that have none of their own. Since generation 8.
     #[prost(message, optional, tag = "16")]
     pub default_cors: Option<Cors>,
+    /// Read it with [`SettingsRecord::change_log_limit`].
+    #[prost(uint64, tag = "17")]
+    pub change_log_events: u64,
+    /// Rises with each recovery, which may forget changes that consumers have seen. It is 0 before the first.
+    #[prost(uint32, tag = "18")]
+    pub epoch: u32,
 }
 
 impl SettingsRecord {
     /// The default of [`SettingsRecord::scrub_rate`].
     pub const SCRUB_RATE: u64 = 200 << 20;
+
+    /// The maximum number of events in the change log of one bucket.
+    pub fn change_log_limit(&self) -> u64 {
+        if self.change_log_events == 0 {
+            crate::limits::CHANGE_LOG_EVENTS
+        } else {
+            self.change_log_events
+        }
+    }
 
     /// How long a node or a drive is down before its shards are rebuilt elsewhere.
     pub fn out_delay(&self) -> Duration {

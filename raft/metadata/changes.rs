@@ -1,0 +1,414 @@
+//! Reads of targets, change logs and consumers. Unless stated otherwise they pass no read barrier: a node's rows hold only
+//! committed changes, so a reader that lags behind merely sees them later.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{Instant, now};
+use md5::{Digest, Md5};
+
+use super::Metadata;
+use crate::Result;
+use crate::consensus::log_signals::LogSignal;
+use crate::consensus::reader_pool::View;
+use crate::limits::JOB_BATCH;
+use crate::state::changes::read::{self, Chunk, ReplicationStatus};
+use crate::state::key::{self, Name};
+use crate::state::kv::ScanBudget;
+use crate::state::record::{
+    BucketRecord, Bytes16, ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord,
+    Record, ReplicationRule, Sequencer, TargetRecord, VersionRecord, VersionSummary,
+};
+
+/// A bucket's change log with its consumers.
+#[derive(Clone, Debug)]
+pub struct LogState {
+    /// The bucket, which may have been deleted.
+    pub bucket: String,
+    /// The log.
+    pub log: ChangeLog,
+    /// The log's consumers.
+    pub consumers: Vec<ConsumerState>,
+}
+
+/// A consumer, and what awaits it in the log.
+#[derive(Clone, Debug)]
+pub struct ConsumerState {
+    /// The consumer.
+    pub record: ConsumerRecord,
+    /// The events after its cursor that the log has.
+    pub backlog: u64,
+    /// The events after its cursor that the log has lost.
+    pub overrun: u64,
+    /// The time of the first event of the backlog, milliseconds since 1970.
+    pub oldest_event_ms: Option<u64>,
+    /// One of the versions whose copy has failed.
+    pub first_failure: Option<DeferredRecord>,
+}
+
+impl ConsumerState {
+    /// Returns the time of the oldest change that the target lacks, milliseconds since 1970.
+    pub fn oldest_pending_ms(&self) -> Option<u64> {
+        let ConsumerRecord {
+            progress,
+            waiting,
+            failed,
+            ..
+        } = &self.record;
+        let scan_ms = progress.scan.as_ref().map(|scan| scan.since_ms);
+        let deferred_ms = if waiting + failed > 0 {
+            progress.deferred_since_ms
+        } else {
+            None
+        };
+        [self.oldest_event_ms, scan_ms, deferred_ms]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.
+    pub fn missed(&self) -> u64 {
+        let rule = self.record.rule.as_ref();
+        if rule.is_some_and(|rule| !rule.deletes_versions) {
+            return self.record.progress.missed;
+        }
+        self.record.progress.missed + self.overrun
+    }
+}
+
+/// Consecutive events of a log.
+#[derive(Debug, Default)]
+pub struct EventPage {
+    /// The log; `None` if the bucket has none.
+    pub log: Option<ChangeLog>,
+    /// The cluster's epoch.
+    pub epoch: u32,
+    /// The events, with their sequence numbers. If events were trimmed, they begin later than was asked.
+    pub events: Vec<(u64, EventRecord)>,
+}
+
+impl EventPage {
+    /// Whether a watcher that has seen all changes up to `position` misses none by reading this page.
+    pub fn continues(&self, position: Sequencer) -> bool {
+        let log = self.log.as_ref();
+        self.epoch == position.epoch
+            && log.is_some_and(|log| log.is_complete_after(position.sequence))
+    }
+}
+
+fn event_page(view: &View<'_>, bucket: &str, after: u64, max: usize) -> Result<EventPage> {
+    let log = read::change_log(view, bucket)?;
+    let mut events = Vec::new();
+    if let Some(log) = &log {
+        let after = after.max(log.trimmed);
+        let through = log.last.min(after.saturating_add(max as u64));
+        events = read::events(view, bucket, after, through)?;
+    }
+    let epoch = crate::state::read::settings(view)?.epoch;
+    Ok(EventPage { log, epoch, events })
+}
+
+fn log_state(view: &View<'_>, bucket: String, log: ChangeLog) -> Result<LogState> {
+    let mut consumers = Vec::new();
+    for id in &log.consumers {
+        let Some(record) = read::consumer(view, *id)? else {
+            continue;
+        };
+        let goal = record.goal(log.last);
+        let position = record.progress.cursor.max(log.trimmed);
+        let backlog = goal.saturating_sub(position);
+        let mut oldest_event_ms = None;
+        if backlog > 0 {
+            oldest_event_ms = Some(read::event(view, &bucket, position + 1)?.at_ms);
+        }
+        let mut first_failure = None;
+        if record.failed > 0 {
+            let (mut failures, _) = read::deferred(view, *id, DeferredState::Failed, None, 1)?;
+            first_failure = failures.pop();
+        }
+        consumers.push(ConsumerState {
+            overrun: goal.min(log.trimmed).saturating_sub(record.progress.cursor),
+            record,
+            backlog,
+            oldest_event_ms,
+            first_failure,
+        });
+    }
+    Ok(LogState {
+        bucket,
+        log,
+        consumers,
+    })
+}
+
+impl Metadata {
+    /// Returns a signal for the changes of a bucket's log. Take it before reading the log, so that none is missed.
+    pub fn log_signal(&self, bucket: &str) -> LogSignal {
+        self.0.progress.log_signals.subscribe(bucket)
+    }
+
+    /// Returns all targets, by name.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn targets(&self) -> Result<Vec<TargetRecord>> {
+        let (_, targets) = self.0.readers.read(|view| read::targets(view)).await?;
+        Ok(targets)
+    }
+
+    /// Returns all change logs with their consumers, by bucket.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn change_logs(&self) -> Result<Vec<LogState>> {
+        let mut logs = Vec::new();
+        let mut start = key::CHANGE_LOGS.to_vec();
+        let end = key::prefix_end(key::CHANGE_LOGS);
+        self.scan_for_job(move |view| {
+            // Each log costs further reads.
+            let mut budget = ScanBudget {
+                rows_left: JOB_BATCH,
+            };
+            let resume = budget.scan(view, &start, &end, &mut |row, value| {
+                let bucket = String::from_utf8_lossy(&row[key::CHANGE_LOGS.len()..]).into_owned();
+                logs.push(log_state(view, bucket, ChangeLog::from_row(value)?)?);
+                Ok(ControlFlow::Continue(()))
+            })?;
+            let Some(next) = resume else {
+                return Ok(Some(std::mem::take(&mut logs)));
+            };
+            start = next;
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Returns one bucket's change log with its consumers, after a read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn change_log(&self, bucket: &str) -> Result<Option<LogState>> {
+        let bucket = bucket.to_owned();
+        let read = move |view: &View<'_>| match read::change_log(view, &bucket)? {
+            Some(log) => log_state(view, bucket, log).map(Some),
+            None => Ok(None),
+        };
+        let (_, state) = self.read_store(read).await?;
+        Ok(state)
+    }
+
+    /// Returns at most `max` events after a sequence number, for a watcher.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn watched_events(&self, bucket: &str, after: u64, max: usize) -> Result<EventPage> {
+        let bucket = bucket.to_owned();
+        let read = move |view: &View<'_>| event_page(view, &bucket, after, max).map(Some);
+        self.0.readers.scan(read).await
+    }
+
+    /// Returns a consumer with at most `max` events after a sequence number; `None` if it was removed.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn consumer_events(
+        &self,
+        id: u64,
+        after: u64,
+        max: usize,
+    ) -> Result<Option<(ConsumerRecord, EventPage)>> {
+        let read = move |view: &View<'_>| {
+            let Some(consumer) = read::consumer(view, id)? else {
+                return Ok(None);
+            };
+            let page = event_page(view, &consumer.bucket, after, max)?;
+            Ok(Some((consumer, page)))
+        };
+        self.0.readers.background(read).await
+    }
+
+    /// Returns a replication's consumer, and the version of a key with this id, or else its newest version that the rule covers.
+    /// Passes the read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn consumer_version(
+        &self,
+        id: u64,
+        key: &str,
+        version_id: Option<Bytes16>,
+    ) -> Result<Option<(ConsumerRecord, Option<VersionRecord>)>> {
+        self.read_barrier().await?;
+        let key = key.to_owned();
+        let read = move |view: &View<'_>| {
+            let Some(consumer) = read::consumer(view, id)? else {
+                return Ok(None);
+            };
+            let name = Name::new(&consumer.bucket, &key)?;
+            let row = match (version_id, &consumer.rule) {
+                (Some(version_id), _) => read::version_by_id(view, name, version_id)?,
+                (None, Some(rule)) => read::newest_covered(view, name, rule)?,
+                (None, None) => None,
+            };
+            let version = row
+                .map(|row| crate::state::read::with_blobs(view, name, row))
+                .transpose()?;
+            Ok(Some((consumer, version)))
+        };
+        self.0.readers.background(read).await
+    }
+
+    /// Returns for each key the row of its newest version that a rule covers. Passes the read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn newest_covered(
+        &self,
+        bucket: &str,
+        rule: &ReplicationRule,
+        keys: &[String],
+    ) -> Result<Vec<Option<VersionRecord>>> {
+        self.read_barrier().await?;
+        let bucket = bucket.to_owned();
+        let rule = rule.clone();
+        let keys = keys.to_vec();
+        let read = move |view: &View<'_>| {
+            let newest = |key: &String| match Name::new(&bucket, key) {
+                Ok(name) => read::newest_covered(view, name, &rule),
+                Err(_) => Ok(None),
+            };
+            keys.iter().map(newest).collect()
+        };
+        self.0.readers.background(read).await
+    }
+
+    /// Returns the summary and the [sequence](VersionRecord::sequence) of each version of a key, oldest first.
+    ///
+    /// # Errors
+    /// The bucket name or key is invalid, or the store can't be read.
+    pub async fn history(&self, bucket: &str, key: &str) -> Result<Vec<(VersionSummary, u64)>> {
+        let mut start = Name::new(bucket, key)?.newest();
+        let end = key::prefix_end(&start);
+        let mut versions = Vec::new();
+        self.scan_for_job(move |view| {
+            let resume = ScanBudget::default().scan(view, &start, &end, &mut |_, value| {
+                let version = VersionRecord::from_row(value)?;
+                versions.push((VersionSummary::from(&version), version.sequence));
+                Ok(ControlFlow::Continue(()))
+            })?;
+            let Some(next) = resume else {
+                versions.reverse();
+                return Ok(Some(std::mem::take(&mut versions)));
+            };
+            start = next;
+            Ok(None)
+        })
+        .await
+    }
+
+    /// Returns some of the versions that a consumer has set aside; see [`read::deferred`].
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn deferred_versions(
+        &self,
+        consumer: u64,
+        state: DeferredState,
+        start: Option<Vec<u8>>,
+        max: usize,
+    ) -> Result<Chunk<DeferredRecord>> {
+        let read =
+            move |view: &View<'_>| read::deferred(view, consumer, state, start.as_deref(), max);
+        self.0.readers.background(read).await
+    }
+
+    /// Returns whether a version has reached its replicas; `None` if no rule covers it. The answer may be a second old.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn replication_status(
+        &self,
+        bucket: &Arc<BucketRecord>,
+        key: &str,
+        version: &Arc<VersionRecord>,
+    ) -> Result<Option<ReplicationStatus>> {
+        if !bucket
+            .replication_rules()
+            .iter()
+            .any(|rule| rule.covers(key, version))
+        {
+            return Ok(None);
+        }
+        if self.0.replicated.has(bucket, version.sequence) {
+            return Ok(Some(ReplicationStatus::Completed));
+        }
+        let record = bucket.clone();
+        let key = key.to_owned();
+        let version = version.clone();
+        let read = move |view: &View<'_>| {
+            let status = read::replication_status(view, &record, &key, &version)?;
+            Ok((status, read::replicated_through(view, &record)?))
+        };
+        let (_, (status, through)) = self.0.readers.read(read).await?;
+        if let Some(through) = through {
+            self.0.replicated.insert(bucket, through);
+        }
+        Ok(status)
+    }
+
+    /// Returns a value that tells a bucket from every other, in any cluster. It changes when the cluster is recovered, because
+    /// the bucket may then have lost versions.
+    pub fn bucket_identity(&self, bucket: &BucketRecord) -> Bytes16 {
+        let founder = self.members().first().map(|member| member.record.node_id);
+        let digest: [u8; 16] = Md5::new()
+            .chain_update(founder.unwrap_or_default().to_bytes())
+            .chain_update(self.settings().epoch.to_be_bytes())
+            .chain_update(bucket.created_ms.to_be_bytes())
+            .chain_update(&bucket.name)
+            .finalize()
+            .into();
+        digest.into()
+    }
+}
+
+/// Remembers how far buckets are completely replicated, so that most reads of their objects need no read of the store.
+#[derive(Default)]
+pub(super) struct ReplicatedCache(RefCell<BTreeMap<String, ReplicatedThrough>>);
+
+struct ReplicatedThrough {
+    /// The record whose rules were considered.
+    bucket: Arc<BucketRecord>,
+    sequence: u64,
+    read_at: Instant,
+}
+
+impl ReplicatedCache {
+    const BUCKETS_MAX: usize = 64;
+    /// A verification may find that a version is missing after all.
+    const TTL: Duration = Duration::from_secs(1);
+
+    fn has(&self, bucket: &Arc<BucketRecord>, sequence: u64) -> bool {
+        self.0.borrow().get(&bucket.name).is_some_and(|entry| {
+            Arc::ptr_eq(&entry.bucket, bucket)
+                && sequence <= entry.sequence
+                && entry.read_at.elapsed() < Self::TTL
+        })
+    }
+
+    fn insert(&self, bucket: &Arc<BucketRecord>, sequence: u64) {
+        let mut entries = self.0.borrow_mut();
+        if entries.len() >= Self::BUCKETS_MAX {
+            entries.clear();
+        }
+        let entry = ReplicatedThrough {
+            bucket: bucket.clone(),
+            sequence,
+            read_at: now(),
+        };
+        entries.insert(bucket.name.clone(), entry);
+    }
+}

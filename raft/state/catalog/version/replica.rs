@@ -1,0 +1,106 @@
+//! Adds a replica: a copy of another cluster's version that keeps its id.
+//!
+//! A replica takes the place that its id gives it among the key's versions. So replicas may arrive in any order and more than
+//! once, and two clusters that exchange their versions end up with the same list.
+
+use std::sync::Arc;
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::catalog::version::apply::announce;
+use crate::state::command::ReplicaRefusal;
+use crate::state::key::Name;
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{Bytes16, NullRecord, Record, VersionRecord};
+
+/// The maximum number of newer versions that one command passes to find a replica's place.
+const NEWER_VERSIONS_MAX: usize = if cfg!(test) { 5 } else { 1000 };
+
+/// A replica, and where it belongs.
+pub(crate) struct ReplicaPlace {
+    pub(super) id: Bytes16,
+    pub(super) is_null: bool,
+    /// The next newer version; `None` if the replica becomes the newest.
+    pub(super) newer: Option<VersionRecord>,
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Finds the place of a replica, or the reason why it has none.
+    pub(super) fn place_replica(
+        &self,
+        name: Name<'_>,
+        newest: Option<&VersionRecord>,
+        id: Bytes16,
+        is_null: bool,
+    ) -> Result<Result<ReplicaPlace, ReplicaRefusal>> {
+        let mut place = ReplicaPlace {
+            id,
+            is_null,
+            newer: None,
+        };
+        let Some(newest) = newest else {
+            return Ok(Ok(place));
+        };
+        let is_older = id < newest.version_id;
+        if id == newest.version_id || (is_older && self.rows.get(&name.version(id))?.is_some()) {
+            return Ok(Err(ReplicaRefusal::Exists));
+        }
+        if is_null && (newest.null_version || self.rows.get(&name.null())?.is_some()) {
+            return Ok(Err(ReplicaRefusal::OtherNullVersion));
+        }
+        if !is_older {
+            return Ok(Ok(place));
+        }
+        let mut newer = newest.clone();
+        for _ in 0..NEWER_VERSIONS_MAX {
+            match read::next_older_row(&self.rows, name, &newer)? {
+                Some(older) if older.version_id > id => newer = older,
+                _ => {
+                    place.newer = Some(newer);
+                    return Ok(Ok(place));
+                }
+            }
+        }
+        Ok(Err(ReplicaRefusal::TooManyNewerVersions))
+    }
+
+    /// Writes a version as the next older one of `newer`, and links it to its neighbours.
+    pub(super) fn insert_older(
+        &mut self,
+        name: Name<'_>,
+        newer: VersionRecord,
+        mut version: VersionRecord,
+        changes: &mut Vec<Change>,
+    ) -> Result<Arc<VersionRecord>> {
+        let id = version.version_id;
+        let older = read::next_older_row(&self.rows, name, &newer)?;
+        version.newer = Some(newer.version_id);
+        version.older = Some(Bytes16::default());
+        if let Some(older) = older {
+            version.older = Some(older.version_id);
+            let row = name.version(older.version_id);
+            let linked = VersionRecord {
+                newer: Some(id),
+                ..older
+            };
+            self.rows.put(row, linked.to_row());
+        }
+        let newer = VersionRecord {
+            older: Some(id),
+            ..newer
+        };
+        let older_row = name.version(newer.version_id);
+        if self.rows.get(&older_row)?.is_some() {
+            self.rows.put(older_row, newer.to_row());
+        } else {
+            self.rows.put(name.newest(), newer.to_row());
+            announce(name, Some(Arc::new(newer)), changes);
+        }
+        if version.null_version {
+            let record = NullRecord { version_id: id };
+            self.rows.put(name.null(), record.to_row());
+        }
+        Ok(Arc::new(self.put_rows(name, name.version(id), version)))
+    }
+}

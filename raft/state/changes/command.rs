@@ -1,0 +1,310 @@
+//! The commands of targets, change logs and consumers.
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
+use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::kv::Reader;
+use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord};
+
+/// Creates, replaces or deletes a target.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeTarget {
+    /// The target's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The revision that the target must have; `None` if it must not exist.
+    #[prost(uint64, optional, tag = "2")]
+    pub revision: Option<u64>,
+    /// The new record; `None` to delete a target that no consumer uses.
+    #[prost(message, optional, tag = "3")]
+    pub new: Option<TargetRecord>,
+}
+
+impl CommandSpec for ChangeTarget {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        let action = match (self.revision, &self.new) {
+            (_, None) => "remove",
+            (None, Some(_)) => "add",
+            (Some(_), Some(_)) => "change",
+        };
+        Some(format!("{action} the target {}", self.name))
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.change_target(self)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        self.new.as_ref().is_none_or(|new| new.server.is_some())
+    }
+
+    without_new_blob!();
+}
+
+/// Begins or extends the lease under which all changes of a bucket are logged.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct WatchBucket {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The lease lasts at least this long from now, milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub lease_ms: u64,
+    /// Whether the watcher may return with a cursor during that time.
+    #[prost(bool, tag = "3")]
+    pub is_resumable: bool,
+}
+
+impl CommandSpec for WatchBucket {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.watch_bucket(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// Deletes the oldest events of a log, at most [`TRIM_EVENTS`](crate::limits::TRIM_EVENTS). Also removes a lease that has ended,
+/// the consumers that are done, and at last the log itself.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct TrimLog {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The last event that no watcher needs. Apply keeps the events that a consumer needs.
+    #[prost(uint64, tag = "2")]
+    pub through: u64,
+}
+
+impl CommandSpec for TrimLog {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.trim_log(&self, changes)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// Makes a node the owner of a consumer.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ClaimConsumer {
+    /// The consumer's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The revision that the consumer must have.
+    #[prost(uint64, tag = "2")]
+    pub revision: u64,
+    /// The new owner.
+    #[prost(message, required, tag = "3")]
+    pub owner: Owner,
+}
+
+impl CommandSpec for ClaimConsumer {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.claim_consumer(&self)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// Saves a consumer's progress, with at most [`DEFERRED_PER_SAVE`](crate::limits::DEFERRED_PER_SAVE) versions.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct SaveConsumer {
+    /// The consumer's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// The claim that the consumer must have.
+    #[prost(message, required, tag = "2")]
+    pub owner: Owner,
+    /// The new progress.
+    #[prost(message, required, tag = "3")]
+    pub progress: ConsumerProgress,
+    /// The versions that are set aside.
+    #[prost(message, repeated, tag = "4")]
+    pub deferred: Vec<DeferredRecord>,
+    /// The versions that were set aside earlier, and are done. Apply handles them first.
+    #[prost(message, repeated, tag = "5")]
+    pub resolved: Vec<DeferredRecord>,
+}
+
+impl CommandSpec for SaveConsumer {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.save_consumer(self)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// What an operator can do to a consumer. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Steering {
+    /// Ends the report of missed events, and of a recovery.
+    Acknowledge = 0,
+    /// Gives up the notifications that were not delivered.
+    Discard = 1,
+    /// Starts to compare the bucket with its replica, unless that is in progress.
+    Verify = 2,
+    /// Ends that comparison.
+    CancelVerification = 3,
+}
+
+/// Changes a consumer's progress for an operator. The owner loses its claim.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct SteerConsumer {
+    /// The consumer's id.
+    #[prost(uint64, tag = "1")]
+    pub id: u64,
+    /// Read it with `steering()`.
+    #[prost(enumeration = "Steering", tag = "2")]
+    pub steering: i32,
+}
+
+impl CommandSpec for SteerConsumer {
+    fn generation(&self) -> u32 {
+        SAFEGUARD_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        let action = match self.steering() {
+            Steering::Acknowledge => "acknowledge a gap in notifications or replication",
+            Steering::Discard => "discard undelivered notifications",
+            Steering::Verify => "verify a replica",
+            Steering::CancelVerification => "cancel the verification of a replica",
+        };
+        Some(action.to_owned())
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        session.steer_consumer(&self)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        Steering::try_from(self.steering).is_ok()
+    }
+
+    without_new_blob!();
+}

@@ -1,0 +1,305 @@
+//! Appends events to a bucket's change log, trims it, and keeps it for watchers. Field numbers are frozen.
+
+use crate::Result;
+use crate::limits::TRIM_EVENTS;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{Outcome, TrimLog, WatchBucket};
+use crate::state::key::{self, Name};
+use crate::state::kv::Reader;
+use crate::state::read;
+use crate::state::record::{
+    BucketRecord, ConsumerRecord, EventKind, EventRecord, Record, Requester, VersionRecord,
+};
+
+/// The extent of a bucket's change log, and its readers.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeLog {
+    /// The events up to this sequence number are gone.
+    #[prost(uint64, tag = "1")]
+    pub trimmed: u64,
+    /// The sequence number of the last event; `trimmed` if the log is empty.
+    #[prost(uint64, tag = "2")]
+    pub last: u64,
+    /// The ids of the bucket's consumers.
+    #[prost(uint64, repeated, tag = "3")]
+    pub consumers: Vec<u64>,
+    /// Set while every change is logged for watchers.
+    #[prost(message, optional, tag = "4")]
+    pub watch: Option<Watch>,
+}
+
+impl Record for ChangeLog {
+    const NAME: &'static str = "change log record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        if self.trimmed > self.last {
+            return Err("more events are trimmed than were logged");
+        }
+        Ok(())
+    }
+}
+
+impl ChangeLog {
+    /// Whether the log has every change after this sequence number, and will get the next one.
+    pub fn is_complete_after(&self, sequence: u64) -> bool {
+        let Some(watch) = self.watch else {
+            return false;
+        };
+        (watch.first.max(self.trimmed)..=self.last).contains(&sequence)
+    }
+}
+
+/// The lease of a bucket's watchers. Times are milliseconds since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct Watch {
+    /// The sequence number at which the lease began.
+    #[prost(uint64, tag = "1")]
+    pub first: u64,
+    /// When the lease ends.
+    #[prost(uint64, tag = "2")]
+    pub until_ms: u64,
+    /// Until then a watcher may return with a cursor, so events are kept for long.
+    #[prost(uint64, tag = "3")]
+    pub resumable_until_ms: u64,
+}
+
+/// The counters that all change logs share.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeCounters {
+    /// The last number that was given to a consumer, or to a revision of a target.
+    #[prost(uint64, tag = "1")]
+    pub last_id: u64,
+    /// The highest sequence number of any deleted log. A new log begins after it.
+    #[prost(uint64, tag = "2")]
+    pub last_sequence: u64,
+    /// The number of consumers.
+    #[prost(uint32, tag = "3")]
+    pub consumers: u32,
+    /// The number of targets.
+    #[prost(uint32, tag = "4")]
+    pub targets: u32,
+}
+
+impl ChangeCounters {
+    pub(super) fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+}
+
+impl Record for ChangeCounters {
+    const NAME: &'static str = "counters of the change logs";
+}
+
+/// A version's place in its key's list, at the time of an event.
+pub(crate) enum Standing<'a> {
+    Current,
+    Noncurrent,
+    /// It was the newest version, and its removal has made this one the newest.
+    Uncovers(&'a VersionRecord),
+}
+
+impl<R: Reader> Session<'_, R> {
+    /// Appends an event, if the bucket has a reader for it. Returns its sequence number if a replica must follow it.
+    pub(crate) fn log_event(
+        &mut self,
+        bucket: &BucketRecord,
+        name: Name<'_>,
+        kind: EventKind,
+        version: &VersionRecord,
+        standing: Standing<'_>,
+    ) -> Result<Option<u64>> {
+        if !bucket.logs_changes() {
+            return Ok(None);
+        }
+        let requester = self.requester.take();
+        let kind = match requester.as_ref().map(Requester::creation) {
+            Some(creation) if kind == EventKind::Put && creation.creates_object() => creation,
+            _ => kind,
+        };
+        let mut recipients = bucket.followers(kind, name.key(), version);
+        let is_followed = !recipients.is_empty();
+        recipients.append(&mut bucket.notified(kind, name.key()));
+        if recipients.is_empty() && !bucket.is_watched {
+            return Ok(None);
+        }
+        let event = EventRecord {
+            kind: kind.into(),
+            at_ms: self.now_ms,
+            key: name.key().to_owned(),
+            version: version.into(),
+            is_noncurrent: matches!(standing, Standing::Noncurrent),
+            uncovered: match standing {
+                Standing::Uncovers(older) => Some(older.into()),
+                Standing::Current | Standing::Noncurrent => None,
+            },
+            requester,
+            recipients,
+        };
+        let sequence = self.append(&bucket.name, &event)?;
+        Ok(is_followed.then_some(sequence))
+    }
+
+    /// Appends an event, and returns its sequence number.
+    fn append(&mut self, bucket: &str, event: &EventRecord) -> Result<u64> {
+        let limit = self.applier.derived.change_log_limit;
+        let log = self.change_log(bucket)?;
+        log.last += 1;
+        let sequence = log.last;
+        // Dropping two events for each new one lets the log follow a lowered limit.
+        let excess = (log.last - log.trimmed).saturating_sub(limit).min(2);
+        engine::reach!("change-log-overflows", excess > 0);
+        self.rows.put(key::event(bucket, sequence), event.to_row());
+        self.drop_oldest(bucket, excess)?;
+        Ok(sequence)
+    }
+
+    fn drop_oldest(&mut self, bucket: &str, count: u64) -> Result<()> {
+        if count == 0 {
+            return Ok(());
+        }
+        let log = self.change_log(bucket)?;
+        let first = log.trimmed + 1;
+        log.trimmed += count;
+        for sequence in first..first + count {
+            self.rows.delete(key::event(bucket, sequence));
+        }
+        Ok(())
+    }
+
+    /// Returns a bucket's log for a change, and creates it if there is none. [`Session::finish`] writes it.
+    pub(super) fn change_log(&mut self, bucket: &str) -> Result<&mut ChangeLog> {
+        if !self.change_logs.contains_key(bucket) {
+            let start = self.change_counters()?.last_sequence;
+            let empty = ChangeLog {
+                trimmed: start,
+                last: start,
+                ..ChangeLog::default()
+            };
+            let log = self.record(&key::change_log(bucket))?.unwrap_or(empty);
+            self.change_logs.insert(bucket.to_owned(), log);
+        }
+        let log = self.change_logs.get_mut(bucket);
+        Ok(log.expect("the log was just loaded"))
+    }
+
+    pub(super) fn has_change_log(&self, bucket: &str) -> Result<bool> {
+        Ok(self.change_logs.contains_key(bucket)
+            || self.rows.get(&key::change_log(bucket))?.is_some())
+    }
+
+    /// Writes the logs that this session has changed, and notes them for those who wait for events.
+    pub(crate) fn write_change_logs(&mut self) {
+        self.applier.changed_logs.clear();
+        for (bucket, log) in std::mem::take(&mut self.change_logs) {
+            self.rows.put(key::change_log(&bucket), log.to_row());
+            self.applier.changed_logs.push(bucket);
+        }
+    }
+
+    pub(super) fn change_counters(&self) -> Result<ChangeCounters> {
+        Ok(self.record(key::CHANGE_COUNTERS)?.unwrap_or_default())
+    }
+
+    pub(super) fn put_change_counters(&mut self, counters: ChangeCounters) {
+        self.rows
+            .put(key::CHANGE_COUNTERS.to_vec(), counters.to_row());
+    }
+
+    pub(crate) fn watch_bucket(
+        &mut self,
+        command: &WatchBucket,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let bucket = command.bucket.as_str();
+        if self.bucket_record(bucket)?.is_none() {
+            return Ok(Outcome::NoSuchBucket);
+        }
+        let mut watch = match self.change_log(bucket)?.watch {
+            Some(watch) => watch,
+            None => {
+                // Changes may have gone unlogged since an earlier lease, so its last cursor must not fit this one.
+                let blank = EventRecord {
+                    at_ms: self.now_ms,
+                    ..EventRecord::default()
+                };
+                Watch {
+                    first: self.append(bucket, &blank)?,
+                    ..Watch::default()
+                }
+            }
+        };
+        let until_ms = self.now_ms.saturating_add(command.lease_ms);
+        watch.until_ms = watch.until_ms.max(until_ms);
+        if command.is_resumable {
+            watch.resumable_until_ms = watch.resumable_until_ms.max(until_ms);
+        }
+        self.set_watch(bucket, Some(watch), changes)?;
+        Ok(Outcome::Done)
+    }
+
+    /// Stores the watchers' lease in the log, and whether there is one in the bucket's record.
+    fn set_watch(
+        &mut self,
+        bucket: &str,
+        watch: Option<Watch>,
+        changes: &mut Vec<Change>,
+    ) -> Result<()> {
+        self.change_log(bucket)?.watch = watch;
+        if let Some(old) = self.bucket_record(bucket)?
+            && old.is_watched != watch.is_some()
+        {
+            let new = BucketRecord {
+                is_watched: watch.is_some(),
+                ..BucketRecord::clone(&old)
+            };
+            self.replace_bucket(&old, new, changes)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn trim_log(
+        &mut self,
+        command: &TrimLog,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let bucket = command.bucket.as_str();
+        if key::check_bucket(bucket).is_err() || !self.has_change_log(bucket)? {
+            return Ok(Outcome::NoSuchBucket);
+        }
+        let log = self.change_log(bucket)?.clone();
+        if log
+            .watch
+            .is_some_and(|watch| watch.until_ms <= self.passed_ms)
+        {
+            self.set_watch(bucket, None, changes)?;
+        }
+        let epoch = read::settings(&self.rows)?.epoch;
+        let mut through = command.through.min(log.last);
+        for id in log.consumers {
+            let consumer: ConsumerRecord = self.consumer_of_log(id)?;
+            if consumer.is_removable(epoch) {
+                self.remove_consumer(&consumer)?;
+            } else if !consumer.has_ended() {
+                through = through.min(consumer.progress.cursor);
+            }
+        }
+        let count = through.saturating_sub(log.trimmed).min(TRIM_EVENTS);
+        self.drop_oldest(bucket, count)?;
+        self.remove_log_if_unused(bucket)?;
+        Ok(Outcome::Done)
+    }
+
+    fn remove_log_if_unused(&mut self, bucket: &str) -> Result<()> {
+        let mut counters = self.change_counters()?;
+        let log = self.change_log(bucket)?;
+        if log.trimmed == log.last && log.consumers.is_empty() && log.watch.is_none() {
+            engine::reach!("change-log-removed");
+            counters.last_sequence = counters.last_sequence.max(log.last);
+            self.put_change_counters(counters);
+            self.change_logs.remove(bucket);
+            self.rows.delete(key::change_log(bucket));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,198 @@
+//! A bucket's rules for notifications and for replication, which its record holds. Field numbers are frozen.
+
+use crate::state::record::{BucketRecord, EventKind, Recipient, VersionRecord};
+
+/// The notification configuration (AWS, "PutBucketNotificationConfiguration").
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Notifications {
+    /// The rules. A target gets an event once, under the first of its rules that matches.
+    #[prost(message, repeated, tag = "1")]
+    pub rules: Vec<NotificationRule>,
+}
+
+/// The element in which a client has given a rule. All have the same effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum RuleElement {
+    /// `QueueConfiguration`.
+    Queue = 0,
+    /// `TopicConfiguration`.
+    Topic = 1,
+    /// `CloudFunctionConfiguration`.
+    Function = 2,
+}
+
+/// Sends some events to a target.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct NotificationRule {
+    /// The rule's id, which events carry as `configurationId`.
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// The target's name.
+    #[prost(string, tag = "2")]
+    pub target: String,
+    /// The set of [`EventKind::bit`]s.
+    #[prost(uint32, tag = "3")]
+    pub kinds: u32,
+    /// Keys must begin with this.
+    #[prost(string, tag = "4")]
+    pub prefix: String,
+    /// Keys must end with this.
+    #[prost(string, tag = "5")]
+    pub suffix: String,
+    /// The target's ARN, as the client has written it.
+    #[prost(string, tag = "6")]
+    pub arn: String,
+    /// The names of the events, as the client has written them.
+    #[prost(string, repeated, tag = "7")]
+    pub events: Vec<String>,
+    /// Read it with `element()`.
+    #[prost(enumeration = "RuleElement", tag = "8")]
+    pub element: i32,
+    /// The consumer that delivers the bucket's events to the target. Set by apply.
+    #[prost(uint64, tag = "9")]
+    pub consumer: u64,
+}
+
+impl NotificationRule {
+    fn matches(&self, kind: EventKind, key: &str) -> bool {
+        self.kinds & kind.bit() != 0 && key.starts_with(&self.prefix) && key.ends_with(&self.suffix)
+    }
+}
+
+/// The replication configuration (AWS, "PutBucketReplication").
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Replication {
+    /// The `Role`, as the client has written it.
+    #[prost(string, tag = "1")]
+    pub role: String,
+    /// The rules; none to delete the configuration.
+    #[prost(message, repeated, tag = "2")]
+    pub rules: Vec<ReplicationRule>,
+}
+
+/// Copies the versions under a prefix to a bucket of a target.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ReplicationRule {
+    /// The rule's id, unique in its bucket.
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// Whether the rule is in effect.
+    #[prost(bool, tag = "2")]
+    pub is_enabled: bool,
+    /// Keys must begin with this.
+    #[prost(string, tag = "3")]
+    pub prefix: String,
+    /// The target's name.
+    #[prost(string, tag = "4")]
+    pub target: String,
+    /// The name of the bucket at the target.
+    #[prost(string, tag = "5")]
+    pub bucket: String,
+    /// Whether delete markers are copied.
+    #[prost(bool, tag = "6")]
+    pub copies_markers: bool,
+    /// Whether a version that a client deletes is deleted at the replica too.
+    #[prost(bool, tag = "7")]
+    pub deletes_versions: bool,
+    /// The `Priority`. It has no effect, because rules for the same replica must not overlap.
+    #[prost(uint32, optional, tag = "8")]
+    pub priority: Option<u32>,
+    /// Whether the client has used the first form of the schema, with `Prefix` instead of `Filter`.
+    #[prost(bool, tag = "9")]
+    pub is_first_schema: bool,
+    /// The rule's consumer; 0 if the rule is disabled. Set by apply.
+    #[prost(uint64, tag = "10")]
+    pub consumer: u64,
+}
+
+impl ReplicationRule {
+    /// Whether the replica should have this version.
+    pub fn covers(&self, key: &str, version: &VersionRecord) -> bool {
+        self.is_enabled
+            && key.starts_with(&self.prefix)
+            && (self.copies_markers || !version.is_delete_marker())
+    }
+
+    /// Whether the replica must follow an event. The deletes of lifecycle rules never reach it, as at AWS.
+    fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
+        let is_followed = match kind {
+            EventKind::Blank | EventKind::Expire | EventKind::PutAcl => false,
+            EventKind::Delete => self.deletes_versions,
+            EventKind::Put
+            | EventKind::Post
+            | EventKind::Copy
+            | EventKind::CompleteUpload
+            | EventKind::DeleteMarker
+            | EventKind::ExpireMarker
+            | EventKind::PutTags
+            | EventKind::DeleteTags
+            | EventKind::PutRetention
+            | EventKind::PutLegalHold => true,
+        };
+        is_followed && self.covers(key, version)
+    }
+
+    /// Whether both rules want the same versions in the same place, so that one can continue the work of the other.
+    pub(super) fn has_same_replica(&self, other: &ReplicationRule) -> bool {
+        self.target == other.target
+            && self.bucket == other.bucket
+            && self.prefix == other.prefix
+            && self.copies_markers == other.copies_markers
+    }
+}
+
+impl BucketRecord {
+    /// Returns the bucket's notification rules.
+    pub fn notification_rules(&self) -> &[NotificationRule] {
+        self.notifications
+            .as_ref()
+            .map_or(&[], |notifications| &notifications.rules)
+    }
+
+    /// Returns the bucket's replication rules, including the disabled ones.
+    pub fn replication_rules(&self) -> &[ReplicationRule] {
+        self.replication
+            .as_ref()
+            .map_or(&[], |replication| &replication.rules)
+    }
+
+    /// Whether a change in the bucket may append an event.
+    pub fn logs_changes(&self) -> bool {
+        self.is_watched || self.notifications.is_some() || self.replication.is_some()
+    }
+
+    /// Returns the consumers that must deliver an event as a notification.
+    pub(super) fn notified(&self, kind: EventKind, key: &str) -> Vec<Recipient> {
+        let mut recipients: Vec<Recipient> = Vec::new();
+        for rule in self.notification_rules() {
+            let is_listed = recipients
+                .iter()
+                .any(|recipient| recipient.consumer == rule.consumer);
+            if !is_listed && rule.matches(kind, key) {
+                recipients.push(Recipient {
+                    consumer: rule.consumer,
+                    rule_id: rule.id.clone(),
+                });
+            }
+        }
+        recipients
+    }
+
+    /// Returns the consumers whose replicas must follow an event.
+    pub(super) fn followers(
+        &self,
+        kind: EventKind,
+        key: &str,
+        version: &VersionRecord,
+    ) -> Vec<Recipient> {
+        self.replication_rules()
+            .iter()
+            .filter(|rule| rule.follows(kind, key, version))
+            .map(|rule| Recipient {
+                consumer: rule.consumer,
+                rule_id: String::new(),
+            })
+            .collect()
+    }
+}
