@@ -5,6 +5,7 @@
 pub mod auth;
 mod conn;
 pub mod error;
+pub mod events;
 pub mod http;
 pub mod iam;
 pub mod limits;
@@ -12,6 +13,7 @@ pub mod name;
 mod op;
 pub mod operation;
 mod pipeline;
+pub mod replica;
 pub mod request;
 pub mod route;
 mod server;
@@ -27,6 +29,9 @@ pub use service::{Balancer, Inbox};
 /// The header with which an administrator imports a version from another server; see
 /// `pipeline/import.rs`.
 pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
+
+/// The header with which another cluster replicates a version; see `pipeline/import.rs`.
+pub const REPLICA_HEADER: &str = "x-amz-hamster-replica";
 
 /// The header that tells two writes of the same bytes apart. A HeadObject that has it gets the id of
 /// the object's write, and a DeleteObject with `If-Match` then deletes only that write.

@@ -115,3 +115,5 @@ pub const AUTH_FAILURE_BURST: u32 = if cfg!(sim) { 1_000_000 } else { 100 };
 pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);
 /// Further attempts are answered after this long, which slows down a client that retries at once.
 pub const THROTTLED_DELAY: Duration = Duration::from_secs(1);
+/// The number of requests of a core that listen for changes, divided between keys.
+pub const LISTENERS: usize = 128;

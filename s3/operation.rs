@@ -4,7 +4,7 @@
 //! `op`, metrics, authorisation and the refusal of headers all use this table, so a new operation
 //! is a row here and a handler in `op/`. A row names its handler by the path from `op`.
 //!
-//! All of AWS's operations are listed. `not_implemented::not_implemented` handles the operations
+//! All of AWS's operations are listed, and MinIO's two for listening. `not_implemented::not_implemented` handles the operations
 //! that Hamster lacks, so a request for a subresource is never mistaken for a request for the
 //! bucket or object itself.
 //!
@@ -116,6 +116,7 @@ macro_rules! operations {
     ($then:ident) => {
         $then! {
             ListDirectoryBuckets Service Get ["directory-buckets"] "s3express:ListAllMyDirectoryBuckets" Other [] not_implemented::not_implemented;
+            ListenNotification Service Get ["events"] "s3:ListAllMyBuckets" Other [] not_implemented::not_implemented;
             ListBuckets Service Get [] "s3:ListAllMyBuckets" List [] list::buckets::list;
             WriteGetObjectResponse Service Post ["x-amz-request-route"] "s3-object-lambda:WriteGetObjectResponse" Other [] not_implemented::not_implemented;
             SecurityTokenService Service Post [] "in the handler" Other [] sts::call;
@@ -166,8 +167,8 @@ macro_rules! operations {
             ListBucketMetricsConfigurations Bucket Get ["metrics"] "s3:GetMetricsConfiguration" Other [] bucket::unconfigured::list_metrics;
             PutBucketMetricsConfiguration Bucket Put ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
             DeleteBucketMetricsConfiguration Bucket Delete ["metrics"] "s3:PutMetricsConfiguration" Other [] not_implemented::not_implemented;
-            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::unconfigured::notification;
-            PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] not_implemented::not_implemented;
+            GetBucketNotificationConfiguration Bucket Get ["notification"] "s3:GetBucketNotification" Other [] bucket::notification::get;
+            PutBucketNotificationConfiguration Bucket Put ["notification"] "s3:PutBucketNotification" Other [] bucket::notification::put;
             GetObjectLockConfiguration Bucket Get ["object-lock"] "s3:GetBucketObjectLockConfiguration" Other [] bucket::object_lock::get;
             PutObjectLockConfiguration Bucket Put ["object-lock"] "s3:PutBucketObjectLockConfiguration" Other [] bucket::object_lock::put;
             GetBucketOwnershipControls Bucket Get ["ownershipControls"] "s3:GetBucketOwnershipControls" Other [] bucket::ownership::get;
@@ -180,9 +181,9 @@ macro_rules! operations {
             GetPublicAccessBlock Bucket Get ["publicAccessBlock"] "s3:GetBucketPublicAccessBlock" Other [] bucket::policy::get_block;
             PutPublicAccessBlock Bucket Put ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::put_block;
             DeletePublicAccessBlock Bucket Delete ["publicAccessBlock"] "s3:PutBucketPublicAccessBlock" Other [] bucket::policy::delete_block;
-            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] bucket::unconfigured::replication;
-            PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
-            DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] not_implemented::not_implemented;
+            GetBucketReplication Bucket Get ["replication"] "s3:GetReplicationConfiguration" Other [] bucket::replication::get;
+            PutBucketReplication Bucket Put ["replication"] "s3:PutReplicationConfiguration" Other [] bucket::replication::put;
+            DeleteBucketReplication Bucket Delete ["replication"] "s3:PutReplicationConfiguration" Other [] bucket::replication::delete;
             GetBucketRequestPayment Bucket Get ["requestPayment"] "s3:GetBucketRequestPayment" Other [] bucket::unconfigured::request_payment;
             PutBucketRequestPayment Bucket Put ["requestPayment"] "s3:PutBucketRequestPayment" Other [] not_implemented::not_implemented;
             CreateSession Bucket Get ["session"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
@@ -195,6 +196,7 @@ macro_rules! operations {
             PutBucketWebsite Bucket Put ["website"] "s3:PutBucketWebsite" Other [] bucket::website::put;
             DeleteBucketWebsite Bucket Delete ["website"] "s3:DeleteBucketWebsite" Other [] bucket::website::delete;
             GetBucketLocation Bucket Get ["location"] "s3:GetBucketLocation" Other [] bucket::location;
+            ListenBucketNotification Bucket Get ["events"] "s3:ListBucket" List [] bucket::listen::listen;
             ListMultipartUploads Bucket Get ["uploads"] "s3:ListBucketMultipartUploads" List [] list::uploads::uploads;
             ListObjectVersions Bucket Get ["versions"] "s3:ListBucketVersions" List [] list::versions::list;
             ListObjectsV2 Bucket Get ["list-type=2"] "s3:ListBucket" List [] list::objects::v2;

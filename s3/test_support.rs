@@ -64,6 +64,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             tls: Box::new(|_| None),
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
+            check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
             has_wrong_credential: Default::default(),
             is_traced: Default::default(),
         };

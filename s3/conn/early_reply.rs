@@ -4,6 +4,8 @@
 //! AWS, "CopyObject" and "UploadPartCopy": the reply begins with 200, white space follows as a
 //! keepalive while the work goes on, and then comes the document, or an `<Error>` for which the
 //! client must check. A copy that ends quickly gets an ordinary reply with its real status code.
+//!
+//! The reply to a listener also begins early. Its handler streams lines of JSON, and its error is the last line.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -37,7 +39,7 @@ enum Progress {
 /// The state of one request's early reply, while its handler runs.
 pub(crate) struct EarlyReply {
     service: Rc<Service>,
-    request_id: RequestId,
+    pub(crate) request_id: RequestId,
     since: Instant,
     state: Progress,
     /// The header lines of the operation, for a reply that begins early.
@@ -47,6 +49,8 @@ pub(crate) struct EarlyReply {
     /// HTTP/1.0 has no chunks: the end of the connection ends the document.
     chunked: bool,
     close: bool,
+    /// Whether the body is a stream of lines of JSON, and not an XML document.
+    is_stream: bool,
 }
 
 impl EarlyReply {
@@ -64,6 +68,7 @@ impl EarlyReply {
             cors: Vec::new(),
             chunked: !head.is_http_1_0(),
             close: head.is_http_1_0() || !head.keep_alive(),
+            is_stream: false,
         }
     }
 
@@ -117,17 +122,50 @@ impl EarlyReply {
             engine::reach!("keepalive-sent");
             self.write_piece(b" ", &mut out);
         }
-        self.state = match body.wire().write_all(&out).await {
+        self.send(body, &out).await;
+    }
+
+    async fn send(&mut self, body: &mut Body<'_>, bytes: &[u8]) {
+        self.state = match body.wire().write_all(bytes).await {
             Ok(()) => Progress::Begun,
             Err(error) => Progress::Lost(Sent::of(Err(error))),
         };
     }
 
+    /// Sends the head of a reply that [`EarlyReply::stream`] continues. Fails if the client has left.
+    pub(crate) async fn begin_stream(&mut self, body: &mut Body<'_>) -> S3Result<()> {
+        self.is_stream = true;
+        self.close = true;
+        let mut out = Vec::new();
+        self.write_head(&self.service.date(), &mut out);
+        self.send_or_fail(body, &out).await
+    }
+
+    /// Sends some lines of a stream, but not none. Fails if the client has left.
+    pub(crate) async fn stream(&mut self, body: &mut Body<'_>, lines: &[u8]) -> S3Result<()> {
+        let mut out = Vec::new();
+        self.write_piece(lines, &mut out);
+        self.send_or_fail(body, &out).await
+    }
+
+    async fn send_or_fail(&mut self, body: &mut Body<'_>, bytes: &[u8]) -> S3Result<()> {
+        self.send(body, bytes).await;
+        if self.state != Progress::Begun {
+            return Err(Code::IncompleteBody.with("The client has stopped reading."));
+        }
+        Ok(())
+    }
+
     fn write_head(&self, date: &[u8; 29], out: &mut Vec<u8>) {
         let mut head = ResponseHead::start(out, 200, date, self.request_id.as_str());
-        head.header("Content-Type", "application/xml")
-            .raw(&self.headers)
-            .raw(&self.cors);
+        if self.is_stream {
+            // The second header keeps nginx from holding the lines back.
+            head.header("Content-Type", "application/x-ndjson")
+                .header("X-Accel-Buffering", "no");
+        } else {
+            head.header("Content-Type", "application/xml");
+        }
+        head.raw(&self.headers).raw(&self.cors);
         if self.chunked {
             head.header("Transfer-Encoding", "chunked");
         }
@@ -162,6 +200,14 @@ impl EarlyReply {
         }
         match self.state {
             Progress::Never | Progress::Waiting => return Completion::NotBegun(result),
+            // Every listener ends by leaving.
+            Progress::Lost(sent) if self.is_stream => {
+                return Completion::Ended {
+                    sent,
+                    error: None,
+                    close: true,
+                };
+            }
             Progress::Lost(sent) => {
                 engine::reach!("client-of-a-deferred-reply-left");
                 return Completion::Ended {
@@ -187,8 +233,13 @@ impl EarlyReply {
         }
     }
 
-    /// The document without its declaration.
+    /// The document without its declaration, or the last line of a stream.
     fn document(&self, result: S3Result<Reply>, resource: &[u8]) -> Vec<u8> {
+        if self.is_stream {
+            let error = result.err().unwrap_or_else(|| Code::InternalError.into());
+            let line = serde_json::json!({"Err": {"Code": error.code().name(), "Message": error.message()}});
+            return format!("{line}\n").into_bytes();
+        }
         let mut document = match result {
             Ok(Reply {
                 body: ReplyBody::Bytes(document),

@@ -184,6 +184,8 @@ impl Action {
     pub const PUT_OBJECT_RETENTION: Action = Action::of("s3:PutObjectRetention");
     pub const PUT_OBJECT_TAGGING: Action = Action::of("s3:PutObjectTagging");
     pub const PUT_OBJECT_VERSION_ACL: Action = Action::of("s3:PutObjectVersionAcl");
+    pub const REPLICATE_DELETE: Action = Action::of("s3:ReplicateDelete");
+    pub const REPLICATE_OBJECT: Action = Action::of("s3:ReplicateObject");
     pub const TAG_RESOURCE: Action = Action::of("s3:TagResource");
 }
 

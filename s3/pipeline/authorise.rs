@@ -8,7 +8,7 @@
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 
-use engine::io::{self, Instant};
+use engine::io::{self, Instant, RequestInFlight};
 use raft::state::command::Selector;
 use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
@@ -25,10 +25,10 @@ use crate::iam::acl::Acl;
 use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::operation::Operation;
-use crate::service::Peer;
 use crate::service::access::LoadedBucket;
 use crate::service::audit::Audit;
 use crate::service::stages::Stopwatch;
+use crate::service::{Peer, Port};
 
 /// The caller of a request, and the state of its authorisation.
 pub(crate) struct Access {
@@ -62,6 +62,8 @@ pub(crate) struct Access {
     /// Notes for the access log.
     pub(crate) audit: RefCell<Audit>,
     pub(crate) stopwatch: Stopwatch,
+    /// Counts the request among those that the core works on.
+    pub(crate) in_flight: Option<RequestInFlight>,
 }
 
 impl Access {
@@ -84,6 +86,7 @@ impl Access {
             denial: RefCell::new(None),
             audit: RefCell::default(),
             stopwatch,
+            in_flight: Some(io::begin_request()),
         }
     }
 
@@ -188,11 +191,13 @@ impl Exchange<'_, '_> {
 
     /// Decides a check on its bucket or object.
     pub(crate) fn decide(&self, check: &Check<'_>) -> Decision {
-        // Only a bucket policy can deny the root credential anything.
+        // Only a bucket policy can deny the root credential anything, and none applies to replication.
         let has_policy = check
             .bucket
             .is_some_and(|bucket| bucket.record.policy.is_some());
-        if self.access.principal.is_root() && !has_policy {
+        if self.access.principal.is_root()
+            && (!has_policy || self.access.peer.port == Port::Replication)
+        {
             return Decision {
                 is_allowed: true,
                 reason: Reason::Admin,
@@ -374,7 +379,12 @@ impl Exchange<'_, '_> {
     fn may_delete_some_object(&self) -> bool {
         [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
             .into_iter()
-            .any(|action| self.with_request(&self.check(action), "", |request| request.may_allow()))
+            .any(|action| self.may_act_on_some_object(action))
+    }
+
+    /// Whether the caller could be allowed an action on any object of the request's bucket.
+    pub(crate) fn may_act_on_some_object(&self, action: Action) -> bool {
+        self.with_request(&self.check(action), "", |request| request.may_allow())
     }
 
     /// Authorises the request again for the version that it has resolved; `None` if there is none.

@@ -14,10 +14,12 @@ use std::time::Duration;
 use engine::blob::write::Finished;
 use engine::io;
 use raft::state::command::{Authority, CommandKind, Outcome};
+use raft::state::record::{EventKind, Requester};
 
 use super::exchange::poll_alongside;
 use super::{Exchange, outcome};
 use crate::error::{Code, S3Result};
+use crate::operation::Operation;
 use crate::service::audit;
 
 /// An authorisation older than this is repeated before the commit, because a policy may depend on
@@ -158,7 +160,28 @@ impl Exchange<'_, '_> {
             bucket: bucket.and_then(|bucket| bucket.record.access_version),
             source: source.map(|source| source.access_version()),
             expires_ms: identity.and_then(|identity| identity.expires_ms),
-            requester: None,
+            requester: bucket
+                .is_some_and(|bucket| bucket.record.logs_changes())
+                .then(|| self.requester()),
+        })
+    }
+
+    /// Describes the request for the event of its write.
+    fn requester(&self) -> Box<Requester> {
+        let creation = match self.route.operation {
+            Operation::PostObject => EventKind::Post,
+            Operation::CopyObject => EventKind::Copy,
+            _ => EventKind::Blank,
+        };
+        let address = self
+            .access
+            .client
+            .map(|client| client.ip().to_canonical().to_string());
+        Box::new(Requester {
+            principal: self.access.principal.name().unwrap_or_default().to_owned(),
+            address: address.unwrap_or_default(),
+            request_id: self.early_reply.request_id.as_str().to_owned(),
+            creation: creation.into(),
         })
     }
 

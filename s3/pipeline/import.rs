@@ -1,40 +1,99 @@
-//! The header `x-amz-hamster-import`, with which `hamster import` keeps the history of another
-//! server. Its value has the form of a query string:
+//! The headers with which a version keeps its history from another server: `x-amz-hamster-import`, which `hamster import`
+//! sends, and `x-amz-hamster-replica`, which replication sends. Their values have the form of a query string:
 //!
 //! | operation | value | effect |
 //! |---|---|---|
-//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS&follows=ID`, and `null` for a null version | see [`Import`] |
+//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, and `follows=ID` for an import or `id=ID` for a replica | see [`Import`] |
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
-//! | HeadBucket | any | the response has the header too |
+//! | HeadBucket | any | the response has the header too; see [`ReplicaBucket`](crate::replica::ReplicaBucket) |
 //!
-//! Only an administrator may send it: a backdated version makes lifecycle rules expire its
-//! predecessor early.
+//! Only an administrator may import: a backdated version makes lifecycle rules expire its predecessor early, and escapes the
+//! default retention. A replica does neither, so it needs only `s3:ReplicateObject`, or `s3:ReplicateDelete` for a delete marker.
 
 use raft::state::command::{Import, Precondition};
-use raft::state::generation::IMPORT_GENERATION;
+use raft::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use raft::state::record::Bytes16;
 
 use super::Exchange;
 use super::lookup::parse_version_id;
-use crate::IMPORT_HEADER;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::time::LAST_SECOND;
 use crate::http::uri::Query;
+use crate::iam::action::Action;
+use crate::iam::principal::Principal;
 use crate::operation::Operation;
+use crate::{IMPORT_HEADER, REPLICA_HEADER};
 
-/// Returns the fields of the header, if the request has it. Always read the header through this
+/// The value of one of the two headers.
+#[derive(Clone, Copy)]
+pub(crate) struct Fields<'r> {
+    values: Query<'r>,
+    pub(crate) is_replica: bool,
+}
+
+impl Fields<'_> {
+    fn invalid(self) -> S3Error {
+        let name = if self.is_replica {
+            REPLICA_HEADER
+        } else {
+            IMPORT_HEADER
+        };
+        Code::InvalidArgument.field("ArgumentName", name)
+    }
+
+    /// Returns a replica's id. Its time must leave room for the ids of later versions.
+    fn replica_id(self) -> S3Result<Bytes16> {
+        let id = self
+            .values
+            .get("id")?
+            .and_then(|text| Bytes16::from_hex(&text));
+        let time_ms = |id: &Bytes16| u128::from_be_bytes(id.to_bytes()) >> 80;
+        id.filter(|id| (1..u128::from(LAST_SECOND) * 1000).contains(&time_ms(id)))
+            .ok_or_else(|| self.invalid())
+    }
+}
+
+/// Returns the fields of the header, if the request has one. Always read the header through this
 /// function: a form's fields become headers only after the dispatch, so one check before the
 /// dispatch would miss them.
 ///
 /// # Errors
 /// The caller, the operation or the cluster's generation does not allow the header.
-pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Query<'r>>> {
+pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> {
     use Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
     };
-    let Some(value) = ex.head.header(IMPORT_HEADER) else {
-        return Ok(None);
+    let (value, is_replica) = match (
+        ex.head.header(IMPORT_HEADER),
+        ex.head.header(REPLICA_HEADER),
+    ) {
+        (None, None) => return Ok(None),
+        (Some(value), None) => (value, false),
+        (None, Some(value)) => (value, true),
+        (Some(_), Some(_)) => {
+            return Err(Code::InvalidArgument.field("ArgumentName", REPLICA_HEADER));
+        }
     };
+    let fields = Fields {
+        values: Query::new(value),
+        is_replica,
+    };
+    if is_replica {
+        authorise_replica(ex)?;
+    } else {
+        authorise_import(ex)?;
+    }
+    let takes_header = matches!(
+        ex.route.operation,
+        PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
+    );
+    if !takes_header {
+        return Err(fields.invalid());
+    }
+    Ok(Some(fields))
+}
+
+fn authorise_import(ex: &Exchange<'_, '_>) -> S3Result<()> {
     if !ex.access.principal.is_administrator() {
         return Err(Code::AccessDenied
             .with("An import needs the root credential, or an admin key without a policy."));
@@ -42,18 +101,22 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Query<'r>>> {
     if ex.service.metadata.generation() < IMPORT_GENERATION {
         return Err(Code::NotImplemented.with("An import needs every node to be upgraded first."));
     }
-    let takes_header = matches!(
-        ex.route.operation,
-        PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
-    );
-    if !takes_header {
-        return Err(invalid_header());
-    }
-    Ok(Some(Query::new(value)))
+    Ok(())
 }
 
-fn invalid_header() -> S3Error {
-    Code::InvalidArgument.field("ArgumentName", IMPORT_HEADER)
+fn authorise_replica(ex: &Exchange<'_, '_>) -> S3Result<()> {
+    if ex.access.principal == Principal::Anonymous {
+        return Err(Code::AccessDenied.into());
+    }
+    match ex.route.operation {
+        Operation::HeadBucket if ex.may_act_on_some_object(Action::REPLICATE_OBJECT) => {}
+        Operation::DeleteObject => ex.require(&ex.check(Action::REPLICATE_DELETE))?,
+        _ => ex.require(&ex.check(Action::REPLICATE_OBJECT))?,
+    }
+    if ex.service.metadata.generation() < SAFEGUARD_GENERATION {
+        return Err(Code::NotImplemented.with("Replication needs every node to be upgraded first."));
+    }
+    Ok(())
 }
 
 /// Adds the request's import, if it has one, to its precondition.
@@ -64,17 +127,18 @@ pub(crate) fn add_to(
     let Some(fields) = fields(ex)? else {
         return Ok(precondition);
     };
-    let modified_ms = fields.get("modified")?.and_then(|text| text.parse().ok());
+    let values = fields.values;
+    let modified_ms = values.get("modified")?.and_then(|text| text.parse().ok());
     let import = Import {
         modified_ms: modified_ms
             .filter(|ms| *ms < LAST_SECOND * 1000)
-            .ok_or_else(invalid_header)?,
-        is_null: fields.has("null"),
-        follows: fields
+            .ok_or_else(|| fields.invalid())?,
+        is_null: values.has("null"),
+        follows: values
             .get("follows")?
             .map(|id| parse_version_id(&id))
             .transpose()?,
-        replica_id: None,
+        replica_id: fields.is_replica.then(|| fields.replica_id()).transpose()?,
     };
     Ok(Some(Precondition {
         import: Some(Box::new(import)),
@@ -87,8 +151,8 @@ pub(crate) fn upload_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
     let mut id = ex.service.new_id(ex.now_ms);
     if let Some(fields) = fields(ex)? {
         id[8] = 0xff;
-        let mark = fields.get_raw("mark").unwrap_or_default();
-        hex::decode_to_slice(mark, &mut id[9..]).map_err(|_| invalid_header())?;
+        let mark = fields.values.get_raw("mark").unwrap_or_default();
+        hex::decode_to_slice(mark, &mut id[9..]).map_err(|_| fields.invalid())?;
     }
     Ok(id.into())
 }

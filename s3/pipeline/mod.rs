@@ -14,6 +14,8 @@ pub(crate) mod import;
 pub(crate) mod lookup;
 pub(crate) mod outcome;
 pub(crate) mod receive;
+pub(crate) mod replication;
+pub(crate) mod targets;
 pub(crate) mod write_checks;
 pub(crate) mod xml_body;
 

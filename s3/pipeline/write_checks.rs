@@ -10,7 +10,7 @@ use raft::state::record::{ObjectLock, Ownership};
 
 use super::authorise::Check;
 use super::context::Details;
-use super::{Exchange, copy_source, headers, import, lookup};
+use super::{Exchange, copy_source, headers, import, lookup, targets};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Object;
 use crate::iam::acl::Acl;
@@ -103,13 +103,13 @@ impl Exchange<'_, '_> {
             Setting::Policy(text) if text.is_empty() => Ok(()),
             Setting::Policy(text) => check_policy(self, text).await.map(drop),
             Setting::Grants(grants) => self.authorise_grants(*grants).await,
+            Setting::Notifications(new) => targets::authorise_notifications(self, &new.rules).await,
+            Setting::Replication(_) => targets::authorise_replication(self),
             Setting::LegacyCors(_)
             | Setting::DeleteFence(_)
             | Setting::LegacyEncryption(_)
             | Setting::Lifecycle(_)
             | Setting::NoPublicAccessBlock(_)
-            | Setting::Notifications(_)
-            | Setting::Replication(_)
             | Setting::ObjectLock(_)
             | Setting::Ownership(_)
             | Setting::Plain(_)

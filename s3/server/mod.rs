@@ -255,7 +255,6 @@ async fn answer(
     let started = io::now();
     let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
     let mut access = Access::new(peer, client, stopwatch);
-    let _request = io::begin_request();
     let request_id = service.next_request_id();
     let bytes_in = wire.bytes_in;
     let bytes_out = wire.bytes_out;
@@ -376,6 +375,7 @@ async fn handle(
         .is_none_or(|operation| operation.row().action.is_some());
     let verified = match service.refusal() {
         Some(reason) => Err(Code::ServiceUnavailable.with(reason)),
+        None if access.peer.port == Port::Replication => admit_replication(head, access),
         None if is_checked_here && !is_website => {
             authenticate(service, head, record.operation, access, now_ms).await
         }
@@ -445,6 +445,15 @@ async fn handle(
     result
 }
 
+/// Lets this node's own replication read as the root credential. Its connections come from no network.
+fn admit_replication(head: &RequestHead, access: &mut Access) -> S3Result<Verified> {
+    if !matches!(head.method(), Method::Get | Method::Head) {
+        return Err(Code::MethodNotAllowed.into());
+    }
+    access.principal = Principal::Root("replication".into());
+    Ok(Verified::anonymous(PayloadMode::Unsigned))
+}
+
 /// Verifies a request's signature, and records its caller in `access`.
 async fn authenticate(
     service: &Service,
@@ -489,8 +498,11 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .await;
     ex.access.stopwatch.lap(Stage::Queue);
     let mut admitted = admitted?;
-    // Copies have a queue of their own.
-    if matches!(operation, Operation::CopyObject | Operation::UploadPartCopy) {
+    // Copies and listeners have limits of their own.
+    if matches!(
+        operation,
+        Operation::CopyObject | Operation::UploadPartCopy | Operation::ListenBucketNotification
+    ) {
         admitted.release();
     }
     admitted.run(ex.holder, pin!(op::dispatch(ex))).await

@@ -28,8 +28,8 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
     BODY_BYTES_PER_QUEUE_DELAY, COMMAND_BYTES_IN_FLIGHT, COMMAND_BYTES_MIN, COPY_QUEUE_TIMEOUT,
-    DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT, TURN_DELAY_MAX,
-    WORKING_REQUESTS,
+    DISCARD_BYTES, DOCUMENT_BYTES_IN_FLIGHT, LISTENERS, QUEUE_DELAY_MAX, SCANS_IN_FLIGHT,
+    TURN_DELAY_MAX, WORKING_REQUESTS,
 };
 use crate::operation::Class;
 
@@ -51,6 +51,7 @@ pub struct Admission {
     /// shared with repair.
     large_copies: FairSemaphore,
     small_copies: FairSemaphore,
+    listeners: FairSemaphore,
     /// The requests that were refused, indexed by [`Class`].
     pub shed: [Cell<u64>; 5],
     /// The commands that were refused.
@@ -90,6 +91,7 @@ impl Admission {
             replies: FairSemaphore::new(memory.scale(DOCUMENT_BYTES_IN_FLIGHT)),
             large_copies: FairSemaphore::new(2 * COPY_CONCURRENCY),
             small_copies: FairSemaphore::new(2 * SMALL_COPY_CONCURRENCY),
+            listeners: FairSemaphore::new(LISTENERS),
             shed: Default::default(),
             shed_commands: Cell::new(0),
         }
@@ -181,6 +183,20 @@ impl Admission {
         let permit = self.scans.acquire_within(share, 1, QUEUE_TIMEOUT).await;
         permit.ok_or_else(|| {
             Code::SlowDown.with("This access key has too many listings in progress. Try again.")
+        })
+    }
+
+    /// Admits a request that listens for changes. Hold the permit until its response has ended.
+    ///
+    /// # Errors
+    /// `SlowDown` after [`QUEUE_DELAY_MAX`].
+    pub(crate) async fn admit_listener(&self, share: Share) -> S3Result<FairPermit> {
+        let permit = self
+            .listeners
+            .acquire_within(share, 1, QUEUE_DELAY_MAX)
+            .await;
+        permit.ok_or_else(|| {
+            Code::SlowDown.with("This access key has too many listeners for changes.")
         })
     }
 

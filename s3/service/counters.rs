@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 
-pub use crate::operation::Class;
+pub use crate::operation::{Class, Operation};
 use crate::service::RequestRecord;
 
 /// The longest latency that the histograms distinguish, in µs.
@@ -63,7 +63,8 @@ impl Counters {
         *requests.entry((operation, record.status)).or_default() += 1;
         self.bytes_in.set(self.bytes_in.get() + record.bytes_in);
         self.bytes_out.set(self.bytes_out.get() + record.bytes_out);
-        if record.head.is_some() {
+        // A listener stays for as long as it likes.
+        if record.head.is_some() && record.operation != Some(Operation::ListenBucketNotification) {
             let micros = u64::try_from(record.duration.as_micros()).unwrap_or(LATENCY_MAX_US);
             let class = record
                 .operation

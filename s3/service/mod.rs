@@ -33,8 +33,10 @@ use engine::io::{self, Event};
 use engine::lru::LruCache;
 use engine::shard::{ByteStore, ClusterView};
 pub use failures::AuthFailures;
+use futures_lite::future::BoxedLocal;
 use health::{HealthPath, Probe};
 use raft::Metadata;
+use raft::state::record::{BucketRecord, TargetRecord};
 use rustls::ProtocolVersion;
 use stages::StageTimes;
 
@@ -52,6 +54,10 @@ use crate::route::{Route, bucket_of_host};
 pub type TlsSource = Box<dyn Fn(Port) -> Option<Arc<rustls::ServerConfig>>>;
 /// Receives each finished request, for the access log.
 pub type LogSink = Box<dyn Fn(&RequestRecord<'_>)>;
+
+/// Asks the bucket with this name at a target whether a bucket can replicate to it. Returns the reason if it certainly cannot.
+pub type ReplicaCheck =
+    Box<dyn Fn(Arc<BucketRecord>, TargetRecord, String) -> BoxedLocal<Result<(), String>>>;
 
 /// Returns whether the node is ready for requests.
 pub type Readiness = Box<dyn Fn() -> bool>;
@@ -117,6 +123,8 @@ pub struct ServiceConfig {
     pub log: LogSink,
     /// See [`Readiness`].
     pub ready: Readiness,
+    /// See [`ReplicaCheck`].
+    pub check_replica: ReplicaCheck,
     /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
     /// because the credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
@@ -154,6 +162,7 @@ pub struct Service {
     tls: TlsSource,
     log: LogSink,
     ready: Readiness,
+    pub(crate) check_replica: ReplicaCheck,
     has_wrong_credential: Arc<AtomicBool>,
     pub(crate) is_traced: Arc<AtomicBool>,
 }
@@ -165,6 +174,8 @@ pub enum Port {
     S3,
     /// The public objects of buckets with a website configuration.
     Website,
+    /// The reads of this node's replication, over a socket pair. They are not signed.
+    Replication,
 }
 
 /// The other end of a connection.
@@ -221,6 +232,7 @@ impl Service {
             tls: config.tls,
             log: config.log,
             ready: config.ready,
+            check_replica: config.check_replica,
             has_wrong_credential: config.has_wrong_credential,
             is_traced: config.is_traced,
         })

@@ -2,7 +2,7 @@
 //!
 //! [`mod@write`] is the writer; [`error`], [`list`], [`multipart`] and [`object`] write responses.
 //! [`parse`] is the parser; [`request`] parses request bodies. [`acl`], [`cors`], [`lifecycle`],
-//! [`object_lock`], [`tags`] and [`website`] do both. A short document that belongs to one sub-resource, such as
+//! [`notification`], [`object_lock`], [`replication`], [`tags`] and [`website`] do both. A short document that belongs to one sub-resource, such as
 //! `VersioningConfiguration`, is beside its handlers in `op/bucket/`.
 //!
 //! Every request body goes through [`parse`]. A setting is read into the tree of the module `tree`.
@@ -21,9 +21,11 @@ pub mod error;
 pub mod lifecycle;
 pub mod list;
 pub mod multipart;
+pub mod notification;
 pub mod object;
 pub mod object_lock;
 pub mod parse;
+pub mod replication;
 pub mod request;
 pub mod tags;
 pub(crate) mod tree;

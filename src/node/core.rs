@@ -448,6 +448,7 @@ fn open_s3(
         let files = match port {
             Port::S3 => &s3_tls,
             Port::Website => &website_tls,
+            Port::Replication => &None,
         };
         files.as_ref().map(|tls| tls.current())
     };
@@ -469,6 +470,7 @@ fn open_s3(
         tls: Box::new(tls),
         log: Box::new(log),
         ready: Box::new(move || health.is_ready()),
+        check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };

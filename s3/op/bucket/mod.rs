@@ -4,9 +4,12 @@
 pub(crate) mod cors;
 pub(super) mod encryption;
 pub(super) mod lifecycle;
+pub(super) mod listen;
+pub(super) mod notification;
 pub(super) mod object_lock;
 pub(super) mod ownership;
 pub(super) mod policy;
+pub(super) mod replication;
 pub(super) mod tagging;
 pub(super) mod unconfigured;
 pub(super) mod versioning;
@@ -96,15 +99,24 @@ fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
 
 /// Handles HeadBucket (AWS, "HeadBucket").
 pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    ex.existing_bucket().await?;
+    let bucket = ex.bucket_record().await?;
     let mut reply = Reply::empty(200);
     reply
         .lines()
         .header("x-amz-bucket-region", ex.service.region())
         .header("x-amz-bucket-arn", arn(ex.bucket()?, None))
         .header("x-amz-access-point-alias", "false");
-    if import::fields(ex)?.is_some() {
-        reply.lines().header(crate::IMPORT_HEADER, "supported");
+    match import::fields(ex)? {
+        Some(fields) if fields.is_replica => {
+            let description = crate::pipeline::replication::describe(ex, &bucket).await?;
+            reply
+                .lines()
+                .header(crate::REPLICA_HEADER, description.to_string());
+        }
+        Some(_) => {
+            reply.lines().header(crate::IMPORT_HEADER, "supported");
+        }
+        None => {}
     }
     Ok(reply)
 }

@@ -19,11 +19,6 @@ pub(crate) async fn logging(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     empty(ex, "BucketLoggingStatus").await
 }
 
-/// Handles GetBucketNotificationConfiguration.
-pub(crate) async fn notification(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    empty(ex, "NotificationConfiguration").await
-}
-
 /// Handles ListBucketAnalyticsConfigurations.
 pub(crate) async fn list_analytics(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     empty_list(ex, "ListBucketAnalyticsConfigurationResult").await
@@ -42,11 +37,6 @@ pub(crate) async fn list_inventory(ex: &mut Exchange<'_, '_>) -> S3Result<Reply>
 /// Handles ListBucketMetricsConfigurations.
 pub(crate) async fn list_metrics(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     empty_list(ex, "ListMetricsConfigurationsResult").await
-}
-
-/// Handles GetBucketReplication.
-pub(crate) async fn replication(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    not_found(ex, Code::ReplicationConfigurationNotFoundError).await
 }
 
 /// Handles the operations that read one analytics, tiering, inventory or metrics configuration by

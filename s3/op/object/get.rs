@@ -18,7 +18,7 @@ use crate::http::time::http_date_string;
 use crate::iam::action::Action;
 use crate::operation::Operation;
 use crate::pipeline::lookup::{FoundObject, Lookup, accept, find, version_selector};
-use crate::pipeline::{Exchange, expiry, headers};
+use crate::pipeline::{Exchange, expiry, headers, replication};
 use crate::request::condition::{Conditions, if_range_holds};
 use crate::request::encryption::{self, CustomerKey};
 use crate::request::object_headers::{self, Overrides};
@@ -39,7 +39,10 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     loop {
         let object = find(ex, &read.version, Lookup::RecordAndLocation).await?;
         let selection = read.select(&object)?;
-        let head = read.reply_head(ex, &object, &selection);
+        let mut head = read.reply_head(ex, &object, &selection);
+        if replication::has_status(ex, &object.version) {
+            Box::pin(replication::add_status(ex, &object.version, &mut head)).await?;
+        }
         if let Some(body) = open_body(ex, &read, object, &selection, &mut reclaimed).await? {
             return Ok(Reply { body, ..head });
         }
@@ -107,7 +110,10 @@ async fn read_during_barrier(
         .await?;
     let object = accept_after_barrier(ex, read, version).await?;
     let selection = read.select(&object)?;
-    let head = read.reply_head(ex, &object, &selection);
+    let mut head = read.reply_head(ex, &object, &selection);
+    if replication::has_status(ex, &object.version) {
+        Box::pin(replication::add_status(ex, &object.version, &mut head)).await?;
+    }
     let body = match early_body.flatten() {
         Some(opened) => opened?,
         None => open_body(ex, read, object, &selection, reclaimed).await?,
@@ -198,6 +204,9 @@ pub(crate) async fn head(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let selection = read.select(&object)?;
     let mut reply = read.reply_head(ex, &object, &selection);
+    if replication::has_status(ex, &object.version) {
+        Box::pin(replication::add_status(ex, &object.version, &mut reply)).await?;
+    }
     if ex.head.header(crate::WRITE_ID_HEADER).is_some() {
         let id = object.version.write_id();
         reply.lines().header(crate::WRITE_ID_HEADER, id.to_hex());

@@ -128,6 +128,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         tls: Box::new(|_| None),
         log: Box::new(|_| {}),
         ready: Box::new(|| true),
+        check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
         has_wrong_credential: Arc::default(),
         is_traced: Arc::default(),
     }

@@ -1,0 +1,236 @@
+//! ListenBucketNotification, MinIO's extension that `mc watch` and `mc mirror --watch` use.
+//!
+//! The response does not end. It has one line of JSON for each change of a current object from now on, and an empty list of
+//! records as a keepalive. It shows no more than repeated listings of the prefix would, so it needs the same permission, which is
+//! checked again before each write. If changes may be missing, it ends with an error.
+
+use std::time::Duration;
+
+use engine::io::{Instant, now, sleep, timeout, unix_ms};
+use futures_lite::future;
+use raft::metadata::EventPage;
+use raft::state::command::{CommandKind, WatchBucket};
+use raft::state::record::Sequencer;
+use serde::Serialize;
+
+use crate::conn::Reply;
+use crate::error::{Code, S3Error, S3Result};
+use crate::events::{self, CurrentChange, EventMessage, Origin};
+use crate::http::uri::{Plus, decode_str};
+use crate::iam::principal::Principal;
+use crate::pipeline::{Exchange, outcome};
+
+/// The bucket's changes are logged for this long after a renewal. A listener renews when half of that has passed.
+const LEASE: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 300 });
+const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// The maximum number of events that are read at a time.
+const PAGE_EVENTS: usize = 64;
+/// The client cannot resume, so its response outlasts a time without a leader, up to this long.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// One line of the response.
+#[derive(Serialize)]
+struct Line<'a> {
+    #[serde(rename = "Records")]
+    records: Vec<EventMessage<'a>>,
+}
+
+/// The changes that a client has asked for.
+struct Filter {
+    kinds: u32,
+    prefix: String,
+    suffix: String,
+}
+
+impl Filter {
+    fn parse(ex: &Exchange<'_, '_>) -> S3Result<Filter> {
+        let query = ex.head.query();
+        // A policy may allow a listing only with these, and they would have no effect here.
+        for name in ["delimiter", "max-keys"] {
+            if query.has(name) {
+                return Err(Code::InvalidArgument
+                    .with(format!(
+                        "{name} is not a parameter of ListenBucketNotification."
+                    ))
+                    .field("ArgumentName", name));
+            }
+        }
+        let mut kinds = 0;
+        for (_, pattern) in query.pairs().filter(|(name, _)| *name == b"events") {
+            kinds |= events::select(&decode_str(pattern, Plus::Space)?, events::watched_name);
+        }
+        if kinds == 0 {
+            return Err(Code::InvalidArgument
+                .with("Hamster sends none of these events. Ask for s3:ObjectCreated:* or s3:ObjectRemoved:*.")
+                .field("ArgumentName", "events"));
+        }
+        Ok(Filter {
+            kinds,
+            prefix: query.get("prefix")?.unwrap_or_default().into_owned(),
+            suffix: query.get("suffix")?.unwrap_or_default().into_owned(),
+        })
+    }
+}
+
+/// Handles ListenBucketNotification.
+pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
+    // A listener makes every node log the bucket's changes.
+    if ex.access.principal == Principal::Anonymous {
+        return Err(Code::AccessDenied.into());
+    }
+    let filter = Filter::parse(ex)?;
+    let _place = ex.service.admission.admit_listener(ex.share()).await?;
+    let service = ex.service.clone();
+    let mut signal = service.metadata.log_signal(ex.existing_bucket().await?);
+    let mut position = start(ex).await?;
+    // Batching would otherwise wait for this request to bring work.
+    ex.access.in_flight = None;
+    ex.early_reply.begin_stream(ex.body).await?;
+    let mut pinged_at = now();
+    let mut worked_at = now();
+    while !service.draining() {
+        match send_page(ex, &filter, &mut position).await {
+            Ok(is_complete) => {
+                worked_at = now();
+                if is_complete {
+                    let woken = future::or(signal.changed(), service.drain_begun());
+                    // The keepalive below is due if the wait times out.
+                    let _ = timeout(pinged_at + PING_INTERVAL - now(), woken).await;
+                }
+            }
+            Err(error) if error.status() == 503 && worked_at.elapsed() < OUTAGE_MAX => {
+                sleep(RETRY_DELAY).await
+            }
+            Err(error) => return Err(error),
+        }
+        ping_if_due(ex, &mut pinged_at).await?;
+    }
+    Err(Code::ServiceUnavailable
+        .with("The node is stopping. Changes are missed until you listen again."))
+}
+
+/// Makes sure that the bucket's changes are logged, and returns the end of the log.
+async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
+    let metadata = &ex.service.metadata;
+    let mut page = ex
+        .scan(metadata.watched_events(ex.bucket()?, u64::MAX, 0))
+        .await?;
+    if renew_if_due(ex, &page).await? {
+        page = ex
+            .scan(metadata.watched_events(ex.bucket()?, u64::MAX, 0))
+            .await?;
+    }
+    Ok(Sequencer {
+        epoch: page.epoch,
+        sequence: page.log.ok_or_else(changes_missed)?.last,
+    })
+}
+
+/// Extends the lease unless more than half of it is left. Returns whether it did.
+async fn renew_if_due(ex: &Exchange<'_, '_>, page: &EventPage) -> S3Result<bool> {
+    let lease_ms = LEASE.as_millis() as u64;
+    let watch = page.log.as_ref().and_then(|log| log.watch);
+    if watch.is_some_and(|watch| watch.until_ms > unix_ms() + lease_ms / 2) {
+        return Ok(false);
+    }
+    let command = CommandKind::WatchBucket(WatchBucket {
+        bucket: ex.bucket()?.to_owned(),
+        lease_ms,
+        is_resumable: false,
+    });
+    let _in_flight = ex
+        .service
+        .admission
+        .admit_command(ex.share(), &command)
+        .await?;
+    outcome::to_result(ex.service.metadata.commit(command).await?)?;
+    Ok(true)
+}
+
+fn changes_missed() -> S3Error {
+    Code::InvalidBucketState.with(
+        "Changes were missed, because the bucket was deleted or this client has fallen too far behind. List the bucket, and \
+         listen again.",
+    )
+}
+
+/// Sends the next events after `position`, and advances it. Returns whether they were the last ones so far.
+async fn send_page(
+    ex: &mut Exchange<'_, '_>,
+    filter: &Filter,
+    position: &mut Sequencer,
+) -> S3Result<bool> {
+    let service = ex.service.clone();
+    let bucket = ex.bucket()?.to_owned();
+    let page = ex
+        .scan(
+            service
+                .metadata
+                .watched_events(&bucket, position.sequence, PAGE_EVENTS),
+        )
+        .await?;
+    // This follows the read, so that no event is sent that was committed after the permission had ended.
+    ex.authorise_without_commit().await?;
+    if !page.continues(*position) {
+        return Err(changes_missed());
+    }
+    let mut lines = Vec::new();
+    for (sequence, event) in &page.events {
+        position.sequence = *sequence;
+        let Some(change) = CurrentChange::of(event) else {
+            continue;
+        };
+        let is_wanted = filter.kinds & change.kind.bit() != 0
+            && event.key.starts_with(&filter.prefix)
+            && event.key.ends_with(&filter.suffix);
+        if is_wanted {
+            let origin = Origin {
+                region: &service.settings.region,
+                bucket: &bucket,
+                sequencer: *position,
+            };
+            write_line(
+                vec![EventMessage::watched(origin, event, change)],
+                &mut lines,
+            )?;
+        }
+    }
+    if !lines.is_empty() {
+        ex.early_reply.stream(ex.body, &lines).await?;
+    }
+    Ok(page.events.len() < PAGE_EVENTS)
+}
+
+/// Sends a keepalive, which also finds out that the client has left, and renews the lease.
+async fn ping_if_due(ex: &mut Exchange<'_, '_>, pinged_at: &mut Instant) -> S3Result<()> {
+    if pinged_at.elapsed() < PING_INTERVAL {
+        return Ok(());
+    }
+    *pinged_at = now();
+    let mut line = Vec::new();
+    write_line(Vec::new(), &mut line)?;
+    ex.early_reply.stream(ex.body, &line).await?;
+    let renewed = async {
+        let page = ex
+            .scan(
+                ex.service
+                    .metadata
+                    .watched_events(ex.bucket()?, u64::MAX, 0),
+            )
+            .await?;
+        renew_if_due(ex, &page).await
+    };
+    match renewed.await {
+        // The lease outlasts many keepalives, each of which tries again.
+        Err(error) if error.status() == 503 => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+fn write_line(records: Vec<EventMessage<'_>>, out: &mut Vec<u8>) -> S3Result<()> {
+    serde_json::to_writer(&mut *out, &Line { records })
+        .map_err(|error| Code::InternalError.with(error.to_string()))?;
+    out.push(b'\n');
+    Ok(())
+}

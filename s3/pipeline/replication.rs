@@ -1,0 +1,66 @@
+//! The headers that describe replication: `x-amz-replication-status`, and a bucket's answer to a source that probes it.
+
+use std::sync::Arc;
+
+use raft::state::changes::read::ReplicationStatus;
+use raft::state::record::{BucketRecord, VersionRecord, Versioning};
+
+use super::Exchange;
+use crate::conn::Reply;
+use crate::error::S3Result;
+use crate::replica::ReplicaBucket;
+use crate::service::Port;
+
+/// Whether [`add_status`] may have something to add. Most reads end here.
+pub(crate) fn has_status(ex: &Exchange<'_, '_>, version: &VersionRecord) -> bool {
+    let bucket = ex.access.bucket.as_ref();
+    version.arrived_ms.is_some() || bucket.is_some_and(|bucket| bucket.record.replication.is_some())
+}
+
+/// Adds `x-amz-replication-status`. A replica that is replicated further shows the status of its own copies.
+pub(crate) async fn add_status(
+    ex: &Exchange<'_, '_>,
+    version: &Arc<VersionRecord>,
+    reply: &mut Reply,
+) -> S3Result<()> {
+    let mut status = None;
+    if let Some(bucket) = &ex.access.bucket
+        && ex.access.peer.port != Port::Replication
+    {
+        let metadata = &ex.service.metadata;
+        status = metadata
+            .replication_status(&bucket.record, ex.key()?, version)
+            .await?;
+    }
+    let text = match status {
+        Some(ReplicationStatus::Completed) => "COMPLETED",
+        Some(ReplicationStatus::Pending) => "PENDING",
+        Some(ReplicationStatus::Failed) => "FAILED",
+        None if version.arrived_ms.is_some() => "REPLICA",
+        None => return Ok(()),
+    };
+    reply.lines().header("x-amz-replication-status", text);
+    Ok(())
+}
+
+/// Describes a bucket to a cluster that wants to replicate to it.
+pub(crate) async fn describe(
+    ex: &Exchange<'_, '_>,
+    bucket: &BucketRecord,
+) -> S3Result<ReplicaBucket> {
+    let metadata = &ex.service.metadata;
+    let mut downstream = Vec::new();
+    if let Some(state) = metadata.change_log(&bucket.name).await? {
+        for consumer in state.consumers {
+            downstream.extend(consumer.record.progress.downstream);
+        }
+    }
+    downstream.sort();
+    downstream.dedup();
+    Ok(ReplicaBucket {
+        identity: metadata.bucket_identity(bucket),
+        is_versioned: bucket.versioning() == Versioning::Enabled,
+        has_lock: bucket.object_lock.is_some(),
+        downstream,
+    })
+}

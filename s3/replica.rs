@@ -1,0 +1,60 @@
+//! What a bucket tells a cluster that wants to replicate to it, in the [`REPLICA_HEADER`](crate::REPLICA_HEADER) of a
+//! HeadBucket response. The value has the form of a query string, so that later versions can add to it.
+
+use std::fmt;
+
+use raft::state::record::Bytes16;
+
+use crate::http::uri::Query;
+
+/// The maximum number of buckets that are named as downstream.
+const DOWNSTREAM_MAX: usize = 64;
+
+/// A bucket of another Hamster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaBucket {
+    /// Changes if the bucket is created again, or its cluster is recovered.
+    pub identity: Bytes16,
+    /// Whether its versioning is enabled.
+    pub is_versioned: bool,
+    /// Whether it has Object Lock.
+    pub has_lock: bool,
+    /// The identities of the buckets that it replicates to, directly or not.
+    pub downstream: Vec<Bytes16>,
+}
+
+impl ReplicaBucket {
+    /// Parses the header's value; `None` if it is malformed.
+    pub fn parse(text: &str) -> Option<ReplicaBucket> {
+        let fields = Query::new(text.as_bytes());
+        let identity = |hex: &[u8]| Bytes16::from_hex(str::from_utf8(hex).ok()?);
+        let downstream = fields
+            .pairs()
+            .filter(|(name, _)| *name == b"to")
+            .take(DOWNSTREAM_MAX);
+        Some(ReplicaBucket {
+            identity: identity(fields.get_raw("id")?)?,
+            is_versioned: fields.has("versioned"),
+            has_lock: fields.has("lock"),
+            downstream: downstream
+                .map(|(_, hex)| identity(hex))
+                .collect::<Option<_>>()?,
+        })
+    }
+}
+
+impl fmt::Display for ReplicaBucket {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "id={}", self.identity.to_hex())?;
+        if self.is_versioned {
+            out.write_str("&versioned")?;
+        }
+        if self.has_lock {
+            out.write_str("&lock")?;
+        }
+        for identity in self.downstream.iter().take(DOWNSTREAM_MAX) {
+            write!(out, "&to={}", identity.to_hex())?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,246 @@
+//! Parses and writes `ReplicationConfiguration` (AWS, "PutBucketReplication").
+//!
+//! `Role` names the target of all rules, and a rule's `Destination/Account` another one. `DeleteReplication` is MinIO's
+//! extension. The AWS SDKs cannot send it, so a rule's id may also end with [`DELETES_SUFFIX`].
+
+use raft::limits::CONSUMERS_PER_BUCKET_MAX;
+use raft::state::record::{Replication, ReplicationRule, is_valid_target_name};
+
+use super::parse::malformed;
+use super::tree::Element;
+use super::write::Xml;
+use crate::error::{Code, S3Error, S3Result};
+use crate::iam::ACCOUNT_ID;
+use crate::iam::policy::S3_ARN;
+use crate::name::BucketName;
+
+const DOCUMENT_BYTES_MAX: usize = 64 << 10;
+/// AWS's limits.
+const ID_BYTES_MAX: usize = 255;
+const PREFIX_BYTES_MAX: usize = 1024;
+/// A rule whose id ends with this deletes versions at the replica.
+pub const DELETES_SUFFIX: &str = "+delete-versions";
+
+/// Returns the ARN by which a replication configuration names a target.
+pub fn role_arn(name: &str) -> String {
+    format!("arn:aws:iam::{ACCOUNT_ID}:role/{name}")
+}
+
+/// Returns the name of the target in a `Role`: the end of its ARN, or all of it.
+fn target_of(role: &str) -> &str {
+    role.rsplit_once(":role/").map_or(role, |(_, name)| name)
+}
+
+fn invalid(message: impl Into<String>) -> S3Error {
+    Code::InvalidRequest.with(message)
+}
+
+fn not_implemented(what: &str) -> S3Error {
+    Code::NotImplemented.with(format!("Hamster's replication does not implement {what}."))
+}
+
+/// Parses and validates `ReplicationConfiguration`. A rule without an id gets one from its position.
+pub async fn parse(document: &[u8]) -> S3Result<Replication> {
+    let root = Element::parse(document, "ReplicationConfiguration", DOCUMENT_BYTES_MAX).await?;
+    root.only(&["Role", "Rule"])?;
+    let role: String = root.value_of("Role")?.unwrap_or_default();
+    if !(1..=CONSUMERS_PER_BUCKET_MAX).contains(&root.all("Rule").count()) {
+        return Err(invalid(format!(
+            "A replication configuration must have 1 to {CONSUMERS_PER_BUCKET_MAX} rules."
+        )));
+    }
+    let mut rules: Vec<ReplicationRule> = Vec::new();
+    for (number, element) in (1..).zip(root.all("Rule")) {
+        let mut rule = parse_rule(element, target_of(&role))?;
+        if rule.id.is_empty() {
+            rule.id = format!("rule-{number}");
+        }
+        for other in &rules {
+            check_pair(other, &rule)?;
+        }
+        rules.push(rule);
+    }
+    Ok(Replication { role, rules })
+}
+
+fn check_pair(first: &ReplicationRule, second: &ReplicationRule) -> S3Result<()> {
+    if first.id == second.id {
+        return Err(invalid(format!("Two rules have the ID \"{}\".", first.id)));
+    }
+    let has_same_replica = first.target == second.target && first.bucket == second.bucket;
+    let overlaps =
+        first.prefix.starts_with(&second.prefix) || second.prefix.starts_with(&first.prefix);
+    if first.is_enabled && second.is_enabled && has_same_replica && overlaps {
+        return Err(invalid(format!(
+            "The rules \"{}\" and \"{}\" copy some of the same keys to the same bucket. Give them separate prefixes.",
+            first.id, second.id
+        )));
+    }
+    Ok(())
+}
+
+/// Returns whether an element's `Status` is `Enabled`.
+fn is_enabled(element: &Element) -> S3Result<bool> {
+    match element.required("Status")?.text()?.trim() {
+        "Enabled" => Ok(true),
+        "Disabled" => Ok(false),
+        _ => Err(malformed()),
+    }
+}
+
+/// Returns the `Status` of a child that has nothing else.
+fn switch(parent: &Element, name: &str) -> S3Result<Option<bool>> {
+    match parent.child(name)? {
+        Some(child) => is_enabled(child.only(&["Status"])?).map(Some),
+        None => Ok(None),
+    }
+}
+
+fn parse_rule(rule: &Element, default_target: &str) -> S3Result<ReplicationRule> {
+    if rule.child("SourceSelectionCriteria")?.is_some() {
+        return Err(not_implemented(
+            "SourceSelectionCriteria: it copies replicas and encrypted objects like all others",
+        ));
+    }
+    rule.only(&[
+        "ID",
+        "Priority",
+        "Prefix",
+        "Filter",
+        "Status",
+        "Destination",
+        "DeleteMarkerReplication",
+        "DeleteReplication",
+        "ExistingObjectReplication",
+    ])?;
+    if switch(rule, "ExistingObjectReplication")? == Some(false) {
+        return Err(not_implemented("rules that leave out existing objects"));
+    }
+    let id = rule.text_of("ID")?.unwrap_or_default();
+    let filter = rule.child("Filter")?;
+    let prefix = match (filter, rule.text_of("Prefix")?) {
+        (Some(_), Some(_)) => return Err(malformed()),
+        (Some(filter), None) => parse_filter(filter)?,
+        (None, prefix) => prefix.unwrap_or_default(),
+    };
+    if id.len() > ID_BYTES_MAX || prefix.len() > PREFIX_BYTES_MAX {
+        return Err(invalid(format!(
+            "The ID of a rule may have at most {ID_BYTES_MAX} bytes, and its Prefix {PREFIX_BYTES_MAX}."
+        )));
+    }
+    let deletes_versions = match (
+        switch(rule, "DeleteReplication")?,
+        id.ends_with(DELETES_SUFFIX),
+    ) {
+        (Some(false), true) => {
+            return Err(invalid(format!(
+                "DeleteReplication is disabled, but the rule's ID ends with {DELETES_SUFFIX}."
+            )));
+        }
+        (element, has_suffix) => element.unwrap_or(has_suffix),
+    };
+    let (target, bucket) = parse_destination(rule.required("Destination")?, default_target)?;
+    let is_first_schema = filter.is_none();
+    Ok(ReplicationRule {
+        id,
+        is_enabled: is_enabled(rule)?,
+        prefix,
+        target,
+        bucket,
+        // At AWS, delete markers follow by default only under the first schema.
+        copies_markers: switch(rule, "DeleteMarkerReplication")?.unwrap_or(is_first_schema),
+        deletes_versions,
+        priority: rule.value_of("Priority")?,
+        is_first_schema,
+        consumer: 0,
+    })
+}
+
+/// Returns a filter's prefix.
+fn parse_filter(filter: &Element) -> S3Result<String> {
+    let conditions = match filter.child("And")? {
+        Some(and) => filter.only(&["And"]).and(Ok(and))?,
+        None => filter,
+    };
+    if conditions.all("Tag").next().is_some() {
+        return Err(not_implemented("filters by tag"));
+    }
+    Ok(conditions
+        .only(&["Prefix"])?
+        .text_of("Prefix")?
+        .unwrap_or_default())
+}
+
+/// Returns the names of the target and of its bucket.
+fn parse_destination(destination: &Element, default_target: &str) -> S3Result<(String, String)> {
+    for name in [
+        "AccessControlTranslation",
+        "EncryptionConfiguration",
+        "ReplicationTime",
+    ] {
+        if destination.child(name)?.is_some() {
+            return Err(not_implemented(name));
+        }
+    }
+    // Every rule has metrics.
+    destination.only(&["Bucket", "Account", "StorageClass", "Metrics"])?;
+    let class: Option<String> = destination.value_of("StorageClass")?;
+    if class.is_some_and(|class| class != "STANDARD") {
+        return Err(not_implemented("a change of the storage class"));
+    }
+    let arn = destination.required("Bucket")?.text()?;
+    let bucket = arn.trim().strip_prefix(S3_ARN).unwrap_or_default();
+    if BucketName::parse(bucket).is_err() {
+        return Err(invalid(format!(
+            "The Bucket of a Destination must have the form {S3_ARN}NAME."
+        )));
+    }
+    let target = destination
+        .value_of("Account")?
+        .unwrap_or_else(|| default_target.to_owned());
+    if !is_valid_target_name(&target) {
+        return Err(invalid(
+            "The Role, or the Account of a Destination, must name a target. `hamster target list` shows their ARNs.",
+        ));
+    }
+    Ok((target, bucket.to_owned()))
+}
+
+/// Appends `ReplicationConfiguration`.
+pub fn write(replication: &Replication, out: &mut Vec<u8>) {
+    let status = |is_enabled| if is_enabled { "Enabled" } else { "Disabled" };
+    let mut xml = Xml::document(out);
+    xml.root("ReplicationConfiguration");
+    xml.text("Role", &replication.role);
+    for rule in &replication.rules {
+        xml.open("Rule");
+        xml.text("ID", &rule.id);
+        xml.optional_number("Priority", rule.priority);
+        if rule.is_first_schema {
+            xml.text("Prefix", &rule.prefix);
+        } else {
+            xml.open("Filter");
+            xml.text("Prefix", &rule.prefix);
+            xml.close("Filter");
+        }
+        xml.text("Status", status(rule.is_enabled));
+        xml.open("Destination");
+        xml.text("Bucket", &format!("{S3_ARN}{}", rule.bucket));
+        if rule.target != target_of(&replication.role) {
+            xml.text("Account", &rule.target);
+        }
+        xml.close("Destination");
+        if !(rule.is_first_schema && rule.copies_markers) {
+            xml.open("DeleteMarkerReplication");
+            xml.text("Status", status(rule.copies_markers));
+            xml.close("DeleteMarkerReplication");
+        }
+        if rule.deletes_versions {
+            xml.open("DeleteReplication");
+            xml.text("Status", status(true));
+            xml.close("DeleteReplication");
+        }
+        xml.close("Rule");
+    }
+    xml.close("ReplicationConfiguration");
+}
