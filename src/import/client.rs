@@ -13,13 +13,10 @@ use serde::de::DeserializeOwned;
 use ureq::http::{HeaderMap, Response};
 use ureq::{Body, SendBody};
 
-use super::report::Event;
 use crate::net::http::{Endpoint, Signer, Signing, s3_target};
 
 /// The time limit of a request, before the allowance for its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// A transfer is given up if it is slower than this, bytes per second.
-const RATE_MIN: u64 = 256 << 10;
 /// The pauses between the attempts of a step. Together they outlast an election.
 const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 8000];
 /// The maximum size of a document, bytes.
@@ -87,9 +84,17 @@ impl fmt::Display for Failure {
 /// Repeats a step, with pauses, while it fails in a way that `may_retry` accepts.
 pub fn retry<T>(
     may_retry: impl Fn(&Failure) -> bool,
+    step: impl FnMut() -> Outcome<T>,
+) -> Outcome<T> {
+    retry_after(&PAUSES_MS, may_retry, step)
+}
+
+fn retry_after<T>(
+    pauses_ms: &[u64],
+    may_retry: impl Fn(&Failure) -> bool,
     mut step: impl FnMut() -> Outcome<T>,
 ) -> Outcome<T> {
-    for pause_ms in PAUSES_MS {
+    for &pause_ms in pauses_ms {
         match step() {
             Err(failure) if may_retry(&failure) => park_timeout(Duration::from_millis(pause_ms)),
             result => return result,
@@ -124,12 +129,26 @@ struct ErrorDocument {
     message: String,
 }
 
+/// Learns of each response: `None` for a definite one, or the failure if the request may succeed later.
+pub type Observer = Box<dyn Fn(Option<&Failure>) + Send + Sync>;
+
+/// How long a client keeps trying.
+#[derive(Clone, Copy)]
+pub struct Patience {
+    /// A transfer is given up if it is slower than this, bytes per second.
+    pub rate_min: u64,
+    /// The pauses between the attempts of a request that is safe to repeat, milliseconds.
+    pub pauses_ms: &'static [u64],
+}
+
 /// A client of one S3 server, with path-style addressing.
 pub struct Client {
     endpoint: Endpoint,
     agent: ureq::Agent,
-    signer: Signer,
-    events: flume::Sender<Event>,
+    /// `None` if the server trusts the connection.
+    signer: Option<Signer>,
+    observer: Observer,
+    patience: Patience,
     may_write: bool,
 }
 
@@ -145,19 +164,33 @@ pub struct Call<'a> {
 
 impl Client {
     /// Creates a client that refuses to send any request that could change something.
-    pub fn new(
-        endpoint: Endpoint,
-        agent: ureq::Agent,
-        signer: Signer,
-        events: flume::Sender<Event>,
-    ) -> Client {
+    pub fn new(endpoint: Endpoint, agent: ureq::Agent, signer: Option<Signer>) -> Client {
         Client {
             endpoint,
             agent,
             signer,
-            events,
+            observer: Box::new(|_| ()),
+            patience: Patience {
+                rate_min: 256 << 10,
+                pauses_ms: &PAUSES_MS,
+            },
             may_write: false,
         }
+    }
+
+    /// Reports each response.
+    pub fn observed_by(self, observer: Observer) -> Client {
+        Client { observer, ..self }
+    }
+
+    /// Replaces the default patience, which outlasts an election.
+    pub fn with_patience(self, patience: Patience) -> Client {
+        Client { patience, ..self }
+    }
+
+    /// Reports that more bytes of a response have arrived.
+    pub(super) fn note_progress(&self) {
+        (self.observer)(None);
     }
 
     /// Lets the client send all requests.
@@ -166,7 +199,7 @@ impl Client {
     }
 
     /// Begins a request. An empty bucket or key is left out.
-    pub(super) fn call(
+    pub fn call(
         &self,
         method: &'static str,
         bucket: &str,
@@ -224,15 +257,23 @@ impl Call<'_> {
 
     /// Sends a request that is safe to repeat until it has a definite result. Returns the headers and the document of the response.
     pub fn fetch(&self) -> Outcome<(HeaderMap, String)> {
-        retry(Failure::is_transient, || self.read(self.send()?))
+        retry_after(
+            self.client.patience.pauses_ms,
+            Failure::is_transient,
+            || self.read(self.send()?),
+        )
     }
 
     /// Like [`Call::fetch`], but ignores the body of the response.
     pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
-        retry(Failure::is_transient, || {
-            let (head, _) = self.send()?.into_parts();
-            Ok(head.headers)
-        })
+        retry_after(
+            self.client.patience.pauses_ms,
+            Failure::is_transient,
+            || {
+                let (head, _) = self.send()?.into_parts();
+                Ok(head.headers)
+            },
+        )
     }
 
     /// Receives the headers and the document of a response.
@@ -257,12 +298,12 @@ impl Call<'_> {
 
     fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
         let result = self.exchange(body, length);
-        let event = match &result {
-            Err(failure) if failure.is_transient() => Event::Retrying(failure.to_string()),
-            _ => Event::Responded,
-        };
-        // The receiver is gone only when the process is ending.
-        let _ = self.client.events.send(event);
+        (self.client.observer)(
+            result
+                .as_ref()
+                .err()
+                .filter(|failure| failure.is_transient()),
+        );
         result
     }
 
@@ -290,10 +331,13 @@ impl Call<'_> {
         let mut request = request
             .body(body)
             .map_err(|error| Failure::Invalid(format!("cannot build a request: {error}")))?;
-        signer
-            .sign(&mut request, Signing::S3)
-            .map_err(Failure::Invalid)?;
-        let limit = REQUEST_TIMEOUT + Duration::from_secs(self.bytes / RATE_MIN);
+        if let Some(signer) = signer {
+            signer
+                .sign(&mut request, Signing::S3)
+                .map_err(Failure::Invalid)?;
+        }
+        let limit =
+            REQUEST_TIMEOUT + Duration::from_secs(self.bytes / self.client.patience.rate_min);
         let request = agent
             .configure_request(request)
             .timeout_global(Some(limit))
@@ -303,7 +347,7 @@ impl Call<'_> {
             .map_err(|error| {
                 if is_certificate_error(&error) {
                     return Failure::Invalid(format!(
-                        "the certificate of {endpoint} is not trusted ({error}): give --ca a file with it or its CA, for both servers"
+                        "the certificate of {endpoint} is not trusted ({error}): give --ca a file with it or its CA"
                     ));
                 }
                 self.transport_failure(&error)

@@ -7,23 +7,22 @@
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use s3::IMPORT_HEADER;
 use s3::http::time::iso8601_string;
-use s3::http::uri::{Plus, decode_str};
 use s3::limits::OBJECT_PUT_BYTES_MAX;
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::{HeaderMap, Response};
 
+use super::attributes::{Attributes, HOLD, MODE, UNTIL};
 use super::client::{Call, Failure, Outcome, header, parse, retry};
-use super::key::{Attempt, HOLD, MODE, UNTIL};
 use super::listing::{NULL, Version};
-use super::{Bucket, Event, Importer, Severity, Side};
+use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
 
 /// The headers that are stored with an object, beside `x-amz-meta-*`.
@@ -66,7 +65,7 @@ fn split_etag(etag: &str) -> Option<([u8; 16], Option<u32>)> {
 }
 
 /// Whether a version's ETag is a digest of its bytes that a copy has too, given the headers of a response for it.
-pub(super) fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
+pub fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
     let Some((_, parts)) = split_etag(&version.etag) else {
         return false;
     };
@@ -82,7 +81,7 @@ struct Transfer<'a, R> {
     body: R,
     md5: Md5,
     bytes_left: u64,
-    importer: &'a Importer,
+    before_sending: &'a SendGate<'a>,
 }
 
 impl<R: Read> Read for Transfer<'_, R> {
@@ -97,23 +96,9 @@ impl<R: Read> Read for Transfer<'_, R> {
         }
         self.md5.update(&into[..count]);
         self.bytes_left -= count as u64;
-        self.importer.send(Event::Sent(count as u64));
+        (self.before_sending)(count as u64)?;
         Ok(count)
     }
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Upload {
-    key: String,
-    upload_id: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct UploadPage {
-    upload: Vec<Upload>,
-    is_truncated: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -155,13 +140,63 @@ fn upload_mark(key: &str, version: &Version, headers: &[(String, String)]) -> St
     hex::encode(&Md5::digest(encoded)[..7])
 }
 
+/// Is called with the number of bytes that are about to be sent. It may wait, and its error ends the copy.
+pub type SendGate<'a> = dyn Fn(u64) -> io::Result<()> + 'a;
+
+/// Copies versions from one bucket to another.
+pub struct Copier<'a> {
+    pub source: RemoteBucket<'a>,
+    pub target: RemoteBucket<'a>,
+    /// Set once the source has shown an ETag that looks like an MD5, but is none.
+    pub has_opaque_etags: &'a AtomicBool,
+    pub before_sending: &'a SendGate<'a>,
+}
+
+/// A version of the source. What is not given here is asked for.
+pub struct Original<'a> {
+    pub key: &'a str,
+    pub version: &'a Version,
+    pub attributes: Option<&'a Attributes>,
+}
+
+/// How a copy enters its key's history.
+#[derive(Clone, Copy)]
+pub enum Placement<'a> {
+    /// In a Hamster, with the original's time, after the version with this id.
+    Import { follows: Option<&'a str> },
+}
+
+/// A copy that was committed.
+pub struct Copied {
+    /// Its version id.
+    pub id: String,
+    /// The ways in which it differs from its original.
+    pub notes: Vec<String>,
+    /// Whether the original is encrypted, and the copy is not.
+    pub has_lost_encryption: bool,
+}
+
+impl Placement<'_> {
+    /// Returns the header of the request that commits a copy.
+    fn commit_header(self, version: &Version) -> Option<(&'static str, String)> {
+        let null = if version.id == NULL { "&null" } else { "" };
+        let common = format!("modified={}{null}", version.modified_ms);
+        match self {
+            Placement::Import { follows: None } => Some((IMPORT_HEADER, common)),
+            Placement::Import { follows: Some(id) } => {
+                Some((IMPORT_HEADER, format!("{common}&follows={id}")))
+            }
+        }
+    }
+}
+
 /// The job of copying one version.
 struct VersionCopy<'a> {
-    bucket: &'a Bucket<'a>,
+    copier: &'a Copier<'a>,
+    original: &'a Original<'a>,
     key: &'a str,
     version: &'a Version,
-    /// The value of [`IMPORT_HEADER`] in the request that commits.
-    import: String,
+    placement: Placement<'a>,
 }
 
 /// The result of copying a version.
@@ -172,41 +207,27 @@ struct CopyResult {
     etag: String,
 }
 
-impl Bucket<'_> {
-    /// Adds a version after the one with the id `follows`. Returns the id of the copy.
-    pub(super) fn copy(
-        &self,
-        key: &str,
-        version: &Version,
-        follows: Option<&str>,
-        attempt: &mut Attempt,
-    ) -> Outcome<String> {
-        if self.importer.options.is_dry_run {
-            self.importer.send(Event::Sent(version.size));
-            return Ok(version.id.clone());
-        }
-        let follows = follows
-            .map(|id| format!("&follows={id}"))
-            .unwrap_or_default();
-        let import = format!(
-            "modified={}{follows}{}",
-            version.modified_ms,
-            if version.id == NULL { "&null" } else { "" }
-        );
+impl Copier<'_> {
+    /// Copies a version or a delete marker.
+    pub fn copy(&self, original: &Original<'_>, placement: Placement<'_>) -> Outcome<Copied> {
+        let Original { key, version, .. } = *original;
+        let mut notes = Vec::new();
         if version.is_marker {
-            let response = self
-                .call(Side::Target, "DELETE", key, &[])
-                .headers([(IMPORT_HEADER, import)])
-                .send()?;
-            return Ok(version_id_of(response.headers()).to_owned());
+            let delete = self.target.call("DELETE", key, &[]);
+            let response = delete.headers(placement.commit_header(version)).send()?;
+            return Ok(Copied {
+                id: version_id_of(response.headers()).to_owned(),
+                notes,
+                has_lost_encryption: false,
+            });
         }
         let copy = VersionCopy {
-            bucket: self,
+            copier: self,
+            original,
             key,
             version,
-            import,
+            placement,
         };
-        let mut notes = Vec::new();
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
         let CopyResult {
             source_headers,
@@ -223,94 +244,28 @@ impl Bucket<'_> {
                 format!("its ETag changes from {} to {etag}", version.etag),
             );
         }
-        if !notes.is_empty() {
-            attempt
-                .findings
-                .push((Severity::Differs, version.id.clone(), notes.join("; ")));
-        }
-        if source_headers.contains_key(ENCRYPTION)
-            && !target_headers.contains_key(ENCRYPTION)
-            && !self.has_reported_encryption.swap(true, Ordering::Relaxed)
-        {
-            self.report(
-                Severity::Differs,
-                None,
-                "encrypted objects were copied unencrypted, because encryption is off in this \
-                 cluster (see `hamster encrypt`)"
-                    .to_owned(),
-            );
-        }
-        Ok(version_id_of(&target_headers).to_owned())
-    }
-
-    /// Returns the key and id of the open uploads that imports have begun, of one key or of all.
-    fn uploads(&self, only_key: Option<&str>) -> Outcome<Vec<Upload>> {
-        let mut uploads = Vec::new();
-        let mut last = Upload::default();
-        loop {
-            let query = [
-                ("uploads", ""),
-                ("encoding-type", "url"),
-                ("prefix", only_key.unwrap_or(&self.importer.options.prefix)),
-                ("key-marker", &last.key),
-                ("upload-id-marker", &last.upload_id),
-            ];
-            let call = self.call(Side::Target, "GET", "", &query);
-            let (_, xml) = call.fetch()?;
-            let page: UploadPage = parse(&xml)?;
-            for Upload { key, upload_id } in page.upload {
-                let key = decode_str(key.as_bytes(), Plus::Space)
-                    .map_err(|error| Failure::Invalid(error.to_string()))?
-                    .into_owned();
-                if only_key.is_some_and(|only_key| only_key != key) {
-                    return Ok(uploads);
-                }
-                let is_from_import = upload_id.get(16..18) == Some("ff");
-                if is_from_import {
-                    uploads.push(Upload {
-                        key: key.clone(),
-                        upload_id: upload_id.clone(),
-                    });
-                }
-                last = Upload { key, upload_id };
-            }
-            if !page.is_truncated {
-                return Ok(uploads);
-            }
-        }
-    }
-
-    /// Aborts the uploads that interrupted runs have left, and that no version needs any more.
-    pub(super) fn abort_uploads(&self) -> Outcome<()> {
-        for upload in self.uploads(None)? {
-            self.abort(&upload.key, &upload.upload_id)?;
-        }
-        Ok(())
-    }
-
-    fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
-        match self
-            .call(Side::Target, "DELETE", key, &[("uploadId", upload_id)])
-            .fetch()
-        {
-            Err(failure) if !failure.is("NoSuchUpload") => Err(failure),
-            _ => Ok(()),
-        }
+        Ok(Copied {
+            id: version_id_of(&target_headers).to_owned(),
+            notes,
+            has_lost_encryption: source_headers.contains_key(ENCRYPTION)
+                && !target_headers.contains_key(ENCRYPTION),
+        })
     }
 }
 
 impl VersionCopy<'_> {
     fn source(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
         let call = self
-            .bucket
-            .call_version(Side::Source, method, (self.key, self.version), query);
+            .copier
+            .source
+            .call_version(method, (self.key, self.version), query);
         // A null version can be overwritten meanwhile.
         call.headers([("if-match", format!("\"{}\"", self.version.etag))])
             .headers([("accept-encoding", "identity")])
     }
 
     fn target(&self, method: &'static str, query: &[(&str, &str)]) -> Call<'_> {
-        self.bucket.call(Side::Target, method, self.key, query)
+        self.copier.target.call(method, self.key, query)
     }
 
     /// Returns the headers that give a new object the metadata, tags and lock of the original.
@@ -341,9 +296,10 @@ impl VersionCopy<'_> {
                 _ => {}
             }
         }
-        let attributes = self
-            .bucket
-            .attributes(Side::Source, (self.key, self.version))?;
+        let attributes = match self.original.attributes {
+            Some(attributes) => attributes.clone(),
+            None => self.copier.source.attributes((self.key, self.version))?,
+        };
         let tags: Vec<_> = attributes
             .tags
             .iter()
@@ -377,7 +333,7 @@ impl VersionCopy<'_> {
             body,
             md5: Md5::new(),
             bytes_left: length,
-            importer: self.bucket.importer,
+            before_sending: self.copier.before_sending,
         };
         let put = put
             .transferring(length)
@@ -387,13 +343,14 @@ impl VersionCopy<'_> {
     }
 
     fn md5_of_range(&self, range: Range<u64>) -> Outcome<[u8; 16]> {
-        self.bucket
-            .md5_of_range(Side::Source, (self.key, self.version), range)
+        self.copier
+            .source
+            .md5_of_range((self.key, self.version), range)
     }
 
     /// Copies the version with one PUT. If its bytes do not match its ETag, they must match a second read.
     fn copy_with_put(&self, notes: &mut Vec<String>) -> Outcome<CopyResult> {
-        let has_opaque_etags = &self.bucket.has_opaque_etags;
+        let has_opaque_etags = self.copier.has_opaque_etags;
         if !has_opaque_etags.load(Ordering::Relaxed) {
             match self.put(None, notes) {
                 Err(failure) if failure.is("BadDigest") => notes.clear(),
@@ -439,7 +396,7 @@ impl VersionCopy<'_> {
             .headers(self.headers_for_copy(&source_headers, notes)?)
             .headers(checksum);
         let put = put
-            .headers([(IMPORT_HEADER, &self.import)])
+            .headers(self.placement.commit_header(self.version))
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
         if etag_of(&target_headers) != hex::encode(md5) {
@@ -504,7 +461,7 @@ impl VersionCopy<'_> {
         let must_keep_etag = source_parts.is_some() && keeps_etag(self.version, &source_headers);
         let lacks_etag = must_keep_etag && etag != self.version.etag;
         if offset != size || (lacks_etag && !self.matches_second_read(copied_parts)?) {
-            self.bucket.abort(self.key, &upload_id)?;
+            self.copier.target.abort(self.key, &upload_id)?;
             return Err(Failure::Invalid(format!(
                 "the copied parts ({offset} bytes, ETag {etag}) do not match the source's listing"
             )));
@@ -514,7 +471,7 @@ impl VersionCopy<'_> {
         }
         let complete = self
             .target("POST", &[("uploadId", &upload_id)])
-            .headers([(IMPORT_HEADER, &self.import)]);
+            .headers(self.placement.commit_header(self.version));
         let (target_headers, _) = complete.send_document(&format!(
             "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         ))?;
@@ -565,8 +522,9 @@ impl VersionCopy<'_> {
         let mark = upload_mark(self.key, self.version, &headers);
         let mut parts = BTreeMap::new();
         let Some(Upload { upload_id, .. }) = self
-            .bucket
-            .uploads(Some(self.key))?
+            .copier
+            .target
+            .uploads(UploadScope::Key(self.key))?
             .into_iter()
             .find(|upload| upload.upload_id.ends_with(&mark))
         else {
@@ -638,7 +596,7 @@ impl VersionCopy<'_> {
         }
         let (target_headers, md5) = self.transfer(response, length, put)?;
         if etag_of(&target_headers) != hex::encode(md5) {
-            self.bucket.abort(self.key, upload_id)?;
+            self.copier.target.abort(self.key, upload_id)?;
             return Err(Failure::Invalid(format!(
                 "part {number} was damaged on its way to Hamster"
             )));

@@ -2,57 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use engine::io::unix_ms;
-use s3::http::time::{iso8601_string, parse_iso8601_ms};
-use serde::Deserialize;
-
-use super::client::{Call, DELETE_MARKER, Failure, Outcome, header, parse, retry};
+use super::attributes::{BYPASS, Governance};
+use super::client::{DELETE_MARKER, Failure, Outcome, header, retry};
 use super::compare::{Comparison, compare, may_differ_in_content};
+use super::copy::{Copier, Original, Placement};
 use super::listing::{NULL, Version};
 use super::{Bucket, Event, Severity, Side, total_bytes};
-
-pub(super) const MODE: &str = "x-amz-object-lock-mode";
-pub(super) const UNTIL: &str = "x-amz-object-lock-retain-until-date";
-pub(super) const HOLD: &str = "x-amz-object-lock-legal-hold";
-const BYPASS: &str = "x-amz-bypass-governance-retention";
-
-/// The properties of a version that can change after it was written.
-#[derive(Default, PartialEq, Eq)]
-pub(super) struct Attributes {
-    /// Sorted by key.
-    pub(super) tags: Vec<Tag>,
-    /// The mode, and the end in milliseconds since 1970.
-    pub(super) retention: Option<(String, u64)>,
-    pub(super) has_hold: bool,
-}
-
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct Tag {
-    pub(super) key: String,
-    #[serde(default)]
-    pub(super) value: String,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Tagging {
-    tag_set: TagSet,
-}
-
-#[derive(Deserialize)]
-struct TagSet {
-    #[serde(default, rename = "Tag")]
-    tags: Vec<Tag>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Lock {
-    mode: Option<String>,
-    retain_until_date: String,
-    status: String,
-}
 
 /// The result of comparing a version with its copy.
 enum Update {
@@ -267,6 +222,53 @@ impl Bucket<'_> {
         Ok(())
     }
 
+    /// Adds a version after the one with the id `follows`. Returns the id of the copy.
+    fn copy(
+        &self,
+        key: &str,
+        version: &Version,
+        follows: Option<&str>,
+        attempt: &mut Attempt,
+    ) -> Outcome<String> {
+        if self.importer.options.is_dry_run {
+            self.importer.send(Event::Sent(version.size));
+            return Ok(version.id.clone());
+        }
+        let copier = Copier {
+            source: self.remote(Side::Source),
+            target: self.remote(Side::Target),
+            has_opaque_etags: &self.has_opaque_etags,
+            before_sending: &|bytes| {
+                self.importer.send(Event::Sent(bytes));
+                Ok(())
+            },
+        };
+        let original = Original {
+            key,
+            version,
+            attributes: None,
+        };
+        let copied = copier.copy(&original, Placement::Import { follows })?;
+        if !copied.notes.is_empty() {
+            attempt.findings.push((
+                Severity::Differs,
+                version.id.clone(),
+                copied.notes.join("; "),
+            ));
+        }
+        if copied.has_lost_encryption && !self.has_reported_encryption.swap(true, Ordering::Relaxed)
+        {
+            self.report(
+                Severity::Differs,
+                None,
+                "encrypted objects were copied unencrypted, because encryption is off in this \
+                 cluster (see `hamster encrypt`)"
+                    .to_owned(),
+            );
+        }
+        Ok(copied.id)
+    }
+
     /// Deletes the versions that only Hamster has. Returns those that it has afterwards.
     fn delete_extra(
         &self,
@@ -325,77 +327,23 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Begins a request for a version. The parameters in `query` are added.
-    pub(super) fn call_version(
-        &self,
-        side: Side,
-        method: &'static str,
-        (key, version): (&str, &Version),
-        query: &[(&str, &str)],
-    ) -> Call<'_> {
-        let mut query = query.to_vec();
-        if self.is_versioned {
-            query.push(("versionId", &version.id));
-        }
-        self.call(side, method, key, &query)
-    }
-
-    /// Fetches the document of a version's sub-resource, such as `tagging`.
-    fn fetch_document(&self, side: Side, version: (&str, &Version), name: &str) -> Outcome<String> {
-        let call = self.call_version(side, "GET", version, &[(name, "")]);
-        let (_, xml) = call.fetch()?;
-        Ok(xml)
-    }
-
-    /// Fetches a version's `retention` or `legal-hold`.
-    fn fetch_lock(&self, side: Side, version: (&str, &Version), name: &str) -> Outcome<Lock> {
-        match self.fetch_document(side, version, name) {
-            Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
-            xml => parse(&xml?),
-        }
-    }
-
-    /// Reads the attributes of a version. The object's headers are not enough, because servers omit
-    /// those that the caller may not see.
-    pub(super) fn attributes(&self, side: Side, version: (&str, &Version)) -> Outcome<Attributes> {
-        let mut tags = match self.fetch_document(side, version, "tagging") {
-            Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
-                Vec::new()
-            }
-            xml => parse::<Tagging>(&xml?)?.tag_set.tags,
-        };
-        tags.sort();
-        let mut attributes = Attributes {
-            tags,
-            ..Attributes::default()
-        };
-        if self.has_lock {
-            let Lock {
-                mode,
-                retain_until_date: until,
-                ..
-            } = self.fetch_lock(side, version, "retention")?;
-            if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
-                let until_ms = parse_iso8601_ms(until.as_bytes()).ok_or_else(|| {
-                    Failure::Invalid(format!("invalid RetainUntilDate \"{until}\""))
-                })?;
-                attributes.retention = Some((mode, until_ms));
-            }
-            attributes.has_hold = self.fetch_lock(side, version, "legal-hold")?.status == "ON";
-        }
-        Ok(attributes)
-    }
-
     /// Whether a version and a copy with another ETag have different bytes. Only an ETag that a copy would keep raises that
     /// suspicion, and only their bytes confirm it, because an ETag can look like a digest and be none.
     fn content_differs(&self, key: &str, original: &Version, copy: &Version) -> Outcome<bool> {
-        let head = self.call_version(Side::Source, "HEAD", (key, original), &[]);
+        let head = self
+            .remote(Side::Source)
+            .call_version("HEAD", (key, original), &[]);
         let (headers, _) = head.fetch()?;
         if !super::copy::keeps_etag(original, &headers) {
             return Ok(false);
         }
-        let original_md5 = self.md5_of_range(Side::Source, (key, original), 0..original.size)?;
-        Ok(original_md5 != self.md5_of_range(Side::Target, (key, copy), 0..copy.size)?)
+        let original_md5 = self
+            .remote(Side::Source)
+            .md5_of_range((key, original), 0..original.size)?;
+        Ok(original_md5
+            != self
+                .remote(Side::Target)
+                .md5_of_range((key, copy), 0..copy.size)?)
     }
 
     /// Gives a copy the attributes of its original. Without `deletes`, no lock is weakened, because
@@ -416,14 +364,14 @@ impl Bucket<'_> {
         {
             return Ok(Update::ContentDiffers);
         }
-        let mut desired_attributes = self.attributes(Side::Source, (key, original))?;
-        let mut copy_attributes = self.attributes(Side::Target, (key, copy))?;
-        // A retention that has ended counts as none.
-        for attributes in [&mut desired_attributes, &mut copy_attributes] {
-            attributes
-                .retention
-                .take_if(|(_, until_ms)| *until_ms <= unix_ms());
-        }
+        let mut desired_attributes = self
+            .remote(Side::Source)
+            .attributes((key, original))?
+            .without_ended_retention();
+        let copy_attributes = self
+            .remote(Side::Target)
+            .attributes((key, copy))?
+            .without_ended_retention();
         if !self.importer.options.deletes && desired_attributes.keep_stronger_lock(&copy_attributes)
         {
             let reason = "its lock in Hamster is stronger than at the source; --delete weakens it";
@@ -431,74 +379,18 @@ impl Bucket<'_> {
                 .findings
                 .push((Severity::Differs, original.id.clone(), reason.to_owned()));
         }
-        let mut changes = Vec::new();
-        if desired_attributes.tags != copy_attributes.tags {
-            changes.push(("tagging", desired_attributes.tagging_xml()));
-        }
-        if desired_attributes.has_hold != copy_attributes.has_hold {
-            changes.push(("legal-hold", desired_attributes.legal_hold_xml()));
-        }
-        if desired_attributes.retention != copy_attributes.retention {
-            changes.push(("retention", desired_attributes.retention_xml()));
-        }
-        if changes.is_empty() {
+        if desired_attributes == copy_attributes {
             return Ok(Update::Unchanged);
         }
-        if self.importer.options.is_dry_run {
-            return Ok(Update::Changed);
-        }
-        for (name, xml) in &changes {
-            let put = self.call_version(Side::Target, "PUT", (key, copy), &[(name, "")]);
-            put.headers((*name == "retention").then_some((BYPASS, "true")))
-                .send_document(xml)?;
+        if !self.importer.options.is_dry_run {
+            self.remote(Side::Target).change_attributes(
+                (key, copy),
+                &copy_attributes,
+                &desired_attributes,
+                Governance::Bypassed,
+            )?;
         }
         Ok(Update::Changed)
-    }
-}
-
-impl Attributes {
-    fn tagging_xml(&self) -> String {
-        let mut tags = String::new();
-        for tag in &self.tags {
-            let key = quick_xml::escape::escape(tag.key.as_str());
-            let value = quick_xml::escape::escape(tag.value.as_str());
-            tags += &format!("<Tag><Key>{key}</Key><Value>{value}</Value></Tag>");
-        }
-        format!("<Tagging><TagSet>{tags}</TagSet></Tagging>")
-    }
-
-    fn legal_hold_xml(&self) -> String {
-        let status = if self.has_hold { "ON" } else { "OFF" };
-        format!("<LegalHold><Status>{status}</Status></LegalHold>")
-    }
-
-    fn retention_xml(&self) -> String {
-        let fields = match &self.retention {
-            Some((mode, until_ms)) => {
-                let until = iso8601_string(*until_ms);
-                format!("<Mode>{mode}</Mode><RetainUntilDate>{until}</RetainUntilDate>")
-            }
-            None => String::new(),
-        };
-        format!("<Retention>{fields}</Retention>")
-    }
-
-    /// Adopts the retention and the legal hold of `other` where they are stronger. Returns whether
-    /// anything changed.
-    fn keep_stronger_lock(&mut self, other: &Attributes) -> bool {
-        let is_shorter = match (&self.retention, &other.retention) {
-            (_, None) => false,
-            (None, Some(_)) => true,
-            (Some((own_mode, own_until_ms)), Some((mode, until_ms))) => {
-                own_until_ms < until_ms || (mode == "COMPLIANCE" && own_mode != mode)
-            }
-        };
-        if is_shorter {
-            self.retention.clone_from(&other.retention);
-        }
-        let lacks_hold = other.has_hold && !self.has_hold;
-        self.has_hold |= lacks_hold;
-        is_shorter || lacks_hold
     }
 }
 

@@ -8,7 +8,7 @@ use quick_xml::events::Event;
 use raft::state::record::LifecycleRule;
 
 use super::client::{Failure, Outcome};
-use super::server::ServerKind;
+use super::listing::ServerKind;
 use super::settings::Adapted;
 
 /// The actions that Hamster lacks. Without them a rule deletes less, or the same.

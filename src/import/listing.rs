@@ -8,12 +8,19 @@ use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
+use super::attributes::Tag;
 use super::client::{Client, Failure, Outcome, parse};
-use super::key::Tag;
-use super::server::ServerKind;
 
 /// The id of a null version.
 pub const NULL: &str = "null";
+
+/// The software of a server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ServerKind {
+    Hamster,
+    Minio,
+    Other,
+}
 
 /// An object version or a delete marker.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +36,7 @@ pub struct Version {
     /// Whether it is a delete marker.
     pub is_marker: bool,
     /// Its tags, sorted by key; `None` if the listing does not have them.
-    pub(super) tags: Option<Vec<Tag>>,
+    pub tags: Option<Vec<Tag>>,
 }
 
 /// All versions of a key.
@@ -373,16 +380,14 @@ pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::credentials::random;
-    use crate::net::http::{Signer, client};
+    use crate::net::http::client;
 
     #[test]
     fn versions_and_markers_of_the_same_second_keep_their_order() {
         let server = Client::new(
             "http://localhost".parse().unwrap(),
             client("").unwrap(),
-            Signer::new(&random(), None, "r"),
-            flume::unbounded().0,
+            None,
         );
         let entry = |kind: &str, key: &str, id: u8| {
             format!(

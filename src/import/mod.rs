@@ -4,6 +4,7 @@
 //! Guarantees: the source is only read. A version is committed only if it follows the version that the comparison has seen, so
 //! no version is copied twice. Without `deletes`, no version that is newer than the source's is replaced or covered.
 
+mod attributes;
 mod client;
 mod compare;
 mod copy;
@@ -11,11 +12,11 @@ mod key;
 mod lifecycle;
 mod listing;
 pub mod minio;
+mod remote;
 mod report;
 mod server;
 mod settings;
 mod target;
-mod verify;
 
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -24,12 +25,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
 pub use client::Client;
-use client::{Call, Failure, Outcome};
+use client::{Call, Failure, Observer, Outcome};
 use engine::FixedState;
-use listing::{History, Lister, Version};
+use listing::{History, Lister, ServerKind, Version};
+use remote::RemoteBucket;
 pub use report::{Event, Summary};
 use report::{Finding, Severity};
-use server::ServerKind;
 
 use crate::error::{Error, Result};
 
@@ -113,8 +114,8 @@ impl Importer {
             target.allow_writes();
         }
         Importer {
-            source,
-            target,
+            source: source.observed_by(observer(events.clone())),
+            target: target.observed_by(observer(events.clone())),
             options,
             events,
             said: Mutex::default(),
@@ -229,6 +230,17 @@ impl Importer {
     }
 }
 
+/// Passes a client's responses on as events.
+fn observer(events: flume::Sender<Event>) -> Observer {
+    Box::new(move |failure| {
+        let event = failure.map_or(Event::Responded, |failure| {
+            Event::Retrying(failure.to_string())
+        });
+        // The receiver is gone only when the process is ending.
+        let _ = events.send(event);
+    })
+}
+
 fn total_bytes(versions: &[Version]) -> u64 {
     versions
         .iter()
@@ -294,12 +306,19 @@ impl<'a> Bucket<'a> {
         key: &str,
         query: &[(&str, &str)],
     ) -> Call<'a> {
-        match side {
-            Side::Source => self.importer.source.call(method, self.name, key, query),
-            Side::Target => self
-                .importer
-                .target
-                .call(method, self.target_name, key, query),
+        self.remote(side).call(method, key, query)
+    }
+
+    fn remote(&self, side: Side) -> RemoteBucket<'a> {
+        let (client, name) = match side {
+            Side::Source => (&self.importer.source, self.name),
+            Side::Target => (&self.importer.target, self.target_name),
+        };
+        RemoteBucket {
+            client,
+            name,
+            is_versioned: self.is_versioned,
+            has_lock: self.has_lock,
         }
     }
 
@@ -346,7 +365,7 @@ impl<'a> Bucket<'a> {
             })?;
         }
         if !options.is_dry_run && !self.is_incomplete.load(Ordering::Relaxed) {
-            self.abort_uploads()?;
+            self.remote(Side::Target).abort_uploads(&options.prefix)?;
         }
         if self.source_kind == ServerKind::Minio && options.prefix.is_empty() {
             self.report_beyond_s3(source_key_hashes.len() as u64);

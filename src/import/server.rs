@@ -5,17 +5,10 @@ use serde_json::Value;
 use ureq::http::HeaderMap;
 
 use super::client::{Client, Outcome, header};
+use super::listing::ServerKind;
 
 /// MinIO gives all buckets this owner.
 const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";
-
-/// The software of a server.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum ServerKind {
-    Hamster,
-    Minio,
-    Other,
-}
 
 /// Recognises a server's software. A proxy may replace the header `Server`, so the owner of the buckets counts too.
 pub fn kind_of(client: &Client, bucket: &str) -> Outcome<ServerKind> {

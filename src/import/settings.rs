@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::client::{Failure, Outcome, parse, retry};
-use super::server::{self, ServerKind};
-use super::{Bucket, Event, Severity, Side, lifecycle, minio};
+use super::listing::ServerKind;
+use super::{Bucket, Event, Severity, Side, lifecycle, minio, server};
 
 /// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
 /// policy is last, because it may deny the other requests.

@@ -116,18 +116,8 @@ fn importer(flags: &Flags, events: flume::Sender<Event>) -> Result<Importer> {
     let source_signer = Signer::new(&source_key, token, &flags.from_region);
     let target_signer = Signer::new(&admin_key("import")?, None, &flags.to_region);
     let ca = flags.ca.as_deref();
-    let source = Client::new(
-        flags.from.clone(),
-        http_agent(ca)?,
-        source_signer,
-        events.clone(),
-    );
-    let target = Client::new(
-        flags.to.clone(),
-        http_agent(ca)?,
-        target_signer,
-        events.clone(),
-    );
+    let source = Client::new(flags.from.clone(), http_agent(ca)?, Some(source_signer));
+    let target = Client::new(flags.to.clone(), http_agent(ca)?, Some(target_signer));
     let options = Options {
         buckets: flags.buckets.clone(),
         new_name: flags.to_bucket.clone(),

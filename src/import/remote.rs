@@ -1,0 +1,172 @@
+//! A bucket of an S3 server: its requests, its open uploads, and a second read of a version, which tells bytes that were
+//! damaged on their way from an ETag that is no digest of them.
+
+use std::io::Read;
+use std::ops::Range;
+
+use md5::{Digest, Md5};
+use s3::http::uri::{Plus, decode_str};
+use serde::Deserialize;
+
+use super::client::{Call, Client, Failure, Outcome, parse};
+use super::listing::Version;
+
+const BUFFER_BYTES: usize = 256 << 10;
+
+/// A bucket, and the client of its server.
+#[derive(Clone, Copy)]
+pub struct RemoteBucket<'a> {
+    pub client: &'a Client,
+    pub name: &'a str,
+    /// Whether requests name versions by their ids.
+    pub is_versioned: bool,
+    /// Whether the locks of its versions are read.
+    pub has_lock: bool,
+}
+
+/// The keys whose uploads are wanted.
+#[derive(Clone, Copy)]
+pub(super) enum UploadScope<'a> {
+    Key(&'a str),
+    Prefix(&'a str),
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Upload {
+    key: String,
+    pub(super) upload_id: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct UploadPage {
+    upload: Vec<Upload>,
+    is_truncated: bool,
+}
+
+impl<'a> RemoteBucket<'a> {
+    /// Begins a request to the bucket, or to one of its keys.
+    pub fn call(&self, method: &'static str, key: &str, query: &[(&str, &str)]) -> Call<'a> {
+        self.client.call(method, self.name, key, query)
+    }
+
+    /// Begins a request for a version. The parameters in `query` are added.
+    pub fn call_version(
+        &self,
+        method: &'static str,
+        (key, version): (&str, &Version),
+        query: &[(&str, &str)],
+    ) -> Call<'a> {
+        let mut query = query.to_vec();
+        if self.is_versioned {
+            query.push(("versionId", &version.id));
+        }
+        self.call(method, key, &query)
+    }
+
+    /// Returns the key and id of the open uploads that copies have begun.
+    pub(super) fn uploads(&self, scope: UploadScope<'_>) -> Outcome<Vec<Upload>> {
+        let (UploadScope::Key(prefix) | UploadScope::Prefix(prefix)) = scope;
+        let mut uploads = Vec::new();
+        let mut last = Upload::default();
+        loop {
+            let query = [
+                ("uploads", ""),
+                ("encoding-type", "url"),
+                ("prefix", prefix),
+                ("key-marker", &last.key),
+                ("upload-id-marker", &last.upload_id),
+            ];
+            let call = self.call("GET", "", &query);
+            let (_, xml) = call.fetch()?;
+            let page: UploadPage = parse(&xml)?;
+            for Upload { key, upload_id } in page.upload {
+                let key = decode_str(key.as_bytes(), Plus::Space)
+                    .map_err(|error| Failure::Invalid(error.to_string()))?
+                    .into_owned();
+                if matches!(scope, UploadScope::Key(only_key) if only_key != key) {
+                    return Ok(uploads);
+                }
+                let is_from_import = upload_id.get(16..18) == Some("ff");
+                if is_from_import {
+                    uploads.push(Upload {
+                        key: key.clone(),
+                        upload_id: upload_id.clone(),
+                    });
+                }
+                last = Upload { key, upload_id };
+            }
+            if !page.is_truncated {
+                return Ok(uploads);
+            }
+        }
+    }
+
+    /// Aborts the uploads that interrupted runs have left under a prefix, once no version needs them.
+    pub fn abort_uploads(&self, prefix: &str) -> Outcome<()> {
+        for upload in self.uploads(UploadScope::Prefix(prefix))? {
+            self.abort(&upload.key, &upload.upload_id)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
+        match self.call("DELETE", key, &[("uploadId", upload_id)]).fetch() {
+            Err(failure) if !failure.is("NoSuchUpload") => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the MD5 of a range of a version. It is read in two unequal requests, so that a fault on the way is unlikely to hit
+    /// the same bytes as it does in a copy.
+    pub fn md5_of_range(&self, version: (&str, &Version), range: Range<u64>) -> Outcome<[u8; 16]> {
+        let split = range.start + (range.end - range.start) / 3;
+        let mut md5 = Md5::new();
+        for piece in [range.start..split, split..range.end] {
+            if !piece.is_empty() {
+                self.hash_range(version, piece, &mut md5)?;
+            }
+        }
+        Ok(md5.finalize().into())
+    }
+
+    fn hash_range(
+        &self,
+        (key, version): (&str, &Version),
+        range: Range<u64>,
+        md5: &mut Md5,
+    ) -> Outcome<()> {
+        let length = range.end - range.start;
+        let get = self.call_version("GET", (key, version), &[]).headers([
+            ("range", format!("bytes={}-{}", range.start, range.end - 1)),
+            ("if-match", format!("\"{}\"", version.etag)),
+            ("accept-encoding", "identity".to_owned()),
+        ]);
+        let mut body = get
+            .transferring(length)
+            .send()?
+            .into_body()
+            .into_reader()
+            .take(length + 1);
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut received = 0;
+        loop {
+            let count = body
+                .read(&mut buffer)
+                .map_err(|error| Failure::Transport(format!("a GET failed: {error}")))?;
+            if count == 0 {
+                break;
+            }
+            md5.update(&buffer[..count]);
+            received += count as u64;
+            self.client.note_progress();
+        }
+        if received != length {
+            return Err(Failure::Invalid(format!(
+                "a GET of {length} bytes has returned another number of bytes"
+            )));
+        }
+        Ok(())
+    }
+}
