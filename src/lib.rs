@@ -2,7 +2,7 @@
 //!
 //! A subcommand of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
 //! Each module imports only those listed after it: `cli`, `import`, `node`, `web`, `admin`, `health`, `jobs`, `cluster`,
-//! `identity`, `net`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch`, `limits` and `text`.
+//! `identity`, `copier`, `net`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch`, `limits` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -10,6 +10,7 @@ pub mod admin;
 pub mod cli;
 pub mod cluster;
 pub mod config;
+mod copier;
 pub mod data_dir;
 pub mod error;
 mod fatal;

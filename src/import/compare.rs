@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::listing::{NULL, Version};
+use crate::copier::listing::{NULL, Version};
 
 /// The differences between the two histories of a key.
 #[derive(Debug, Default, PartialEq, Eq)]

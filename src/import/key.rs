@@ -2,12 +2,12 @@
 
 use std::sync::atomic::Ordering;
 
-use super::attributes::{BYPASS, Governance};
-use super::client::{DELETE_MARKER, Failure, Outcome, header, retry};
 use super::compare::{Comparison, compare, may_differ_in_content};
-use super::copy::{Copier, Original, Placement};
-use super::listing::{NULL, Version};
 use super::{Bucket, Event, Severity, Side, total_bytes};
+use crate::copier::attributes::{BYPASS, Governance};
+use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header, retry};
+use crate::copier::copy::{Copier, Original, Placement};
+use crate::copier::listing::{NULL, Version};
 
 /// The result of comparing a version with its copy.
 enum Update {
@@ -334,7 +334,7 @@ impl Bucket<'_> {
             .remote(Side::Source)
             .call_version("HEAD", (key, original), &[]);
         let (headers, _) = head.fetch()?;
-        if !super::copy::keeps_etag(original, &headers) {
+        if !crate::copier::copy::keeps_etag(original, &headers) {
             return Ok(false);
         }
         let original_md5 = self

@@ -7,9 +7,9 @@ use quick_xml::Reader;
 use quick_xml::events::Event;
 use raft::state::record::LifecycleRule;
 
-use super::client::{Failure, Outcome};
-use super::listing::ServerKind;
 use super::settings::Adapted;
+use crate::copier::client::{Failure, Outcome};
+use crate::copier::listing::ServerKind;
 
 /// The actions that Hamster lacks. Without them a rule deletes less, or the same.
 const UNKNOWN_ACTIONS: [&str; 5] = [

@@ -4,15 +4,10 @@
 //! Guarantees: the source is only read. A version is committed only if it follows the version that the comparison has seen, so
 //! no version is copied twice. Without `deletes`, no version that is newer than the source's is replaced or covered.
 
-mod attributes;
-mod client;
 mod compare;
-mod copy;
 mod key;
 mod lifecycle;
-mod listing;
 pub mod minio;
-mod remote;
 mod report;
 mod server;
 mod settings;
@@ -24,14 +19,14 @@ use std::iter::Peekable;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock, PoisonError};
 
-pub use client::Client;
-use client::{Call, Failure, Observer, Outcome};
 use engine::FixedState;
-use listing::{History, Lister, ServerKind, Version};
-use remote::RemoteBucket;
 pub use report::{Event, Summary};
 use report::{Finding, Severity};
 
+pub use crate::copier::client::Client;
+use crate::copier::client::{Call, Failure, Observer, Outcome};
+use crate::copier::listing::{self, History, Lister, ServerKind, Version};
+use crate::copier::remote::RemoteBucket;
 use crate::error::{Error, Result};
 
 /// What to import, and how.

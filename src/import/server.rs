@@ -4,8 +4,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use ureq::http::HeaderMap;
 
-use super::client::{Client, Outcome, header};
-use super::listing::ServerKind;
+use crate::copier::client::{Client, Outcome, header};
+use crate::copier::listing::ServerKind;
 
 /// MinIO gives all buckets this owner.
 const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";

@@ -8,9 +8,9 @@ use s3::iam::policy::{Holder, Policy, S3_ARN};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::client::{Failure, Outcome, parse, retry};
-use super::listing::ServerKind;
 use super::{Bucket, Event, Severity, Side, lifecycle, minio, server};
+use crate::copier::client::{Failure, Outcome, parse, retry};
+use crate::copier::listing::ServerKind;
 
 /// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
 /// policy is last, because it may deny the other requests.

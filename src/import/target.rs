@@ -12,12 +12,12 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::client::{Failure, Outcome, parse};
 use super::compare::compare;
 use super::settings::{
     ACL, LIFECYCLE, OBJECT_LOCK, OWNERSHIP, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
 };
 use super::{Bucket, Side, lifecycle};
+use crate::copier::client::{Failure, Outcome, parse};
 
 /// The most keys that are looked up at the source to find a copy.
 const SAMPLE_KEYS: usize = 100;
