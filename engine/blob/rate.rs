@@ -83,6 +83,19 @@ impl RateLimiter {
         }
     }
 
+    /// Like [`RateLimiter::acquire`], for a thread that may block. Here a rate of 0 stands for no limit.
+    pub fn acquire_blocking(&self, bytes: usize) {
+        if self.rate() == 0 {
+            return;
+        }
+        let ticket = self.queue().join(bytes, self.positive_rate(), io::now());
+        while self.rate() > 0
+            && let Some(delay) = self.delay(ticket)
+        {
+            std::thread::park_timeout(delay.clamp(SHORTEST_PAUSE, LONGEST_PAUSE));
+        }
+    }
+
     fn delay(&self, ticket: f64) -> Option<Duration> {
         self.queue().delay(ticket, self.positive_rate(), io::now())
     }

@@ -15,15 +15,15 @@ fn cipher(root: &Secret) -> Aes256Gcm {
     Aes256Gcm::new((&*sign(root.expose(), b"hamster access key secrets")).into())
 }
 
-/// Returns a random nonce, the encrypted secret and its tag. The result is bound to the access key
-/// id.
-pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
+/// Returns a random nonce, the encrypted secret and its tag. The result is bound to the `owner`, such as
+/// an access key id.
+pub fn encrypt(root: &Secret, owner: &str, secret: &Secret) -> Vec<u8> {
     let mut nonce = [0; NONCE_BYTES];
     let mut bytes = secret.expose().to_vec();
     engine::io::fill_random(&mut nonce);
     let tag = cipher(root).encrypt_inout_detached(
         &nonce.into(),
-        access_key_id.as_bytes(),
+        owner.as_bytes(),
         (&mut bytes[..]).into(),
     );
     let tag = tag.unwrap_or_else(|_| unreachable!("a secret is shorter than GCM's limit"));
@@ -32,13 +32,18 @@ pub fn encrypt(root: &Secret, access_key_id: &str, secret: &Secret) -> Vec<u8> {
 
 /// Returns the secret of a pair; `None` if another root credential has encrypted it.
 pub fn decrypt(root: &Secret, pair: &KeyPair) -> Option<Secret> {
-    let (nonce, rest) = pair.encrypted_secret.split_first_chunk::<NONCE_BYTES>()?;
+    decrypt_for(root, &pair.access_key_id, &pair.encrypted_secret)
+}
+
+/// Reverses [`encrypt`] with the same `owner`; `None` if another root credential has encrypted the secret.
+pub fn decrypt_for(root: &Secret, owner: &str, encrypted: &[u8]) -> Option<Secret> {
+    let (nonce, rest) = encrypted.split_first_chunk::<NONCE_BYTES>()?;
     let (bytes, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
     let mut bytes = Zeroizing::new(bytes.to_vec());
     cipher(root)
         .decrypt_inout_detached(
             nonce.into(),
-            pair.access_key_id.as_bytes(),
+            owner.as_bytes(),
             (&mut bytes[..]).into(),
             tag.into(),
         )

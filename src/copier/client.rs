@@ -193,6 +193,11 @@ impl Client {
         (self.observer)(None);
     }
 
+    /// Repeats a step that is safe to repeat, as patiently as this client, while it may succeed later.
+    pub(super) fn retry<T>(&self, step: impl FnMut() -> Outcome<T>) -> Outcome<T> {
+        retry_after(self.patience.pauses_ms, Failure::is_transient, step)
+    }
+
     /// Lets the client send all requests.
     pub fn allow_writes(&mut self) {
         self.may_write = true;
@@ -257,23 +262,15 @@ impl Call<'_> {
 
     /// Sends a request that is safe to repeat until it has a definite result. Returns the headers and the document of the response.
     pub fn fetch(&self) -> Outcome<(HeaderMap, String)> {
-        retry_after(
-            self.client.patience.pauses_ms,
-            Failure::is_transient,
-            || self.read(self.send()?),
-        )
+        self.client.retry(|| self.read(self.send()?))
     }
 
     /// Like [`Call::fetch`], but ignores the body of the response.
     pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
-        retry_after(
-            self.client.patience.pauses_ms,
-            Failure::is_transient,
-            || {
-                let (head, _) = self.send()?.into_parts();
-                Ok(head.headers)
-            },
-        )
+        self.client.retry(|| {
+            let (head, _) = self.send()?.into_parts();
+            Ok(head.headers)
+        })
     }
 
     /// Receives the headers and the document of a response.

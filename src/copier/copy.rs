@@ -1,7 +1,7 @@
 //! Copies one version. A multipart object is copied with the same parts, which gives it the same ETag.
 //!
 //! The bytes are compared with the source's ETag before the commit. An encrypted object's ETag is no digest of its bytes: then
-//! only their length is compared with the source, and their MD5 with the one that Hamster computes. If an ETag only
+//! only their length is compared with the source, and their MD5 with the one that the target computes. If an ETag only
 //! looks like a digest, two reads of the source must agree.
 
 use std::collections::BTreeMap;
@@ -12,15 +12,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
-use s3::IMPORT_HEADER;
 use s3::http::time::iso8601_string;
 use s3::limits::OBJECT_PUT_BYTES_MAX;
+use s3::{IMPORT_HEADER, REPLICA_HEADER};
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::{HeaderMap, Response};
 
 use super::attributes::{Attributes, HOLD, MODE, UNTIL};
-use super::client::{Call, Failure, Outcome, header, parse, retry};
+use super::client::{Call, Failure, Outcome, header, parse};
 use super::listing::{NULL, Version};
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
@@ -51,6 +51,11 @@ const ENCRYPTION: &str = "x-amz-server-side-encryption";
 /// is not lost in a broken pipe.
 const EXPECT_BYTES: u64 = 256 << 10;
 
+/// A transfer reads at most this many bytes at a time, so that each of many transfers keeps moving under a limit on bandwidth.
+const PIECE_BYTES: usize = 64 << 10;
+/// The metadata in which a [`Placement::Plain`] copy has its original's id.
+pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
+
 const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is no digest of its bytes: either the source computes none, as \
                            MinIO with --no-compat, or the object is damaged there";
 
@@ -76,7 +81,7 @@ pub fn keeps_etag(version: &Version, headers: &HeaderMap) -> bool {
     is_digest && keeps_parts
 }
 
-/// Hashes and counts the bytes that pass from the source to Hamster.
+/// Hashes and counts the bytes that pass from the source to the target.
 struct Transfer<'a, R> {
     body: R,
     md5: Md5,
@@ -86,7 +91,8 @@ struct Transfer<'a, R> {
 
 impl<R: Read> Read for Transfer<'_, R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let count = self.body.read(into)?;
+        let room = into.len().min(PIECE_BYTES);
+        let count = self.body.read(&mut into[..room])?;
         let is_too_long = count as u64 > self.bytes_left;
         let is_too_short = count == 0 && self.bytes_left > 0 && !into.is_empty();
         if is_too_long || is_too_short {
@@ -117,8 +123,22 @@ struct PartPage {
     is_truncated: bool,
 }
 
-/// The size and the MD5 of parts, by number.
-type Parts = BTreeMap<u32, (u64, [u8; 16])>;
+/// A part's size in bytes, and its MD5.
+pub type PartDigest = (u64, [u8; 16]);
+
+/// The parts of an open upload, by number.
+type Parts = BTreeMap<u32, PartDigest>;
+
+/// How a version is divided into parts.
+#[derive(Clone, Copy)]
+enum Division<'a> {
+    /// As the caller has described them.
+    Known(&'a [PartDigest]),
+    /// As the source sends them, by the numbers from 1 to this one.
+    Numbered(u32),
+    /// Into parts of [`PART_BYTES`].
+    Even,
+}
 
 /// Returns the mark by which a later run finds an upload of the same version with the same headers.
 /// It becomes the end of the upload's id, so its encoding is frozen.
@@ -157,6 +177,7 @@ pub struct Original<'a> {
     pub key: &'a str,
     pub version: &'a Version,
     pub attributes: Option<&'a Attributes>,
+    pub parts: Option<&'a [PartDigest]>,
 }
 
 /// How a copy enters its key's history.
@@ -164,6 +185,10 @@ pub struct Original<'a> {
 pub enum Placement<'a> {
     /// In a Hamster, with the original's time, after the version with this id.
     Import { follows: Option<&'a str> },
+    /// In a Hamster, with the original's time and with this id, which decides its place.
+    Replica { id: &'a str },
+    /// In any server, as the key's current object. It gets only what all servers accept.
+    Plain { original_id: &'a str },
 }
 
 /// A copy that was committed.
@@ -186,7 +211,31 @@ impl Placement<'_> {
             Placement::Import { follows: Some(id) } => {
                 Some((IMPORT_HEADER, format!("{common}&follows={id}")))
             }
+            Placement::Replica { id } => Some((REPLICA_HEADER, format!("{common}&id={id}"))),
+            Placement::Plain { .. } => None,
         }
+    }
+
+    /// Returns the header that marks an upload; `None` if the server cannot mark uploads, so that none can be resumed.
+    fn mark_header(self) -> Option<&'static str> {
+        match self {
+            Placement::Import { .. } => Some(IMPORT_HEADER),
+            Placement::Replica { .. } => Some(REPLICA_HEADER),
+            Placement::Plain { .. } => None,
+        }
+    }
+
+    /// Whether a later attempt may resume an upload after this failure. An import aborts the others at its end.
+    fn keeps_upload(self, failure: &Failure) -> bool {
+        match self {
+            Placement::Import { .. } => true,
+            Placement::Replica { .. } => failure.is_transient(),
+            Placement::Plain { .. } => false,
+        }
+    }
+
+    fn is_plain(self) -> bool {
+        matches!(self, Placement::Plain { .. })
     }
 }
 
@@ -296,6 +345,10 @@ impl VersionCopy<'_> {
                 _ => {}
             }
         }
+        if let Placement::Plain { original_id } = self.placement {
+            headers.retain(|(name, _)| name != ORIGINAL_ID_HEADER && name != "x-amz-storage-class");
+            headers.push((ORIGINAL_ID_HEADER.to_owned(), original_id.to_owned()));
+        }
         let attributes = match self.original.attributes {
             Some(attributes) => attributes.clone(),
             None => self.copier.source.attributes((self.key, self.version))?,
@@ -321,7 +374,7 @@ impl VersionCopy<'_> {
         Ok(headers)
     }
 
-    /// Sends the body of a response to Hamster. Returns the headers of Hamster's response, and the MD5 of the bytes.
+    /// Sends the body of a response to the target. Returns the headers of the target's response, and the MD5 of the bytes.
     fn transfer(
         &self,
         response: Response<Body>,
@@ -368,7 +421,7 @@ impl VersionCopy<'_> {
         Ok(result)
     }
 
-    /// Sends the version, which Hamster commits only if it has the MD5 `expected`, or by default that in its ETag.
+    /// Sends the version, which the target commits only if it has the MD5 `expected`, or by default that in its ETag.
     fn put(&self, expected: Option<[u8; 16]>, notes: &mut Vec<String>) -> Outcome<CopyResult> {
         let get = self
             .source("GET", &[])
@@ -394,12 +447,12 @@ impl VersionCopy<'_> {
         let put = self
             .target("PUT", &[])
             .headers(self.headers_for_copy(&source_headers, notes)?)
-            .headers(checksum);
+            .headers(checksum.filter(|_| !self.placement.is_plain()));
         let put = put
             .headers(self.placement.commit_header(self.version))
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
-        if etag_of(&target_headers) != hex::encode(md5) {
+        if !self.has_arrived(&target_headers, md5, expected_digest) {
             let id = version_id_of(&target_headers);
             let delete = self.target("DELETE", &[("versionId", id)]).fetch();
             let cleanup_note = delete
@@ -407,7 +460,7 @@ impl VersionCopy<'_> {
                 .map(|why| format!(", and the copy {id} cannot be deleted: {why}"))
                 .unwrap_or_default();
             return Err(Failure::Invalid(format!(
-                "the bytes were damaged on their way to Hamster{cleanup_note}"
+                "the bytes were damaged on their way{cleanup_note}"
             )));
         }
         Ok(CopyResult {
@@ -415,6 +468,18 @@ impl VersionCopy<'_> {
             target_headers,
             etag: hex::encode(md5),
         })
+    }
+
+    /// Whether the target has the bytes with this MD5. A server that encrypts may compute other ETags, but has checked the MD5
+    /// that was `announced`.
+    fn has_arrived(
+        &self,
+        response: &HeaderMap,
+        md5: [u8; 16],
+        announced: Option<[u8; 16]>,
+    ) -> bool {
+        etag_of(response) == hex::encode(md5)
+            || (self.placement.is_plain() && announced == Some(md5))
     }
 
     /// Copies the version as a multipart upload. Keeps the source's part boundaries if the source
@@ -430,38 +495,64 @@ impl VersionCopy<'_> {
             .source("GET", &[])
             .headers((size > 0).then_some(("range", "bytes=0-0")))
             .fetch_headers()?;
-        let source_parts = match source_parts {
-            Some(source_parts @ 2..) => self.has_parts(source_parts)?.then_some(source_parts),
-            Some(source_parts) if size <= OBJECT_PUT_BYTES_MAX => Some(source_parts),
-            _ => None,
+        let division = match (self.original.parts, source_parts) {
+            (Some(parts), _) => Division::Known(parts),
+            (None, Some(count @ 2..)) if self.has_parts(count)? => Division::Numbered(count),
+            (None, Some(count @ ..2)) if size <= OBJECT_PUT_BYTES_MAX => Division::Numbered(count),
+            _ => Division::Even,
         };
-        let (upload_id, mut uploaded_parts) =
+        let (upload_id, uploaded_parts) =
             self.open_upload(self.headers_for_copy(&source_headers, notes)?)?;
+        let result =
+            self.finish_upload(&upload_id, uploaded_parts, division, source_headers, notes);
+        if let Err(failure) = &result
+            && !self.placement.keeps_upload(failure)
+            && let Err(cause) = self.copier.target.abort(self.key, &upload_id)
+        {
+            tracing::warn!(key = self.key, %cause, "cannot abort an upload at the replica");
+        }
+        result
+    }
+
+    /// Copies the parts that an upload lacks, and completes it.
+    fn finish_upload(
+        &self,
+        upload_id: &str,
+        mut uploaded_parts: Parts,
+        division: Division<'_>,
+        source_headers: HeaderMap,
+        notes: &mut Vec<String>,
+    ) -> Outcome<CopyResult> {
+        let size = self.version.size;
+        let (part_count, must_keep_etag) = match division {
+            Division::Known(parts) => (parts.len() as u32, true),
+            Division::Numbered(count) => (count, keeps_etag(self.version, &source_headers)),
+            Division::Even => (size.div_ceil(PART_BYTES).max(1) as u32, false),
+        };
         let mut offset = 0;
         let mut digests = Md5::new();
         let mut parts_xml = String::new();
         let mut copied_parts = Vec::new();
-        let part_count = source_parts.unwrap_or(size.div_ceil(PART_BYTES).max(1) as u32);
         for number in 1..=part_count {
-            let (length, md5) = match uploaded_parts.remove(&number) {
-                Some(part) => part,
-                None => retry(Failure::is_transient, || {
-                    self.copy_part(&upload_id, number, source_parts, offset)
-                })?,
+            let ((length, md5), etag) = match uploaded_parts.remove(&number) {
+                Some((length, md5)) => ((length, md5), hex::encode(md5)),
+                None => self
+                    .copier
+                    .target
+                    .client
+                    .retry(|| self.copy_part(upload_id, number, division, offset))?,
             };
             copied_parts.push((offset..offset + length, md5));
             offset += length;
             digests.update(md5);
-            parts_xml += &format!(
-                "<Part><PartNumber>{number}</PartNumber><ETag>{}</ETag></Part>",
-                hex::encode(md5)
-            );
+            let etag = quick_xml::escape::escape(etag);
+            parts_xml +=
+                &format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>");
         }
         let etag = format!("{}-{part_count}", hex::encode(digests.finalize()));
-        let must_keep_etag = source_parts.is_some() && keeps_etag(self.version, &source_headers);
         let lacks_etag = must_keep_etag && etag != self.version.etag;
         if offset != size || (lacks_etag && !self.matches_second_read(copied_parts)?) {
-            self.copier.target.abort(self.key, &upload_id)?;
+            self.copier.target.abort(self.key, upload_id)?;
             return Err(Failure::Invalid(format!(
                 "the copied parts ({offset} bytes, ETag {etag}) do not match the source's listing"
             )));
@@ -470,11 +561,18 @@ impl VersionCopy<'_> {
             notes.push(OPAQUE_ETAG.to_owned());
         }
         let complete = self
-            .target("POST", &[("uploadId", &upload_id)])
-            .headers(self.placement.commit_header(self.version));
-        let (target_headers, _) = complete.send_document(&format!(
+            .target("POST", &[("uploadId", upload_id)])
+            .headers(self.placement.commit_header(self.version))
+            .transferring(size);
+        let (target_headers, document) = complete.send_document(&format!(
             "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
         ))?;
+        // AWS, "CompleteMultipartUpload": a response with the status 200 can contain an error.
+        if !document.contains("CompleteMultipartUploadResult") {
+            return Err(Failure::Transport(
+                "the target has not confirmed the end of an upload".to_owned(),
+            ));
+        }
         Ok(CopyResult {
             source_headers,
             target_headers,
@@ -521,17 +619,19 @@ impl VersionCopy<'_> {
     fn open_upload(&self, headers: Vec<(String, String)>) -> Outcome<(String, Parts)> {
         let mark = upload_mark(self.key, self.version, &headers);
         let mut parts = BTreeMap::new();
-        let Some(Upload { upload_id, .. }) = self
-            .copier
-            .target
-            .uploads(UploadScope::Key(self.key))?
+        let mark_header = self.placement.mark_header();
+        let mut uploads = Vec::new();
+        if mark_header.is_some() {
+            uploads = self.copier.target.uploads(UploadScope::Key(self.key))?;
+        }
+        let Some(Upload { upload_id, .. }) = uploads
             .into_iter()
             .find(|upload| upload.upload_id.ends_with(&mark))
         else {
             let create = self
                 .target("POST", &[("uploads", "")])
                 .headers(headers)
-                .headers([(IMPORT_HEADER, format!("mark={mark}"))]);
+                .headers(mark_header.map(|name| (name, format!("mark={mark}"))));
             let (_, xml) = create.read(create.send()?)?;
             let upload: Upload = parse(&xml)?;
             return Ok((upload.upload_id, parts));
@@ -555,31 +655,41 @@ impl VersionCopy<'_> {
         }
     }
 
-    /// Copies the part that begins at `offset`. Returns its size and its MD5.
+    /// Copies the part that begins at `offset`. Returns its digest, and the ETag that the target has given it.
     fn copy_part(
         &self,
         upload_id: &str,
         number: u32,
-        source_parts: Option<u32>,
+        division: Division<'_>,
         offset: u64,
-    ) -> Outcome<(u64, [u8; 16])> {
+    ) -> Outcome<(PartDigest, String)> {
         let number_text = number.to_string();
-        let bytes_left = self.version.size.saturating_sub(offset);
-        let put = self.target(
-            "PUT",
-            &[("partNumber", &number_text), ("uploadId", upload_id)],
-        );
-        if bytes_left == 0 {
-            put.send()?;
-            return Ok((0, Md5::digest([]).into()));
+        let mut bytes_left = self.version.size.saturating_sub(offset);
+        let mut expected = None;
+        if let Division::Known(parts) = division {
+            let (size, md5) = parts[number as usize - 1];
+            bytes_left = size;
+            expected = Some(md5);
         }
-        let get = match source_parts {
-            Some(1) => self.source("GET", &[]),
-            Some(_) => self.source("GET", &[("partNumber", &number_text)]),
-            None => self.source("GET", &[]).headers([(
-                "range",
-                format!("bytes={offset}-{}", offset + bytes_left.min(PART_BYTES) - 1),
-            )]),
+        let put = self
+            .target(
+                "PUT",
+                &[("partNumber", &number_text), ("uploadId", upload_id)],
+            )
+            .headers(expected.map(|md5| ("content-md5", STANDARD.encode(md5))));
+        if bytes_left == 0 {
+            let etag = etag_of(put.send()?.headers()).to_owned();
+            return Ok(((0, Md5::digest([]).into()), etag));
+        }
+        let get_range = |length| {
+            self.source("GET", &[])
+                .headers([("range", format!("bytes={offset}-{}", offset + length - 1))])
+        };
+        let get = match division {
+            Division::Known(_) => get_range(bytes_left),
+            Division::Numbered(1) => self.source("GET", &[]),
+            Division::Numbered(_) => self.source("GET", &[("partNumber", &number_text)]),
+            Division::Even => get_range(bytes_left.min(PART_BYTES)),
         };
         let response = get
             .transferring(bytes_left.min(OBJECT_PUT_BYTES_MAX))
@@ -595,13 +705,13 @@ impl VersionCopy<'_> {
             )));
         }
         let (target_headers, md5) = self.transfer(response, length, put)?;
-        if etag_of(&target_headers) != hex::encode(md5) {
+        if !self.has_arrived(&target_headers, md5, expected) {
             self.copier.target.abort(self.key, upload_id)?;
             return Err(Failure::Invalid(format!(
-                "part {number} was damaged on its way to Hamster"
+                "part {number} was damaged on its way"
             )));
         }
-        Ok((length, md5))
+        Ok(((length, md5), etag_of(&target_headers).to_owned()))
     }
 }
 

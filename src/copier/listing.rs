@@ -201,6 +201,15 @@ impl<'a> Lister<'a> {
         Lister { prefix, ..self }
     }
 
+    /// Lists only the keys after this one. Not for a listing of versions.
+    pub fn after(self, key: &str) -> Lister<'a> {
+        let start = (!key.is_empty()).then(|| ("start-after", key.to_owned()));
+        Lister {
+            next: Some(Vec::from_iter(start)),
+            ..self
+        }
+    }
+
     /// Asks for each version's tags, if a server of this kind can list them.
     pub fn with_tags(self, kind: ServerKind) -> Lister<'a> {
         let tags_parameter = match kind {
@@ -229,6 +238,17 @@ impl<'a> Lister<'a> {
             .filter(|history| history.key == key)
             .map(|history| history.versions)
             .unwrap_or_default())
+    }
+
+    /// Returns the newest versions of one key, oldest first: those of one short page.
+    pub fn newest_of(self, key: &'a str) -> Outcome<Vec<Version>> {
+        let mut lister = Lister {
+            prefix: key,
+            is_one_key: true,
+            ..self
+        };
+        lister.fetch(&[])?;
+        lister.ended().versions_of(key)
     }
 
     fn fetch(&mut self, markers: &[(&'static str, String)]) -> Outcome<()> {

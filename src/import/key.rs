@@ -247,6 +247,7 @@ impl Bucket<'_> {
             key,
             version,
             attributes: None,
+            parts: None,
         };
         let copied = copier.copy(&original, Placement::Import { follows })?;
         if !copied.notes.is_empty() {

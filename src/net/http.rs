@@ -11,7 +11,9 @@ use aws_sigv4::http_request::{
 };
 use aws_sigv4::sign::v4::SigningParams;
 use s3::http::uri::{EncodeSet, encode_into};
+use ureq::config::ConfigBuilder;
 use ureq::http::{Request, Uri};
+use ureq::typestate::AgentScope;
 
 use super::tls_client;
 use crate::config::credentials::Credentials;
@@ -26,15 +28,19 @@ const IDLE_CONNECTIONS: usize = 256;
 /// Returns a client that follows no redirect, and treats every status as a response. `ca` has the trusted
 /// certificates as PEM, or is empty for those of the system.
 pub fn client(ca: &str) -> Result<ureq::Agent, String> {
-    let config = ureq::Agent::config_builder()
+    tls_client::agent(config().build(), ca)
+}
+
+/// Returns the settings of a [`client`].
+pub fn config() -> ConfigBuilder<AgentScope> {
+    ureq::Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
         .max_idle_connections(IDLE_CONNECTIONS)
         .max_idle_connections_per_host(IDLE_CONNECTIONS)
         .timeout_resolve(Some(CONNECT_TIMEOUT))
         .timeout_connect(Some(CONNECT_TIMEOUT))
-        .user_agent(concat!("hamster/", env!("CARGO_PKG_VERSION")));
-    tls_client::agent(config.build(), ca)
+        .user_agent(concat!("hamster/", env!("CARGO_PKG_VERSION")))
 }
 
 /// The URL of a server, without a path.
@@ -80,6 +86,14 @@ impl std::fmt::Display for Endpoint {
 }
 
 impl Endpoint {
+    /// Returns the name by which errors call this cluster, for a client that needs no address.
+    pub fn this_cluster() -> Endpoint {
+        Endpoint {
+            scheme: "http",
+            host: "this-cluster".to_owned(),
+        }
+    }
+
     /// Whether the server's machine responds that no process listens at the port.
     pub fn refuses_connections(&self) -> bool {
         let default_port = if self.scheme == "https" { 443 } else { 80 };

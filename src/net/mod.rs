@@ -3,5 +3,6 @@
 pub(crate) mod accept;
 pub(crate) mod http;
 pub(crate) mod oidc;
+mod resolver;
 pub(crate) mod tls;
-mod tls_client;
+pub(crate) mod tls_client;

@@ -15,35 +15,43 @@ use rustls::{
     CertificateError, ClientConfig, ClientConnection, DigitallySignedStruct, RootCertStore,
     SignatureScheme, StreamOwned,
 };
-use ureq::unversioned::resolver::DefaultResolver;
 use ureq::unversioned::transport::{
     Buffers, ConnectProxyConnector, ConnectionDetails, Connector, Either, LazyBuffers, NextTimeout,
     TcpConnector, Transport, TransportAdapter,
 };
 use x509_parser::certificate::X509Certificate;
 
+use super::resolver::CachingResolver;
 use super::tls::{certificates, provider};
 
 /// Returns a client. `ca` has the trusted certificates as PEM, or is empty for those of the system.
 ///
 /// # Errors
 /// `ca` has no valid certificate.
-pub fn agent(config: ureq::config::Config, ca: &str) -> Result<ureq::Agent, String> {
+pub fn agent(settings: ureq::config::Config, ca: &str) -> Result<ureq::Agent, String> {
+    let connector =
+        ().chain(ConnectProxyConnector::default())
+            .chain(TcpConnector::default())
+            .chain(TlsConnector(config(ca)?));
+    Ok(ureq::Agent::with_parts(
+        settings,
+        connector,
+        CachingResolver::default(),
+    ))
+}
+
+/// Returns the TLS settings of an [`agent`], for other protocols.
+///
+/// # Errors
+/// `ca` has no valid certificate.
+pub fn config(ca: &str) -> Result<Arc<ClientConfig>, String> {
     let tls = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .map_err(|error| format!("cannot set up TLS: {error}"))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier::new(ca)?))
         .with_no_client_auth();
-    let connector =
-        ().chain(ConnectProxyConnector::default())
-            .chain(TcpConnector::default())
-            .chain(TlsConnector(Arc::new(tls)));
-    Ok(ureq::Agent::with_parts(
-        config,
-        connector,
-        DefaultResolver::default(),
-    ))
+    Ok(Arc::new(tls))
 }
 
 /// Accepts a chain that ends at a trusted certificate, or one of the operator's certificates itself.
