@@ -1,8 +1,8 @@
 //! Hamster: an S3-compatible object store in one binary.
 //!
 //! A subcommand of [`cli`] turns the command line into a validated [`config::Config`], and [`node`] runs a node from it.
-//! Each module imports only those listed after it: `cli`, `import`, `node`, `web`, `admin`, `health`, `jobs`, `cluster`,
-//! `identity`, `copier`, `net`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch`, `limits` and `text`.
+//! Each module imports only those listed after it: `cli`, `import`, `node`, `outbound`, `web`, `admin`, `health`, `jobs`,
+//! `cluster`, `identity`, `copier`, `net`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `error`, `latch`, `limits` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -22,6 +22,9 @@ pub mod latch;
 mod limits;
 mod net;
 pub mod node;
+mod outbound;
 pub mod telemetry;
 mod text;
 pub mod web;
+
+pub use jobs::consumers::destination;

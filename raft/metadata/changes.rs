@@ -20,7 +20,7 @@ use crate::state::key::{self, Name};
 use crate::state::kv::ScanBudget;
 use crate::state::record::{
     BucketRecord, Bytes16, ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord,
-    Record, ReplicationRule, Sequencer, TargetRecord, VersionRecord, VersionSummary,
+    Record, ReplicationRule, Sequencer, TargetOutage, TargetRecord, VersionRecord, VersionSummary,
 };
 
 /// A bucket's change log with its consumers.
@@ -68,6 +68,15 @@ impl ConsumerState {
             .into_iter()
             .flatten()
             .min()
+    }
+
+    /// Returns the outage of the consumer's target, unless the consumer has ended and needs the target no more.
+    pub fn outage(&self) -> Option<&TargetOutage> {
+        self.record
+            .progress
+            .outage
+            .as_ref()
+            .filter(|_| !self.record.has_ended())
     }
 
     /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.
@@ -209,6 +218,19 @@ impl Metadata {
         let bucket = bucket.to_owned();
         let read = move |view: &View<'_>| event_page(view, &bucket, after, max).map(Some);
         self.0.readers.scan(read).await
+    }
+
+    /// Returns the sequence number of a bucket's last event before a time; see [`read::last_event_before`].
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn last_event_before(&self, bucket: &str, time_ms: u64) -> Result<u64> {
+        let bucket = bucket.to_owned();
+        let read = move |view: &View<'_>| match read::change_log(view, &bucket)? {
+            Some(log) => read::last_event_before(view, &bucket, &log, time_ms),
+            None => Ok(0),
+        };
+        self.0.readers.background(read).await
     }
 
     /// Returns a consumer with at most `max` events after a sequence number; `None` if it was removed.

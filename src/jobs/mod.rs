@@ -6,6 +6,7 @@
 
 pub(crate) mod access_keys;
 pub(crate) mod backup;
+pub(crate) mod consumers;
 pub(crate) mod drives;
 pub(crate) mod identity;
 pub(crate) mod inventory;

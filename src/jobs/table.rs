@@ -12,6 +12,9 @@ use raft::state::record::CaRecord;
 
 use super::access_keys::{IssuerKeys, KeySecrets, KeyUse, Roots};
 use super::backup::Backup;
+use super::consumers::secrets::TargetSecretsUpdater;
+use super::consumers::trim::Trim;
+use super::consumers::{Consumers, Outlets};
 use super::drives::DriveKeeper;
 use super::identity::IdentityUpdater;
 use super::inventory::Inventory;
@@ -63,7 +66,7 @@ pub(crate) fn start_on_every_core(
 
 /// Starts the jobs that run once per node and need no Raft node. They go to the last core, because
 /// core 0 runs Raft.
-pub(crate) fn start_on_last_core(context: &Context) {
+pub(crate) fn start_on_last_core(context: &Context, outlets: Outlets) {
     let registry = &context.registry;
     // Compares the drives with the placement index, and deletes orphans.
     start(registry, Inventory::new(context.clone()));
@@ -73,6 +76,8 @@ pub(crate) fn start_on_last_core(context: &Context) {
     start(registry, Verify::new(context.clone()));
     // Reads and verifies every shard.
     start(registry, Scrub::new(context.clone()));
+    // Delivers notifications and replicates, for its share of the rules.
+    start(registry, Consumers::new(context.clone(), outlets));
 }
 
 /// Starts the jobs of core 0. Those that work for the whole cluster do so only while this node leads.
@@ -103,7 +108,17 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
     start(registry, BucketUsage::new(context.clone(), group.clone()));
     // Encrypts the secrets of access keys for a new root credential.
-    start(registry, KeySecrets::new(metadata.clone(), core.roots));
+    start(
+        registry,
+        KeySecrets::new(metadata.clone(), core.roots.clone()),
+    );
+    // Does the same for the secrets of targets.
+    start(
+        registry,
+        TargetSecretsUpdater::new(metadata.clone(), core.roots),
+    );
+    // On the leader: deletes the events that nobody needs any more.
+    start(registry, Trim::new(metadata.clone(), group.clone()));
     // On the leader: fetches the signing keys of OIDC issuers.
     start(registry, IssuerKeys::new(metadata.clone(), group.clone()));
     // Writes backups of the metadata to the drives.

@@ -16,7 +16,7 @@ use futures_lite::future;
 use raft::error::METADATA_MISSING;
 use raft::state::command::{ChangeSettings, CommandKind, CreateBucket, Outcome};
 use raft::{Metadata, NodeInit, RESTORE_ADVICE};
-use s3::service::{Port, RequestRecord, Service, ServiceConfig};
+use s3::service::{Port, ReplicaCheck, RequestRecord, Service, ServiceConfig};
 use s3::{Balancer, Inbox};
 
 use super::{check_rescued, stats};
@@ -28,12 +28,13 @@ use crate::error::Error;
 use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
 use crate::jobs::access_keys::Roots;
+use crate::jobs::consumers::Outlets;
 use crate::jobs::drives::DriveKeeper;
 use crate::jobs::survey::RedundancyCalculator;
 use crate::jobs::{Context, table};
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
-use crate::node::{Launch, NodeContext};
+use crate::node::{Launch, NodeContext, Plan};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -105,7 +106,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         shared.repair_limiter.clone(),
     );
     if core + 1 == shared.cores {
-        table::start_on_last_core(&context);
+        table::start_on_last_core(&context, outlets(&shared.plan));
     }
     if group.is_some() {
         commit_initial_state(&metadata, &shared.plan.launch, &shared.plan.shutdown).await;
@@ -382,6 +383,30 @@ fn raft_jobs(shared: &NodeContext, admin: &Admin) -> table::RaftCore {
     }
 }
 
+/// Gathers what notifications and replication need to call their targets.
+fn outlets(plan: &Plan) -> Outlets {
+    Outlets {
+        connector: plan.ports.connector.clone(),
+        credentials: plan.ports.credentials.clone(),
+        region: plan.config.settings.region.clone(),
+        shutdown: plan.shutdown.clone(),
+    }
+}
+
+fn replica_check(plan: &Plan, metadata: &Metadata) -> ReplicaCheck {
+    let outlets = outlets(plan);
+    let metadata = metadata.clone();
+    Box::new(move |source, target, replica| {
+        let outlets = outlets.clone();
+        let metadata = metadata.clone();
+        Box::pin(async move {
+            outlets
+                .check_replica(&metadata, &source, target, replica)
+                .await
+        })
+    })
+}
+
 /// Gathers what the node monitor needs to know about this node.
 fn monitor_setup(shared: &NodeContext) -> NodeSetup {
     let plan = &shared.plan;
@@ -470,7 +495,7 @@ fn open_s3(
         tls: Box::new(tls),
         log: Box::new(log),
         ready: Box::new(move || health.is_ready()),
-        check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
+        check_replica: replica_check(plan, metadata),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };

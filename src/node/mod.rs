@@ -36,6 +36,7 @@ use crate::error::{Error, Result};
 use crate::fatal;
 use crate::health::{NodeHealth, Stage};
 use crate::identity::NodeRecord;
+use crate::jobs::consumers::destination::Connector;
 use crate::latch::{self, Latch, Opener};
 use crate::net::tls::FileTls;
 use crate::telemetry::access_log::Logger;
@@ -90,6 +91,8 @@ pub struct Ports {
     pub website_tls: Option<Arc<FileTls>>,
     /// Carries the requests of the admin port to the cores.
     pub gateway: Gateway,
+    /// Makes the clients of targets.
+    pub connector: Arc<dyn Connector>,
 }
 
 /// A node's metrics, health and access log.

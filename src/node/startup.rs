@@ -19,8 +19,10 @@ use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
 use crate::net::tls::FileTls;
 use crate::node::{Launch, Plan, Ports, Sizing, Telemetry};
+use crate::outbound::Outbound;
 use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::{access_log, event_log};
+use crate::web::Gateway;
 
 /// The inputs of [`super::run`]. Every port was free a moment ago, and port 0 has been replaced by a real port.
 pub struct Startup {
@@ -107,6 +109,7 @@ pub fn prepare(
         .iter()
         .map(|credential| credential.fingerprint(&record.cluster))
         .collect();
+    let gateway = Gateway::default();
     let plan = Plan {
         config,
         identity: LocalNode {
@@ -127,7 +130,10 @@ pub fn prepare(
             credentials: serves_s3.then(|| signers(credentials)),
             s3_tls,
             website_tls,
-            gateway: Default::default(),
+            connector: Arc::new(Outbound {
+                gateway: gateway.clone(),
+            }),
+            gateway,
         },
         telemetry: Telemetry {
             registry,

@@ -182,10 +182,15 @@ impl Gateway {
 
     /// Hands a connection to any core.
     pub(super) fn forward(&self, connection: Forwarded) -> ApiResult<()> {
-        self.connections
-            .sender
-            .try_send(connection)
-            .map_err(|_| busy())
+        if !self.try_forward(connection) {
+            return Err(busy());
+        }
+        Ok(())
+    }
+
+    /// Like [`Gateway::forward`]. Returns false if too many connections wait.
+    pub(crate) fn try_forward(&self, connection: Forwarded) -> bool {
+        self.connections.sender.try_send(connection).is_ok()
     }
 }
 

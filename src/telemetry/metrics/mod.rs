@@ -9,6 +9,7 @@
 //! compares them.
 
 mod cluster;
+mod consumers;
 mod cores;
 mod families;
 mod jobs;
@@ -29,6 +30,7 @@ use engine::io::Instant;
 use engine::placement::redundancy::Redundancy;
 pub use jobs::{JobProgress, JobStats};
 pub use prometheus::{Readiness, render};
+use raft::metadata::ConsumerState;
 use raft::state::record::{EncryptionRecord, UsageRecord};
 
 /// The disk and memory usage of the process; `None` where a value cannot be measured.
@@ -65,6 +67,7 @@ pub struct StatsRegistry {
     redundancy: Mutex<Arc<Redundancy>>,
     cluster: Mutex<Option<ClusterStats>>,
     buckets: Mutex<Vec<(String, UsageRecord)>>,
+    consumers: Mutex<Arc<Vec<ConsumerState>>>,
     started: Instant,
     access_log_dropped: AtomicU64,
 }
@@ -81,6 +84,7 @@ impl StatsRegistry {
             redundancy: Mutex::default(),
             cluster: Mutex::default(),
             buckets: Mutex::default(),
+            consumers: Mutex::default(),
             started: engine::io::now(),
             access_log_dropped: AtomicU64::new(0),
         })
@@ -114,6 +118,16 @@ impl StatsRegistry {
     /// Publishes the usage of the buckets that have metrics.
     pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
         *lock(&self.buckets) = buckets;
+    }
+
+    /// Publishes the consumers of all change logs.
+    pub fn publish_consumers(&self, consumers: Vec<ConsumerState>) {
+        *lock(&self.consumers) = Arc::new(consumers);
+    }
+
+    /// The consumers of all change logs, a few seconds ago at most.
+    pub fn consumers(&self) -> Arc<Vec<ConsumerState>> {
+        lock(&self.consumers).clone()
     }
 
     /// Publishes the cluster's health.

@@ -45,6 +45,7 @@ pub fn gather(registry: &StatsRegistry, readiness: Readiness) -> Families {
     commits(&mut families, &cores);
     storage(&mut families, &cores);
     super::cluster::gather(&mut families, registry);
+    super::consumers::gather(&mut families, &registry.consumers());
     peers(&mut families, &cores);
     core_resources(&mut families, &cores);
     raft(&mut families, registry);

@@ -1,0 +1,176 @@
+//! Decides when a node claims a consumer. Pure.
+//!
+//! A node judges by what it has seen of the consumer's record, on its own monotonic clock. A wrong decision only costs repeated
+//! work, because a claim is a compare-and-swap. The members take turns, so that a member that cannot work holds nothing up for
+//! long. Their order depends on the consumer, which spreads the consumers over the cluster.
+
+use std::time::Duration;
+
+use engine::io::Instant;
+use raft::metadata::ConsumerState;
+use raft::state::record::{Owner, VerificationPhase};
+
+/// An owner with work saves its progress at least this often.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest pause between two looks at the consumers.
+pub const POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
+/// The patience with an owner that this node cannot reach, and that saves nothing.
+const UNREACHABLE_PATIENCE: Duration = Duration::from_secs(3);
+/// The patience with an owner that has work, and saves nothing.
+const STALLED_PATIENCE: Duration = Duration::from_secs(10);
+/// The patience with an owner whose target fails. The fault may lie in that node's network.
+const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
+/// Each further member in the order waits this much longer.
+const TURN: Duration = Duration::from_secs(2);
+
+/// Whether a consumer's owner must be making progress. The retries of failed copies do not count, because they may never end.
+pub fn has_work(state: &ConsumerState) -> bool {
+    let record = &state.record;
+    let verification = record.progress.verification.as_ref();
+    let is_verifying =
+        verification.is_some_and(|verification| verification.phase() != VerificationPhase::Done);
+    let has_rows = record.waiting > 0 || (record.end.is_some() && record.failed > 0);
+    state.backlog > 0
+        || state.overrun > 0
+        || record.progress.scan.is_some()
+        || is_verifying
+        || has_rows
+}
+
+/// Since when a node has seen a consumer in its present condition.
+#[derive(Clone, Copy)]
+pub struct Sighting {
+    owner: Option<Owner>,
+    revision: u64,
+    unchanged_since: Instant,
+    /// Unchanged, and with work.
+    stalled_since: Instant,
+    /// With the same owner, and in an outage.
+    failing_since: Instant,
+}
+
+impl Sighting {
+    /// Returns the sighting after another look.
+    pub fn next(last: Option<Sighting>, state: &ConsumerState, now: Instant) -> Sighting {
+        let record = &state.record;
+        let mut next = Sighting {
+            owner: record.owner,
+            revision: record.revision,
+            unchanged_since: now,
+            stalled_since: now,
+            failing_since: now,
+        };
+        let Some(last) = last else {
+            return next;
+        };
+        if last.revision == record.revision {
+            next.unchanged_since = last.unchanged_since;
+            if has_work(state) {
+                next.stalled_since = last.stalled_since;
+            }
+        }
+        if last.owner == record.owner && record.progress.outage.is_some() {
+            next.failing_since = last.failing_since;
+        }
+        next
+    }
+
+    /// Whether the member `own`, which has no worker for the consumer, should claim it. `members` are those that it can reach.
+    pub fn may_claim(
+        &self,
+        state: &ConsumerState,
+        own: u16,
+        members: &[u16],
+        now: Instant,
+    ) -> bool {
+        let record = &state.record;
+        let Some(position) = members.iter().position(|member| *member == own) else {
+            return false;
+        };
+        if record.has_ended() && !has_work(state) {
+            return false;
+        }
+        let owner = record.owner.map(|owner| owner.node);
+        let owner_position = members
+            .iter()
+            .position(|member| owner == Some((*member).into()));
+        let (since, patience) = match owner_position {
+            Some(owner_position) if owner_position == position => return true,
+            Some(_) if record.progress.outage.is_some() => (self.failing_since, OUTAGE_PATIENCE),
+            Some(_) => (self.stalled_since, STALLED_PATIENCE),
+            None if owner.is_some() => (self.unchanged_since, UNREACHABLE_PATIENCE),
+            None => (self.unchanged_since, Duration::ZERO),
+        };
+        let first =
+            owner_position.map_or(record.id as usize, |position| position + 1) % members.len();
+        let turns = (position + members.len() - first) % members.len();
+        now - since >= patience + TURN * turns as u32
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft::state::record::{ConsumerRecord, TargetOutage};
+
+    use super::*;
+
+    fn state(owner: Option<u32>, backlog: u64) -> ConsumerState {
+        ConsumerState {
+            record: ConsumerRecord {
+                id: 4,
+                owner: owner.map(|node| Owner { node, claim: 1 }),
+                ..ConsumerRecord::default()
+            },
+            backlog,
+            overrun: 0,
+            oldest_event_ms: None,
+            first_failure: None,
+        }
+    }
+
+    /// Returns the second at which each member would first claim a consumer, whose state depends on the second.
+    fn claims(members: &[u16], state_at: impl Fn(u64) -> ConsumerState) -> Vec<Option<u64>> {
+        let first_claim = |own: &u16| {
+            let mut sighting = None;
+            (0..200).find(|second| {
+                let now = Instant::default() + Duration::from_secs(*second);
+                let state = state_at(*second);
+                let next = *sighting.insert(Sighting::next(sighting, &state, now));
+                next.may_claim(&state, *own, members, now)
+            })
+        };
+        members.iter().map(first_claim).collect()
+    }
+
+    #[test]
+    fn the_members_take_turns_at_a_consumer_without_a_working_owner() {
+        assert_eq!(
+            claims(&[1, 2, 3], |_| state(None, 0)),
+            [Some(4), Some(0), Some(2)]
+        );
+        assert_eq!(claims(&[1, 2], |_| state(Some(3), 0)), [Some(3), Some(5)]);
+        assert_eq!(
+            claims(&[1, 2, 3], |_| state(Some(3), 1)),
+            [Some(10), Some(12), Some(0)]
+        );
+    }
+
+    #[test]
+    fn an_owner_keeps_a_consumer_that_is_idle_or_that_it_saves_but_not_one_whose_target_fails_there()
+     {
+        let after_a_rest = |second| state(Some(3), u64::from(second % 100 == 99));
+        assert_eq!(claims(&[1, 2, 3], after_a_rest)[..2], [None, None]);
+        let saved = |second| {
+            let mut state = state(Some(3), 1);
+            state.record.revision = second / 2;
+            state
+        };
+        assert_eq!(claims(&[1, 2], saved), [None, None]);
+        let failing = |second| {
+            let mut state = saved(second);
+            state.record.progress.outage = Some(TargetOutage::default());
+            state
+        };
+        assert_eq!(claims(&[1, 2, 3], failing)[..2], [Some(60), Some(62)]);
+    }
+}

@@ -1,0 +1,368 @@
+//! Feeds the replicator from listings: for the versions that the change log does not announce, and for a verification.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use engine::io::{Semaphore, sleep, unix_ms, yield_if_needed};
+use raft::limits::JOB_BATCH;
+use raft::metadata::ListQuery;
+use raft::state::catalog::list::Listed;
+use raft::state::record::{
+    ConsumerProgress, DeferredRecord, DeferredState, Scan, Verification, VerificationPhase,
+    VersionRecord, VersionSummary,
+};
+
+use super::{Effect, Entry, Replicator};
+use crate::jobs::consumers::destination::{RemoteObject, ReplicaKind};
+use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
+use crate::limits::JOB_POLL_INTERVAL;
+
+/// The number of keys that are worked on at the same time.
+const PLACES: usize = if cfg!(sim) { 2 } else { 16 };
+/// The maximum number of keys that are remembered as copied ahead of the scan.
+const CAUGHT_UP_MAX: usize = 1024;
+/// The maximum number of keys that a verification names.
+const EXAMPLES_MAX: usize = 10;
+
+/// The versions of a key with their sequence numbers, oldest first.
+type History = Vec<(VersionSummary, u64)>;
+
+/// The replicator's state for listings.
+#[derive(Default)]
+pub(super) struct State {
+    /// Increases whenever a scan begins anew, which ends any listing in progress.
+    number: Cell<u64>,
+    requested: Condition,
+    /// Keys after the scan's position whose versions were copied early, because they have changed.
+    caught_up: RefCell<BTreeSet<String>>,
+}
+
+impl State {
+    pub(super) fn number(&self) -> u64 {
+        self.number.get()
+    }
+
+    /// Remembers that the scan with this number need not be waited for at a key.
+    pub(super) fn note_caught_up(&self, number: u64, key: &str) {
+        let mut keys = self.caught_up.borrow_mut();
+        if keys.len() >= CAUGHT_UP_MAX {
+            keys.clear();
+        }
+        if number == self.number() {
+            keys.insert(key.to_owned());
+        }
+    }
+}
+
+/// One listing in progress.
+struct Walk {
+    /// The versions that it handles. `after_key` is where it has begun.
+    range: Scan,
+    is_verification: bool,
+    /// The [`State::number`] at its start.
+    number: u64,
+    /// The keys that tasks work on, each with the key before it.
+    in_flight: RefCell<BTreeMap<String, String>>,
+    /// The last key that was looked at.
+    last_key: RefCell<String>,
+}
+
+fn verification_in(progress: &ConsumerProgress, phase: VerificationPhase) -> Option<Verification> {
+    progress
+        .verification
+        .clone()
+        .filter(|verification| verification.phase() == phase)
+}
+
+impl Replicator {
+    /// Makes a scan handle the versions whose last changes follow `from`, up to `until`. A scan in progress begins again, and
+    /// keeps its own range too.
+    pub(super) fn rescan(&self, from: Option<u64>, until: u64) {
+        self.worker.update(|progress| {
+            let new = Scan {
+                after_key: String::new(),
+                from,
+                until,
+                since_ms: unix_ms(),
+            };
+            progress.scan = Some(match progress.scan.take() {
+                Some(old) => Scan {
+                    from: old.from.min(from),
+                    until: old.until.max(until),
+                    since_ms: old.since_ms,
+                    ..new
+                },
+                None => new,
+            });
+        });
+        self.scans.number.update(|number| number + 1);
+        self.scans.caught_up.take();
+        self.scans.requested.changed();
+    }
+
+    /// Returns the entries of a key that the scan has yet to handle. They must be copied before the key's later versions.
+    pub(super) async fn unscanned_entries(&self, key: &str) -> Result<Vec<Entry>, Stop> {
+        let scan = self.worker.progress(|progress| progress.scan.clone());
+        let Some(scan) = scan.filter(|scan| key > scan.after_key.as_str()) else {
+            return Ok(Vec::new());
+        };
+        if self.scans.caught_up.borrow().contains(key) {
+            return Ok(Vec::new());
+        }
+        let number = self.scans.number();
+        let entries = self.entries_in(&scan, key, self.history(key).await?);
+        if entries.is_empty() {
+            self.scans.note_caught_up(number, key);
+        }
+        Ok(entries)
+    }
+
+    async fn history(&self, key: &str) -> Result<History, Stop> {
+        let worker = &self.worker;
+        persist(async || worker.metadata().history(&worker.bucket, key).await).await
+    }
+
+    fn entries_in(&self, range: &Scan, key: &str, history: History) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        for (version, sequence) in history {
+            if range.awaits(key, sequence)
+                && (self.rule.copies_markers || !version.is_delete_marker)
+            {
+                let record = DeferredRecord {
+                    key: key.to_owned(),
+                    version,
+                    state: DeferredState::Waiting.into(),
+                    sequence,
+                    since_ms: range.since_ms,
+                    ..DeferredRecord::default()
+                };
+                entries.push(Entry {
+                    record,
+                    is_new: false,
+                });
+            }
+        }
+        entries
+    }
+
+    /// Runs the scan, or else the verification, whenever there is one.
+    pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
+        let worker = &self.worker;
+        let places = Semaphore::new(PLACES);
+        loop {
+            self.connection().await;
+            let number = self.scans.number();
+            if let Some(scan) = worker.progress(|progress| progress.scan.clone()) {
+                if self.walk(scan, false, &places).await? {
+                    worker.update(|progress| progress.scan = None);
+                }
+            } else if let Some(verification) =
+                worker.progress(|progress| verification_in(progress, VerificationPhase::Source))
+            {
+                let range = Scan {
+                    after_key: verification.after_key,
+                    from: None,
+                    until: verification.until,
+                    since_ms: verification.started_ms,
+                };
+                if self.walk(range, true, &places).await? {
+                    self.update_verification(|verification| {
+                        verification.set_phase(VerificationPhase::Replica);
+                        verification.after_key.clear();
+                    });
+                }
+            } else if let Some(verification) =
+                worker.progress(|progress| verification_in(progress, VerificationPhase::Replica))
+            {
+                self.compare_page(&verification).await?;
+            } else {
+                self.scans
+                    .requested
+                    .wait_until(|| self.scans.number() != number)
+                    .await;
+            }
+        }
+    }
+
+    fn update_verification(&self, change: impl FnOnce(&mut Verification)) {
+        self.worker.update(|progress| {
+            if let Some(verification) = &mut progress.verification {
+                change(verification);
+            }
+        });
+    }
+
+    /// Handles the versions of a range. Returns false if a new scan has interrupted that.
+    async fn walk(
+        self: &Rc<Self>,
+        range: Scan,
+        is_verification: bool,
+        places: &Semaphore,
+    ) -> Result<bool, Stop> {
+        let walk = Rc::new(Walk {
+            last_key: RefCell::new(range.after_key.clone()),
+            range,
+            is_verification,
+            number: self.scans.number(),
+            in_flight: RefCell::default(),
+        });
+        let is_current = || self.scans.number() == walk.number;
+        while is_current() {
+            let after = walk.last_key.borrow().clone();
+            let (histories, is_last) = self.read_keys(after).await?;
+            for (key, history) in histories {
+                let entries = self.entries_in(&walk.range, &key, history);
+                if entries.is_empty() {
+                    walk.last_key.replace(key);
+                    yield_if_needed().await;
+                    continue;
+                }
+                self.worker.wait_for_room().await;
+                let place = places.acquire(1).await;
+                let previous = walk.last_key.replace(key.clone());
+                walk.in_flight.borrow_mut().insert(key.clone(), previous);
+                let walk = walk.clone();
+                self.start_task(place, async move |replicator| {
+                    replicator.visit(&walk, &key, &entries).await
+                });
+            }
+            self.save_position(&walk);
+            if is_last {
+                self.keys
+                    .wait_until(|| walk.in_flight.borrow().is_empty())
+                    .await;
+                return Ok(is_current());
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the next keys with their histories, and whether they are the last ones.
+    async fn read_keys(&self, after: String) -> Result<(Vec<(String, History)>, bool), Stop> {
+        let query = ListQuery {
+            bucket: self.worker.bucket.clone(),
+            prefix: self.rule.prefix.clone(),
+            delimiter: None,
+            marker: after,
+            max: JOB_BATCH,
+        };
+        let metadata = self.worker.metadata();
+        let page = persist(async || metadata.scan_versions(query.clone(), None).await).await?;
+        let mut keys: Vec<(String, History)> = Vec::new();
+        for entry in page.entries {
+            let Listed::Row(row) = entry else {
+                continue;
+            };
+            let version = (VersionSummary::from(&row.version), row.version.sequence);
+            match keys.last_mut() {
+                Some((key, history)) if *key == row.key => history.push(version),
+                _ => keys.push((row.key, vec![version])),
+            }
+        }
+        for (_, history) in &mut keys {
+            history.reverse();
+        }
+        // The page may end within a key.
+        if page.next.is_some()
+            && let Some((key, history)) = keys.last_mut()
+        {
+            *history = self.history(key).await?;
+        }
+        Ok((keys, page.next.is_none()))
+    }
+
+    async fn visit(&self, walk: &Walk, key: &str, entries: &[Entry]) -> Result<(), Stop> {
+        self.reserve(key).await;
+        let effects = self.replicate_reserved(key, entries).await?;
+        self.record_failures(entries, &effects);
+        if walk.is_verification {
+            self.update_verification(|verification| {
+                for effect in effects {
+                    verification.compared += 1;
+                    verification.repaired += u64::from(effect == Effect::Changed);
+                    verification.failed += u64::from(matches!(effect, Effect::Failed(_)));
+                }
+            });
+        }
+        walk.in_flight.borrow_mut().remove(key);
+        self.save_position(walk);
+        self.keys.changed();
+        Ok(())
+    }
+
+    /// Saves the last key up to which a walk has handled all keys.
+    fn save_position(&self, walk: &Walk) {
+        if self.scans.number() != walk.number {
+            return;
+        }
+        let before_first_task = walk.in_flight.borrow().values().next().cloned();
+        let after_key = before_first_task.unwrap_or_else(|| walk.last_key.borrow().clone());
+        if walk.is_verification {
+            return self.update_verification(|verification| verification.after_key = after_key);
+        }
+        self.worker.update(|progress| {
+            if let Some(scan) = &mut progress.scan {
+                scan.after_key = after_key;
+            }
+        });
+    }
+
+    /// Looks up the next of the replica's objects at the source.
+    async fn compare_page(&self, verification: &Verification) -> Result<(), Stop> {
+        let worker = &self.worker;
+        let connection = self.connection().await;
+        let listing = connection.site.list(
+            self.rule.bucket.clone(),
+            self.rule.prefix.clone(),
+            verification.after_key.clone(),
+        );
+        let objects = match listing.await {
+            Ok(objects) => objects,
+            Err(error) => {
+                // The next successful probe ends this outage, and the next failed listing begins another.
+                if self.is_replica_working(&error).await {
+                    worker.note_outage(&format!(
+                        "the verification cannot list the replica: {error}"
+                    ));
+                    sleep(10 * JOB_POLL_INTERVAL).await;
+                }
+                return Ok(());
+            }
+        };
+        let keys: Vec<String> = objects.iter().map(|object| object.key.clone()).collect();
+        let metadata = worker.metadata();
+        let originals = persist(async || {
+            metadata
+                .newest_covered(&worker.bucket, &self.rule, &keys)
+                .await
+        })
+        .await?;
+        let kind = connection.replica.kind;
+        self.update_verification(|verification| {
+            if objects.is_empty() {
+                verification.set_phase(VerificationPhase::Done);
+            }
+            for (object, original) in objects.into_iter().zip(originals) {
+                let is_explained = original.is_some_and(|original| {
+                    original.sequence > verification.until || is_copy(&object, &original, kind)
+                });
+                if !is_explained {
+                    verification.surplus += 1;
+                    if verification.surplus_keys.len() < EXAMPLES_MAX {
+                        verification.surplus_keys.push(object.key.clone());
+                    }
+                }
+                verification.after_key = object.key;
+            }
+        });
+        Ok(())
+    }
+}
+
+/// Whether a listed object looks like the copy of a version. Other servers may compute other ETags.
+fn is_copy(object: &RemoteObject, original: &VersionRecord, kind: ReplicaKind) -> bool {
+    !original.is_delete_marker()
+        && object.size == original.size
+        && (kind != ReplicaKind::Hamster || object.etag == original.etag())
+}

@@ -1,0 +1,95 @@
+//! Keeps the secrets of targets encrypted for the root credential that all members have.
+
+use std::sync::Arc;
+
+use raft::Metadata;
+use raft::state::command::{ChangeTarget, CommandKind};
+use raft::state::record::{Member, TargetRecord};
+
+use super::destination::{Target, TargetSecrets};
+use crate::jobs::access_keys::Roots;
+use crate::jobs::{Job, JobError, Next};
+use crate::telemetry::metrics::JobProgress;
+
+/// The job. It runs on core 0.
+pub struct TargetSecretsUpdater {
+    metadata: Metadata,
+    roots: Roots,
+    /// The members at which no work was left. The agreed credential changes only with the members.
+    idle_at: Option<Arc<Vec<Member>>>,
+}
+
+impl TargetSecretsUpdater {
+    /// Creates the job.
+    pub fn new(metadata: Metadata, roots: Roots) -> TargetSecretsUpdater {
+        TargetSecretsUpdater {
+            metadata,
+            roots,
+            idle_at: None,
+        }
+    }
+
+    /// Returns the names of the targets whose secrets no credential of this node decrypts.
+    async fn update(&self, targets: Vec<TargetRecord>) -> raft::Result<Vec<String>> {
+        let mut unusable = Vec::new();
+        let Some(root) = self.roots.agreed().await? else {
+            return Ok(unusable);
+        };
+        for record in targets {
+            if TargetSecrets::decrypt(&root, &record).is_some() {
+                continue;
+            }
+            let name = record.name.clone();
+            let Some(Target {
+                mut record,
+                secrets,
+            }) = Target::unlock(record, &self.roots.table())
+            else {
+                unusable.push(name);
+                continue;
+            };
+            record.encrypted_secrets = secrets.encrypt(&root, &name);
+            let change = ChangeTarget {
+                name,
+                revision: Some(record.revision),
+                new: Some(record),
+            };
+            // If the target has changed meanwhile, nothing happens, and the next step looks again.
+            self.metadata
+                .commit(CommandKind::ChangeTarget(Box::new(change)))
+                .await?;
+        }
+        Ok(unusable)
+    }
+}
+
+impl Job for TargetSecretsUpdater {
+    const NAME: &'static str = "target-secrets";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        let members = self.metadata.members();
+        // While the credential is changed, a target may be stored for the previous one at any time.
+        let is_changing = self.roots.table().iter().count() > 1;
+        if !is_changing
+            && self
+                .idle_at
+                .as_ref()
+                .is_some_and(|known| Arc::ptr_eq(known, &members))
+        {
+            return Ok(Next::Idle);
+        }
+        let targets = self.metadata.targets().await?;
+        if !targets.is_empty()
+            && let Some(name) = self.update(targets).await?.first()
+        {
+            return Err(format!(
+                "cannot decrypt the secrets of the target {name}, because the root credential has changed: restart a node with \
+                 the previous credential in HAMSTER_OLD_ACCESS_KEY_ID and HAMSTER_OLD_SECRET_ACCESS_KEY, or give the secrets \
+                 again with `hamster target update`"
+            )
+            .into());
+        }
+        self.idle_at = Some(members);
+        Ok(Next::Idle)
+    }
+}

@@ -1,0 +1,109 @@
+//! Trims the change logs: deletes the events that every consumer has passed and that no watcher may ask for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::unix_ms;
+use raft::Metadata;
+use raft::limits::TRIM_EVENTS;
+use raft::metadata::LogState;
+use raft::state::command::{CommandKind, TrimLog};
+
+use super::LogReader;
+use crate::jobs::{Job, JobError, Next};
+use crate::telemetry::metrics::JobProgress;
+
+/// A watcher can return with its cursor for this long.
+pub const RESUME_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 120 } else { 24 * 3600 });
+/// A listener, which has no cursor, may fall behind by this much.
+const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 120 });
+/// The maximum number of commands for one log, before the others have their turn.
+const COMMANDS_PER_TURN: u64 = 16;
+
+/// The job. It runs on core 0, and works only while this node is the leader.
+pub struct Trim {
+    metadata: Metadata,
+    group: raft::Node,
+    logs: LogReader,
+}
+
+impl Trim {
+    /// Creates the job.
+    pub fn new(metadata: Metadata, group: raft::Node) -> Trim {
+        Trim {
+            logs: LogReader::new(metadata.clone()),
+            metadata,
+            group,
+        }
+    }
+
+    /// Takes one turn at a log. Returns whether more could be trimmed.
+    async fn trim(&self, state: &LogState) -> raft::Result<bool> {
+        let LogState {
+            bucket,
+            log,
+            consumers,
+        } = state;
+        let now_ms = unix_ms();
+        let mut through = log.last;
+        if let Some(watch) = log.watch {
+            let window = if watch.resumable_until_ms > now_ms {
+                RESUME_WINDOW
+            } else {
+                LISTEN_WINDOW
+            };
+            let oldest_ms = now_ms.saturating_sub(window.as_millis() as u64);
+            through = self.metadata.last_event_before(bucket, oldest_ms).await?;
+        }
+        let epoch = self.metadata.settings().epoch;
+        let mut records = consumers.iter().map(|state| &state.record);
+        let cursors = records
+            .clone()
+            .filter(|record| !record.has_ended())
+            .map(|record| record.progress.cursor);
+        let count = cursors.fold(through, u64::min).saturating_sub(log.trimmed);
+        let needs_tidying = match log.watch {
+            Some(watch) => watch.until_ms <= now_ms,
+            None => consumers.is_empty(),
+        } || records.any(|record| record.is_removable(epoch));
+        let commands = count.div_ceil(TRIM_EVENTS).max(needs_tidying.into());
+        for _ in 0..commands.min(COMMANDS_PER_TURN) {
+            let bucket = bucket.clone();
+            self.metadata
+                .commit(CommandKind::TrimLog(TrimLog { bucket, through }))
+                .await?;
+        }
+        Ok(commands > COMMANDS_PER_TURN)
+    }
+}
+
+impl Job for Trim {
+    const NAME: &'static str = "trim-change-logs";
+
+    async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
+        if !self.group.is_leader() {
+            return Ok(Next::Idle);
+        }
+        let mut next = Next::Idle;
+        for state in self.logs.read().await?.unwrap_or_default() {
+            match self.trim(&state).await {
+                Ok(true) => next = Next::Continue,
+                Ok(false) => {}
+                // An election or a lost quorum is no fault of this job, and health reports it.
+                Err(
+                    error @ (raft::Error::Unavailable(_)
+                    | raft::Error::OutcomeUnknown
+                    | raft::Error::OutcomeLost),
+                ) => {
+                    tracing::debug!(%error, "cannot trim the change logs now");
+                    return Ok(Next::Idle);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if next == Next::Continue {
+            self.logs = LogReader::new(self.metadata.clone());
+        }
+        Ok(next)
+    }
+}

@@ -1,0 +1,343 @@
+//! What notifications and replication share: a claimed consumer, its reads of the log, and the saving of its progress.
+
+use std::cell::{Cell, RefCell};
+use std::convert::Infallible;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::{now, sleep, timeout, unix_ms};
+use raft::Metadata;
+use raft::limits::DEFERRED_PER_SAVE;
+use raft::metadata::EventPage;
+use raft::state::command::{ClaimConsumer, CommandKind, Outcome, SaveConsumer};
+use raft::state::record::{
+    ConsumerProgress, ConsumerRecord, DeferredRecord, Owner, ReplicationRule, TargetOutage,
+    TargetRecord,
+};
+use tokio::sync::Notify;
+
+use super::claim::HEARTBEAT_INTERVAL;
+use super::{Client, Shared};
+use crate::limits::JOB_POLL_INTERVAL;
+
+/// The least time between two saves. A successor repeats at most the work of about this time.
+const SAVE_INTERVAL: Duration = Duration::from_millis(300);
+/// The pause after a metadata operation has failed for lack of a leader.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// The pauses between attempts at a failing target double from the first to the last.
+const BACKOFF_FIRST: Duration = Duration::from_millis(250);
+const BACKOFF_LAST: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
+/// The maximum number of deferred and resolved versions that wait to be saved.
+const UNSAVED_MAX: usize = 16 * DEFERRED_PER_SAVE;
+/// The maximum length of an error that is stored, in characters. Other servers choose its text.
+const ERROR_CHARS_MAX: usize = 400;
+
+/// Why a worker ends.
+pub(super) enum Stop {
+    /// The consumer is gone, or is no longer this worker's.
+    Released,
+    /// The metadata has failed.
+    Failed(String),
+}
+
+/// The result of work that goes on until the worker ends.
+pub(super) type Forever = Result<Infallible, Stop>;
+
+/// Lets tasks of one core wait for conditions on a state that they share.
+#[derive(Default)]
+pub(super) struct Condition(Notify);
+
+impl Condition {
+    /// Makes all waiters test their conditions again.
+    pub(super) fn changed(&self) {
+        self.0.notify_waiters();
+    }
+
+    pub(super) async fn wait_until(&self, holds: impl Fn() -> bool) {
+        while !holds() {
+            self.0.notified().await;
+        }
+    }
+}
+
+/// The versions whose rows have yet to be written or deleted.
+#[derive(Default)]
+struct Unsaved {
+    deferred: Vec<DeferredRecord>,
+    resolved: Vec<DeferredRecord>,
+}
+
+/// This node's work on one consumer.
+pub(super) struct Worker {
+    shared: Rc<Shared>,
+    pub(super) id: u64,
+    owner: Owner,
+    pub(super) bucket: String,
+    target: String,
+    /// The replication rule when the consumer was claimed; `None` for notifications.
+    pub(super) rule: Option<ReplicationRule>,
+    progress: RefCell<ConsumerProgress>,
+    unsaved: RefCell<Unsaved>,
+    /// The number of changes of `progress` and `unsaved`, and how many of them are saved.
+    changes: Cell<u64>,
+    saved_changes: Cell<u64>,
+    saving: Condition,
+    /// Whether other nodes would take the consumer over if nothing were saved.
+    is_awaited: Rc<Cell<bool>>,
+}
+
+/// Claims a consumer that has this revision.
+pub(super) async fn claim(
+    shared: Rc<Shared>,
+    id: u64,
+    revision: u64,
+    owner: Owner,
+    is_awaited: Rc<Cell<bool>>,
+) -> Result<Rc<Worker>, Stop> {
+    let metadata = &shared.metadata;
+    let command = CommandKind::ClaimConsumer(ClaimConsumer {
+        id,
+        revision,
+        owner,
+    });
+    // The record tells the outcome, even if the claim had to be repeated.
+    persist(async || metadata.commit(command.clone()).await).await?;
+    let found = persist(async || metadata.consumer_events(id, 0, 0).await).await?;
+    let Some((record, _)) = found.filter(|(record, _)| record.owner == Some(owner)) else {
+        return Err(Stop::Released);
+    };
+    tracing::debug!(
+        bucket = record.bucket,
+        target = record.target,
+        "this node works on a consumer"
+    );
+    Ok(Rc::new(Worker {
+        shared,
+        id,
+        owner,
+        bucket: record.bucket,
+        target: record.target,
+        rule: record.rule,
+        progress: RefCell::new(record.progress),
+        unsaved: RefCell::default(),
+        changes: Cell::new(0),
+        saved_changes: Cell::new(0),
+        saving: Condition::default(),
+        is_awaited,
+    }))
+}
+
+/// Repeats a metadata operation for as long as the cluster is unavailable, which health reports. Ending the worker instead would
+/// cancel its long copies at every election.
+pub(super) async fn persist<T>(operation: impl AsyncFn() -> raft::Result<T>) -> Result<T, Stop> {
+    loop {
+        match operation().await {
+            Ok(value) => return Ok(value),
+            Err(
+                raft::Error::Unavailable(_)
+                | raft::Error::OutcomeUnknown
+                | raft::Error::OutcomeLost,
+            ) => sleep(RETRY_DELAY).await,
+            Err(error) => return Err(Stop::Failed(error.to_string())),
+        }
+    }
+}
+
+/// Returns an error's text in the form in which it is stored and shown.
+pub(crate) fn storable(error: &str) -> String {
+    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    error.chars().take(ERROR_CHARS_MAX).map(printable).collect()
+}
+
+impl Worker {
+    pub(super) fn metadata(&self) -> &Metadata {
+        &self.shared.metadata
+    }
+
+    pub(super) fn region(&self) -> &str {
+        &self.shared.region
+    }
+
+    /// Returns the consumer's target as it is now, with its client.
+    pub(super) fn client(&self) -> Result<(TargetRecord, Client), Stop> {
+        let targets = self.shared.targets.borrow();
+        targets.get(&self.target).cloned().ok_or(Stop::Released)
+    }
+
+    pub(super) fn target_revision(&self) -> Option<u64> {
+        let targets = self.shared.targets.borrow();
+        targets.get(&self.target).map(|(record, _)| record.revision)
+    }
+
+    /// Returns a consumer that was read with something else, if it is still this worker's.
+    pub(super) fn keep<T>(
+        &self,
+        found: Option<(ConsumerRecord, T)>,
+    ) -> Result<(ConsumerRecord, T), Stop> {
+        found
+            .filter(|(record, _)| record.owner == Some(self.owner))
+            .ok_or(Stop::Released)
+    }
+
+    /// Reads the consumer, and at most `max` events after a sequence number.
+    pub(super) async fn read(
+        &self,
+        after: u64,
+        max: usize,
+    ) -> Result<(ConsumerRecord, EventPage), Stop> {
+        self.keep(
+            persist(async || self.metadata().consumer_events(self.id, after, max).await).await?,
+        )
+    }
+
+    /// Reads from the progress, which may not be saved yet.
+    pub(super) fn progress<T>(&self, read: impl FnOnce(&ConsumerProgress) -> T) -> T {
+        read(&self.progress.borrow())
+    }
+
+    /// Changes the progress. It is saved soon.
+    pub(super) fn update(&self, change: impl FnOnce(&mut ConsumerProgress)) {
+        change(&mut self.progress.borrow_mut());
+        self.note_change();
+    }
+
+    fn note_change(&self) {
+        self.changes.update(|count| count + 1);
+        self.saving.changed();
+    }
+
+    /// Sets a version aside. It is saved no later than any progress that is made afterwards.
+    pub(super) fn defer(&self, version: DeferredRecord) {
+        self.unsaved.borrow_mut().deferred.push(version);
+        self.note_change();
+    }
+
+    /// Deletes the row of a version that was set aside.
+    pub(super) fn resolve(&self, version: DeferredRecord) {
+        self.unsaved.borrow_mut().resolved.push(version);
+        self.note_change();
+    }
+
+    /// Waits while too many versions are unsaved.
+    pub(super) async fn wait_for_room(&self) {
+        let has_room = || {
+            let unsaved = self.unsaved.borrow();
+            unsaved.deferred.len() + unsaved.resolved.len() < UNSAVED_MAX
+        };
+        self.saving.wait_until(has_room).await;
+    }
+
+    /// Waits until all changes so far are saved.
+    pub(super) async fn flush(&self) {
+        let changes = self.changes.get();
+        self.saving
+            .wait_until(|| self.saved_changes.get() >= changes)
+            .await;
+    }
+
+    /// Records that the target fails.
+    pub(super) fn note_outage(&self, error: &str) {
+        let error = storable(error);
+        let known = self.progress(|progress| progress.outage.clone());
+        if known.as_ref().is_some_and(|outage| outage.error == error) {
+            return;
+        }
+        tracing::warn!(
+            bucket = self.bucket,
+            target = self.target,
+            error,
+            "a target fails and will be retried"
+        );
+        let since_ms = known.map_or_else(unix_ms, |outage| outage.since_ms);
+        self.update(|progress| progress.outage = Some(TargetOutage { since_ms, error }));
+    }
+
+    /// Records that the target works.
+    pub(super) fn end_outage(&self) {
+        if self.progress(|progress| progress.outage.is_some()) {
+            tracing::info!(
+                bucket = self.bucket,
+                target = self.target,
+                "a target works again"
+            );
+            self.update(|progress| progress.outage = None);
+        }
+    }
+
+    /// Pauses after this many failures in a row, but only until the target's revision is no longer the one that has failed.
+    pub(super) async fn back_off(&self, failures: u32, revision: u64) {
+        let pause = BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
+        let end = now() + pause.min(BACKOFF_LAST);
+        while now() < end && self.target_revision() == Some(revision) {
+            sleep((end - now()).min(JOB_POLL_INTERVAL)).await;
+        }
+    }
+
+    /// Saves each change, and shows that the worker is alive while it has work.
+    pub(super) async fn keep_saving(&self) -> Forever {
+        loop {
+            let has_changes = || self.changes.get() > self.saved_changes.get();
+            let has_changed = timeout(HEARTBEAT_INTERVAL, self.saving.wait_until(has_changes))
+                .await
+                .is_ok();
+            // In an outage the nodes take turns anyway, so thousands of consumers need not write to say that they wait.
+            let is_heartbeat_due =
+                self.is_awaited.get() && self.progress(|progress| progress.outage.is_none());
+            if has_changed || is_heartbeat_due {
+                self.save().await?;
+                sleep(SAVE_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn save(&self) -> Result<(), Stop> {
+        let changes = self.changes.get();
+        let progress = self.progress.borrow().clone();
+        let Unsaved {
+            mut deferred,
+            mut resolved,
+        } = self.unsaved.take();
+        // The cursor may pass a version only with its row or after it, so the earlier commands repeat the stored progress.
+        while deferred.len() + resolved.len() > DEFERRED_PER_SAVE {
+            engine::reach!("save-in-several-commands");
+            let (stored, _) = self.read(0, 0).await?;
+            let resolved: Vec<_> = resolved
+                .drain(..resolved.len().min(DEFERRED_PER_SAVE))
+                .collect();
+            let count = deferred.len().min(DEFERRED_PER_SAVE - resolved.len());
+            let earlier = ConsumerProgress {
+                deferred_since_ms: progress.deferred_since_ms,
+                ..stored.progress
+            };
+            self.commit(earlier, deferred.drain(..count).collect(), resolved)
+                .await?;
+        }
+        self.commit(progress, deferred, resolved).await?;
+        self.saved_changes.set(changes);
+        self.saving.changed();
+        Ok(())
+    }
+
+    async fn commit(
+        &self,
+        progress: ConsumerProgress,
+        deferred: Vec<DeferredRecord>,
+        resolved: Vec<DeferredRecord>,
+    ) -> Result<(), Stop> {
+        let command = CommandKind::SaveConsumer(Box::new(SaveConsumer {
+            id: self.id,
+            owner: self.owner,
+            progress,
+            deferred,
+            resolved,
+        }));
+        match persist(async || self.metadata().commit(command.clone()).await).await? {
+            Outcome::Done => Ok(()),
+            Outcome::RecordChanged => Err(Stop::Released),
+            other => Err(Stop::Failed(format!(
+                "cannot save the progress of a consumer of {}: {other}",
+                self.bucket
+            ))),
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Replicates to a server that is no Hamster.
+//!
+//! Such a server chooses its own version ids, and the last copy is its current object. So each copy carries its original's id in
+//! its metadata, and ids grow with time. A version that is newer than the replica's last object is appended. An older one is
+//! appended only if no copy of it is found, and the replicator then has the current version appended again.
+
+use raft::state::record::{Bytes16, VersionSummary};
+use s3::http::time::parse_http_date;
+use ureq::http::HeaderMap;
+
+use super::site::CopyTask;
+use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
+use crate::copier::copy::{ORIGINAL_ID_HEADER, Placement};
+use crate::copier::listing::{Lister, NULL, Version};
+use crate::copier::remote::RemoteBucket;
+
+/// An object of the replica.
+struct Object {
+    version: Version,
+    /// The id of its original; `None` if replication did not write it.
+    original: Option<Bytes16>,
+}
+
+impl Object {
+    fn of(headers: &HeaderMap) -> Object {
+        let text = |name| header(headers, name).unwrap_or_default();
+        Object {
+            version: Version {
+                id: header(headers, "x-amz-version-id")
+                    .unwrap_or(NULL)
+                    .to_owned(),
+                modified_ms: parse_http_date(text("last-modified").as_bytes()).unwrap_or(0) * 1000,
+                size: text("content-length").parse().unwrap_or(0),
+                etag: text("etag").trim_matches('"').to_owned(),
+                is_marker: false,
+                tags: None,
+            },
+            original: Bytes16::from_hex(text(ORIGINAL_ID_HEADER)),
+        }
+    }
+
+    fn is_copy_of(&self, original: &VersionSummary) -> bool {
+        self.original == Some(original.version_id) && self.version.size == original.size
+    }
+
+    /// Whether another tool has copied this version, for example to seed the replica.
+    fn has_bytes_of(&self, original: &VersionSummary) -> bool {
+        self.original.is_none()
+            && self.version.size == original.size
+            && self.version.etag == original.etag()
+    }
+}
+
+/// The end of a key's history at the replica.
+#[derive(Default)]
+struct Top {
+    /// The last object.
+    object: Option<Object>,
+    /// The last delete marker, if it hides that object.
+    marker: Option<Version>,
+}
+
+/// One key of the replica.
+struct Key<'a> {
+    replica: RemoteBucket<'a>,
+    key: &'a str,
+}
+
+impl Key<'_> {
+    fn lister(&self) -> Lister<'_> {
+        Lister::new(self.replica.client, self.replica.name, true)
+    }
+
+    fn head(&self, version: &Version) -> Outcome<Object> {
+        let headers = self
+            .replica
+            .call_version("HEAD", (self.key, version), &[])
+            .fetch_headers()?;
+        Ok(Object {
+            version: version.clone(),
+            ..Object::of(&headers)
+        })
+    }
+
+    /// Returns the top. With `is_quick`, a key that is not found counts as empty, although not every server names its marker.
+    fn top(&self, is_quick: bool) -> Outcome<Top> {
+        match self.replica.call("HEAD", self.key, &[]).fetch_headers() {
+            Ok(headers) => {
+                let object = Some(Object::of(&headers));
+                return Ok(Top {
+                    object,
+                    marker: None,
+                });
+            }
+            Err(failure) if !failure.is(DELETE_MARKER) && failure.status() != Some(404) => {
+                return Err(failure);
+            }
+            Err(failure)
+                if !self.replica.is_versioned || (is_quick && !failure.is(DELETE_MARKER)) =>
+            {
+                return Ok(Top::default());
+            }
+            Err(_) => {}
+        }
+        let newest = self.lister().newest_of(self.key)?;
+        let object = newest.iter().rfind(|version| !version.is_marker);
+        Ok(Top {
+            object: object.map(|version| self.head(version)).transpose()?,
+            marker: newest.last().filter(|version| version.is_marker).cloned(),
+        })
+    }
+
+    /// Returns the versions that may be copies of an original: newest first, and those with its ETag before the others.
+    fn candidates(&self, original: &VersionSummary) -> Outcome<Vec<Version>> {
+        let mut versions = self.lister().versions_of(self.key)?;
+        versions.retain(|version| !version.is_marker && version.size == original.size);
+        versions.reverse();
+        let etag = original.etag();
+        versions.sort_by_key(|version| version.etag != etag);
+        Ok(versions)
+    }
+
+    fn search(&self, original: &VersionSummary) -> Outcome<Option<Version>> {
+        for candidate in self.candidates(original)? {
+            let object = self.head(&candidate)?;
+            if object.is_copy_of(original) || object.has_bytes_of(original) {
+                return Ok(Some(candidate));
+            }
+        }
+        Ok(None)
+    }
+
+    fn delete(&self, version: &Version) -> Outcome<()> {
+        self.replica
+            .call_version("DELETE", (self.key, version), &[])
+            .fetch()
+            .map(drop)
+    }
+}
+
+/// Carries out a copy. Returns whether the replica was changed.
+pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
+    let replica = task.copier.target;
+    let key = Key {
+        replica,
+        key: task.key,
+    };
+    let original = VersionSummary::from(task.record);
+    let Top { object, marker } = key.top(task.is_new)?;
+    if original.is_delete_marker && (object.is_none() || marker.is_some()) {
+        return Ok(false);
+    }
+    if let Some(last) = object {
+        let is_late = last.original > Some(original.version_id);
+        if is_late && (original.is_delete_marker || !replica.is_versioned) {
+            return Ok(false);
+        }
+        let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
+        if !original.is_delete_marker && (last.is_copy_of(&original) || is_visible_seed) {
+            return update(task, &last.version);
+        }
+        if is_late && let Some(copy) = key.search(&original)? {
+            return update(task, &copy);
+        }
+        // Without versions, the object would be lost. It may have been written while the replica stood in for this cluster.
+        if !replica.is_versioned
+            && last.original.is_none()
+            && last.version.modified_ms > task.version.modified_ms
+        {
+            return Err(Failure::Invalid(
+                "the replica has a newer object that replication did not write, and keeps no versions: delete it there".to_owned(),
+            ));
+        }
+    }
+    // Other servers refuse a retention that has ended.
+    let attributes = task.attributes.clone().without_ended_retention();
+    let id = original.version_id.to_hex();
+    task.send(&attributes, Placement::Plain { original_id: &id })?;
+    Ok(true)
+}
+
+/// Like [`CopyTask::update`], but a server without tags is no failure.
+fn update(task: &CopyTask<'_>, copy: &Version) -> Outcome<bool> {
+    match task.update(copy) {
+        Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => Ok(false),
+        result => result,
+    }
+}
+
+/// Deletes the copies of a version. Returns whether there was one.
+pub(super) fn delete(
+    replica: RemoteBucket<'_>,
+    key: &str,
+    deleted: &VersionSummary,
+) -> Outcome<bool> {
+    let key = Key { replica, key };
+    let mut copies = Vec::new();
+    if deleted.is_delete_marker {
+        // Markers carry no id, so only the one that hides an older object can be told.
+        let Top { object, marker } = key.top(false)?;
+        if object.is_some_and(|object| object.original < Some(deleted.version_id)) {
+            copies.extend(marker);
+        }
+    } else if replica.is_versioned {
+        for candidate in key.candidates(deleted)? {
+            if key.head(&candidate)?.is_copy_of(deleted) {
+                copies.push(candidate);
+            }
+        }
+    } else if let Some(object) = key
+        .top(false)?
+        .object
+        .filter(|object| object.is_copy_of(deleted))
+    {
+        copies.push(object.version);
+    }
+    for copy in &copies {
+        key.delete(copy)?;
+    }
+    Ok(!copies.is_empty())
+}

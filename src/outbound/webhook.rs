@@ -1,0 +1,143 @@
+//! Posts notifications to a webhook, signed as Standard Webhooks specifies (standardwebhooks.com, "Verifying webhook
+//! authenticity"). Only a 2xx response counts as delivered, and no redirect is followed.
+
+use std::io::Read;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use engine::io::{random_u128, unix_ms};
+use futures_lite::future::BoxedLocal;
+use hmac::{Hmac, KeyInit, Mac};
+use sha2::Sha256;
+
+use super::pool::Pool;
+use super::records_document;
+use crate::jobs::consumers::destination::{Message, Sink, Target};
+use crate::net::http;
+
+const THREADS: usize = 32;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// This much of a response is read, so that its connection can be used again, bytes.
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+
+/// The client of one webhook.
+pub struct Webhook {
+    pool: Pool,
+    receiver: Arc<Receiver>,
+}
+
+struct Receiver {
+    target: Target,
+    /// Made on first use, because that reads the system's certificates.
+    agent: OnceLock<Result<ureq::Agent, String>>,
+}
+
+impl Webhook {
+    pub fn new(target: Target) -> Webhook {
+        Webhook {
+            pool: Pool::new("webhook", THREADS),
+            receiver: Arc::new(Receiver {
+                target,
+                agent: OnceLock::new(),
+            }),
+        }
+    }
+
+    fn post(
+        &self,
+        request: impl FnOnce() -> (String, String) + Send + 'static,
+    ) -> BoxedLocal<Result<(), String>> {
+        let receiver = self.receiver.clone();
+        let call = self.pool.run(move |_| {
+            let (id, document) = request();
+            receiver.post(&id, &document)
+        });
+        Box::pin(async move { call.await? })
+    }
+}
+
+impl Sink for Webhook {
+    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), String>> {
+        self.post(move || {
+            let document = records_document(messages.iter().map(|message| message.record.as_str()));
+            (request_id(&messages), document)
+        })
+    }
+
+    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), String>> {
+        self.post(move || (format!("test_{:032x}", random_u128()), document))
+    }
+}
+
+/// Returns a request's `webhook-id`. Receivers drop a request whose id they know, so it must depend on all messages. The
+/// specification forbids dots, which bucket names may have.
+fn request_id(messages: &[Message]) -> String {
+    let mut digest = <Sha256 as sha2::Digest>::new();
+    for message in messages {
+        sha2::Digest::update(&mut digest, &message.id);
+    }
+    format!("msg_{}", hex::encode(&sha2::Digest::finalize(digest)[..16]))
+}
+
+/// Returns the value of `webhook-signature`.
+fn signature(
+    signing_key: &str,
+    id: &str,
+    timestamp_s: u64,
+    document: &str,
+) -> Result<String, String> {
+    let key = STANDARD.decode(signing_key.trim_start_matches("whsec_"));
+    let mut mac = key
+        .ok()
+        .and_then(|key| Hmac::<Sha256>::new_from_slice(&key).ok())
+        .ok_or("the signing key is not valid")?;
+    mac.update(format!("{id}.{timestamp_s}.").as_bytes());
+    mac.update(document.as_bytes());
+    Ok(format!(
+        "v1,{}",
+        STANDARD.encode(mac.finalize().into_bytes())
+    ))
+}
+
+impl Receiver {
+    /// The errors name neither the URL nor anything from the response, because read-only administrators see them.
+    fn post(&self, id: &str, document: &str) -> Result<(), String> {
+        let Target { record, secrets } = &self.target;
+        let agent = self
+            .agent
+            .get_or_init(|| http::client(&record.ca))
+            .as_ref()?;
+        let timestamp_s = unix_ms() / 1000;
+        let mut request = agent
+            .post(&secrets.url)
+            .header("content-type", "application/json")
+            .header("webhook-id", id)
+            .header("webhook-timestamp", timestamp_s)
+            .header(
+                "webhook-signature",
+                signature(&secrets.signing_key, id, timestamp_s, document)?,
+            );
+        if !secrets.password.is_empty() {
+            request = request.header("authorization", format!("Bearer {}", secrets.password));
+        }
+        let request = request
+            .config()
+            .timeout_global(Some(REQUEST_TIMEOUT))
+            .build();
+        let response = request.send(document).map_err(|error| match error {
+            ureq::Error::BadUri(_) => "the webhook's URL is not valid".to_owned(),
+            error => format!("the POST failed: {error}"),
+        })?;
+        let status = response.status();
+        let mut body = response.into_body().into_reader().take(RESPONSE_BYTES_MAX);
+        if let Err(error) = std::io::copy(&mut body, &mut std::io::sink()) {
+            tracing::debug!(%error, "cannot read the rest of a webhook's response");
+        }
+        if !status.is_success() {
+            return Err(format!("the webhook responded with {status}"));
+        }
+        Ok(())
+    }
+}
