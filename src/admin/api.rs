@@ -29,12 +29,21 @@ pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressSt
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
+pub use super::targets::rules::{
+    FailedCopiesRequest, FailedCopyPage, GapReport, GapRequest, RulePage, RulesRequest,
+    VerifyRequest,
+};
+pub use super::targets::watch::{ChangePage, ChangesRequest, ObjectChange};
+pub use super::targets::{
+    KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
+    TestReport, TestRequest, WebhookSettings,
+};
 pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
     Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress,
-    quota, settings, status, token, topology, trace,
+    quota, settings, status, targets, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Encryption, Status};
@@ -46,6 +55,9 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The time limit of opening a drive, which may have to spin up.
 const DRIVE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The time limit of testing a target.
+const TEST_TIMEOUT: Duration = targets::TEST_TIMEOUT.saturating_add(Duration::from_secs(3));
 
 /// A row of the table.
 pub trait Operation {
@@ -281,6 +293,29 @@ operations! {
     AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
     /// Reports the requests, the throughput and the latency of the last hour.
     GetLoadHistory = 71: LoadRequest => LoadReport, TIMEOUT, status::history::get, Observe;
+    /// Adds a target for notifications or replication.
+    AddTarget = 73: TargetRequest => TargetReport, TIMEOUT, targets::add, Operate;
+    /// Changes the given settings of a target.
+    UpdateTarget = 75: TargetRequest => TargetReport, TIMEOUT, targets::update, Operate;
+    /// Removes a target that no rule uses.
+    RemoveTarget = 77: TargetName => TargetName, TIMEOUT, targets::remove, Operate;
+    /// Lists all targets, without their secrets.
+    ListTargets = 79: Empty => TargetList, TIMEOUT, targets::list, Observe;
+    /// Sends a test message to a target from the node that is asked.
+    TestTarget = 81: TestRequest => TestReport, TEST_TIMEOUT, targets::test, Operate;
+    /// Lists one page of the rules of notifications and replication, with their progress.
+    ListRules = 83: RulesRequest => RulePage, TIMEOUT, targets::rules::list, Observe;
+    /// Ends the report of the changes that a target has missed.
+    AcknowledgeGaps = 85: GapRequest => GapReport, TIMEOUT, targets::rules::acknowledge, Operate;
+    /// Gives up the notifications that a target has not accepted yet.
+    DiscardNotifications = 87: GapRequest => GapReport, TIMEOUT, targets::rules::discard, Operate;
+    /// Starts or cancels the comparison of a bucket with its replicas.
+    VerifyReplicas = 89: VerifyRequest => RulePage, TIMEOUT, targets::rules::verify, Operate;
+    /// Lists one page of the versions that a rule cannot replicate.
+    ListFailedCopies = 91: FailedCopiesRequest => FailedCopyPage, TIMEOUT,
+        targets::rules::list_failed, Observe;
+    /// Returns a bucket's changes after a cursor, and has its changes logged for a day.
+    ReadChanges = 93: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -296,12 +331,16 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         GetStatus::KIND
         | GetLoadHistory::KIND
         | GetMetrics::KIND
+        | ListRules::KIND
         | GetDrainProgress::KIND
         | GetRemovalProgress::KIND => true,
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
             JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
         }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
+        ReadChanges::KIND => {
+            ChangesRequest::decode(body).is_ok_and(|request| request.cursor.is_some())
+        }
         ReadTrace::KIND => TraceRequest::decode(body)
             .is_ok_and(|request| admin.monitoring.tracer.is_running(request.id)),
         _ => false,
@@ -318,6 +357,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     admin.metadata.abandon_commands().await;
     let verb = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
+        AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(

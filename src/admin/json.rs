@@ -9,6 +9,13 @@ pub fn named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(
     E::deserialize(input).map(Into::into)
 }
 
+/// Like [`named`], for a field that may be null.
+pub fn optional_named<'de, E: Deserialize<'de> + Into<i32>, D: Deserializer<'de>>(
+    input: D,
+) -> Result<Option<i32>, D::Error> {
+    Ok(Option::<E>::deserialize(input)?.map(Into::into))
+}
+
 /// Bytes as a string in base64.
 pub mod base64 {
     use base64::Engine;

@@ -26,11 +26,13 @@ mod progress;
 mod quota;
 mod settings;
 mod status;
+mod targets;
 mod token;
 mod topology;
 mod trace;
 
 use std::rc::Rc;
+use std::sync::Arc;
 
 use engine::drives::NodeDrives;
 use engine::ids::NodeId;
@@ -47,6 +49,7 @@ use crate::cluster::server::Handler;
 use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
 use crate::health::ClusterMonitor;
 use crate::identity::NodeRecord;
+use crate::jobs::consumers::destination::Connector;
 use crate::jobs::drives::DriveKeeper;
 use crate::text::quoted;
 
@@ -73,6 +76,8 @@ pub(crate) struct Admin {
     pub drive_keeper: DriveKeeper,
     /// The backups that `hamster backup` is fetching.
     pub backups: Rc<backup::Exports>,
+    /// Makes the clients with which targets are tested.
+    pub connector: Arc<dyn Connector>,
 }
 
 impl Admin {

@@ -25,6 +25,9 @@ use crate::text::quoted;
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
 
+/// One request can make this many changes, so a shorter log would drop changes for a target that works.
+const CHANGE_LOG_LIMIT_MIN: u64 = if cfg!(sim) { 1 } else { 1000 };
+
 /// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default.
 /// Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -70,6 +73,9 @@ pub struct TuneRequest {
     #[prost(string, repeated, tag = "13")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub default_cors: Vec<String>,
+    /// The maximum number of changes that a bucket's change log keeps for its targets and watchers.
+    #[prost(uint64, optional, tag = "14")]
+    pub change_log_limit: Option<u64>,
 }
 
 impl TuneRequest {
@@ -124,6 +130,9 @@ pub struct Settings {
     /// The origins whose pages may use the buckets without CORS rules of their own.
     #[prost(string, repeated, tag = "9")]
     pub default_cors: Vec<String>,
+    /// The maximum number of changes in a bucket's change log.
+    #[prost(uint64, tag = "10")]
+    pub change_log_limit: u64,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -216,6 +225,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         trust_clock,
         confirmed,
         default_cors: origins,
+        change_log_limit,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -254,6 +264,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         backup_interval_ms,
         acls_by_default: default_acls,
         default_cors,
+        change_log_limit,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -273,6 +284,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         backup_interval_ms: settings.backup_interval().as_millis() as u64,
         default_acls: settings.acls_by_default,
         default_cors: default_cors::origins(settings.default_cors.as_ref()),
+        change_log_limit: settings.change_log_limit(),
         node: labels,
     })
 }
@@ -344,6 +356,14 @@ fn check(request: &TuneRequest) -> RpcResult<()> {
                 SHORTEST_TIME.as_secs()
             )));
         }
+    }
+    if request
+        .change_log_limit
+        .is_some_and(|limit| (1..CHANGE_LOG_LIMIT_MIN).contains(&limit))
+    {
+        return Err(ErrorCode::InvalidRequest.with(format!(
+            "--change-log-limit must be at least {CHANGE_LOG_LIMIT_MIN}"
+        )));
     }
     for (flag, label) in [("zone", &request.zone), ("host", &request.host)] {
         if let Some(label) = label {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use engine::io::unix_ms;
 use raft::state::record::{ClaimRule, WebIdentity};
+use s3::http::time::parse_iso8601_ms;
 
 use super::remote::Remote;
 use super::status::page::Page;
@@ -17,7 +18,6 @@ use crate::admin::api::{
 use crate::cluster::CALL_BYTES_MAX;
 use crate::data_dir::files;
 use crate::error::{Error, Result, note};
-use s3::http::time::parse_iso8601_ms;
 
 /// The flags of `key`.
 #[derive(clap::Args)]
@@ -208,7 +208,7 @@ fn parse_claim(text: &str) -> std::result::Result<ClaimRule, &'static str> {
 }
 
 /// Reads a file that goes into a request; `-` is standard input.
-fn read(path: &Path) -> Result<String> {
+pub(super) fn read(path: &Path) -> Result<String> {
     let limit = CALL_BYTES_MAX as u64 / 2;
     let mut text = String::new();
     let source: Box<dyn Read> = match path.to_str() {

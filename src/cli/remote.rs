@@ -22,13 +22,13 @@ use crate::net::http::{self, Endpoint, Signer};
 use crate::text::{bytes, counted, duration};
 
 /// The interval at which progress is polled.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two lines of progress.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(5);
 /// Stop watching an operation that has been blocked, without progress, for this long.
-const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const STUCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Stop watching when the node has been unreachable for this long.
-const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The node to ask.
 #[derive(clap::Args)]

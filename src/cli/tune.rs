@@ -38,6 +38,9 @@ pub struct Flags {
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,
+    /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    change_log_limit: Option<u64>,
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
@@ -74,6 +77,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         backup_interval_ms: flags.backup_interval,
         default_acls: flags.default_acls,
         default_cors: flags.default_cors.clone(),
+        change_log_limit: flags.change_log_limit,
         trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
@@ -95,6 +99,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     if !flags.default_cors.is_empty() && flags.default_cors.join(",") != origins {
         return Err(ignored_by_node("--default-cors"));
     }
+    if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
+        return Err(ignored_by_node("--change-log-limit"));
+    }
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
@@ -115,6 +122,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             if settings.default_acls { "on" } else { "off" }
         ),
         format!("default-cors {origins}"),
+        format!("change-log-limit {}", settings.change_log_limit),
     ];
     if let Some(Labels {
         name,
@@ -149,11 +157,20 @@ fn ignored_by_node(flag: &str) -> Error {
     ))
 }
 
-fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {
+pub(super) fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {
     match text {
         "on" => Ok(true),
         "off" | "default" => Ok(false),
         _ => Err("expected on or off"),
+    }
+}
+
+/// Parses a positive number, or `default` as 0.
+fn parse_count(text: &str) -> std::result::Result<u64, &'static str> {
+    match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ if text == "default" => Ok(0),
+        _ => Err("expected a positive number, or default"),
     }
 }
 

@@ -83,6 +83,18 @@ pub enum CheckKind {
     JobFailing,
     /// The operator has not confirmed a recovery.
     RecoveryUnconfirmed,
+    /// Every attempt to use a target fails.
+    TargetFailing,
+    /// A target works, but lacks old changes.
+    TargetBehind,
+    /// Changes will never reach a target, or may not have reached it.
+    ChangesMissed,
+    /// Versions cannot be replicated.
+    ReplicationFailed,
+    /// Replication lists a bucket, because its change log was full.
+    ReplicationResynchronising,
+    /// Replication copies the versions that existed before its rule.
+    ReplicationScanning,
     /// A node has not served yet.
     NodeJoining,
     /// A node is being removed.
@@ -156,8 +168,14 @@ impl CheckKind {
             | Self::DriveFull
             | Self::DriveAlmostFull
             | Self::JobFailing
-            | Self::RecoveryUnconfirmed => Severity::Warn,
-            Self::NodeJoining
+            | Self::RecoveryUnconfirmed
+            | Self::TargetFailing
+            | Self::TargetBehind
+            | Self::ChangesMissed
+            | Self::ReplicationFailed
+            | Self::ReplicationResynchronising => Severity::Warn,
+            Self::ReplicationScanning
+            | Self::NodeJoining
             | Self::NodeLeaving
             | Self::NodeDraining
             | Self::DriveDraining

@@ -364,6 +364,7 @@ fn new_admin(
             plan.sizing.segments,
         ),
         backups: Rc::default(),
+        connector: plan.ports.connector.clone(),
     }
 }
 

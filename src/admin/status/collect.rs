@@ -23,7 +23,7 @@ use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
     Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
-    MemberRole, MemberState, Pending, Raft, Status, eta_seconds,
+    MemberRole, MemberState, Pending, Raft, Rule, Status, TargetLoad, eta_seconds,
 };
 use crate::health::verdict;
 use crate::telemetry::metrics::JobStats;
@@ -241,6 +241,9 @@ fn build(
             .collect(),
         ..Status::default()
     };
+    let consumers = stats.consumers();
+    status.targets = TargetLoad::all(&consumers, admin.moment());
+    status.rules = Rule::worst(&consumers, admin.moment());
     status.set_warnings(&health.warnings());
     if asked_peers {
         status.jobs = all_jobs(&status);
@@ -251,13 +254,15 @@ fn build(
 }
 
 /// Prepares a peer's report for its place in the cluster's status. It keeps only the peer's own
-/// drives, because the status would otherwise list every drive once for each member.
+/// drives, because the status would otherwise list every drive once for each member. All members have the same rules.
 fn nested_report(mut report: Status) -> Box<Status> {
     for member in &mut report.members {
         if member.number != report.number {
             member.drives.clear();
         }
     }
+    report.targets.clear();
+    report.rules.clear();
     Box::new(report)
 }
 

@@ -1,6 +1,7 @@
 //! `hamster status`: prints the cluster's status, fetched from a running node.
 
 pub mod page;
+pub mod rules;
 pub mod table;
 
 use std::io::IsTerminal;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::page::Page;
+use super::rules::{self, write_rules};
 use crate::health::Check;
 use crate::health::RECENT_ERROR;
 use crate::health::Severity;
@@ -35,11 +36,11 @@ const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
 ];
 
-/// Which drives `status` lists.
+/// Which drives and rules `status` lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ListedDrives {
     All,
-    /// Only the drives with a problem of their own, to save room.
+    /// Only those with a problem of their own, to save room.
     Faulty,
 }
 
@@ -66,6 +67,13 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     write_drive_counts(page, members, |drive| {
         drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
     });
+    write_rules(
+        page,
+        status
+            .rules
+            .iter()
+            .filter(|rule| listed == ListedDrives::All || rules::has_problem(rule)),
+    );
     let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
     write_jobs(page, status, &notable_jobs);
     page.table(

@@ -1,11 +1,11 @@
-//! The verbs that save and restore the metadata, and that import buckets.
+//! The verbs that save and restore the metadata, and that bring data in and out of the cluster.
 
 use clap::Args;
 
-use crate::cli::{Verb, backup, flags, import, recover};
+use crate::cli::{Verb, backup, flags, import, recover, replication, target, watch};
 
 /// The verbs of the group `data`.
-pub const VERBS: [Verb; 3] = [
+pub const VERBS: [Verb; 6] = [
     Verb {
         name: "import",
         group: "data",
@@ -29,6 +29,68 @@ HAMSTER_SECRET_ACCESS_KEY.",
         ],
         flags: import::Flags::augment_args,
         run: |matches, out| import::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "target",
+        group: "data",
+        summary: "Manage the destinations of notifications and replication",
+        description: "\
+A target is a webhook, a Kafka topic or an S3 server. A bucket's notification or replication
+configuration names it by the ARN that `add` prints. Secrets are stored encrypted, and are never
+shown. A target that fails is retried, and catches up by itself. `hamster target ACTION --help`
+shows the flags of an action.",
+        examples: &[
+            "hamster target add thumbnails --webhook https://app.example.com/events",
+            "hamster target add audit --kafka 192.0.2.5:9092 --topic s3-events",
+            "hamster target add site-b --s3 https://b.example.com --access-key-id ID --secret-file -",
+            "hamster target test thumbnails",
+            "hamster target show site-b",
+        ],
+        flags: |command| {
+            target::Flags::augment_args(command)
+                .mut_args(|flag| flag.global(true))
+                .arg_required_else_help(false)
+        },
+        run: |matches, out| target::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "replication",
+        group: "data",
+        summary: "Show how far replicas are behind, or verify and repair them",
+        description: "\
+  lag      age of the oldest change that the replica lacks
+  backlog  changes of the bucket that the rule has yet to handle
+  failed   versions that cannot be copied, and are retried
+  missed   changes that a full change log has dropped, if the rule replicates deletions
+
+`verify` looks up each version at the replica, with its tags and its lock, and copies what is
+missing. It deletes nothing. After Ctrl-C it continues in the background. It exits with 1 if a
+version could not be repaired.",
+        examples: &[
+            "hamster replication status --data-dir /var/lib/hamster",
+            "hamster replication verify photos",
+        ],
+        flags: |command| {
+            replication::Flags::augment_args(command)
+                .mut_args(|flag| flag.global(true))
+                .arg_required_else_help(false)
+        },
+        run: |matches, out| replication::run(flags(matches)?, out),
+    },
+    Verb {
+        name: "watch",
+        group: "data",
+        summary: "Print the changes of a bucket as lines of JSON",
+        description: "\
+Prints each committed change once, in commit order. Each line has a cursor. With --cursor, the
+command continues after that change, at any node and up to 24 hours later. If it would have to
+leave out a change, it fails instead. The cluster logs the bucket's changes for those 24 hours.",
+        examples: &[
+            "hamster watch photos --data-dir /var/lib/hamster",
+            "hamster watch photos --prefix 2026/ --cursor 00000000000000000000002A",
+        ],
+        flags: watch::Flags::augment_args,
+        run: |matches, out| watch::run(flags(matches)?, out),
     },
     Verb {
         name: "backup",

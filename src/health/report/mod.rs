@@ -4,6 +4,7 @@
 mod data;
 #[cfg(test)]
 pub(crate) mod examples;
+mod targets;
 
 pub(crate) use data::eta_seconds;
 pub use data::{Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates};
@@ -11,6 +12,8 @@ use raft::Role;
 use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
+pub(crate) use targets::Moment;
+pub use targets::{FailedCopy, Outage, Replication, Rule, RuleState, TargetLoad, Verification};
 
 use super::{Check, Health, Warning, count_badly_linked};
 use crate::config::master_keys::format_fingerprint;
@@ -177,6 +180,12 @@ pub struct Status {
     /// The certificate authority.
     #[prost(message, required, tag = "27")]
     pub ca: CaStatus,
+    /// The targets that notifications or replication use.
+    #[prost(message, repeated, tag = "30")]
+    pub targets: Vec<TargetLoad>,
+    /// The rules of notifications and replication, by bucket. If there are more than 100, those that are furthest behind.
+    #[prost(message, repeated, tag = "31")]
+    pub rules: Vec<Rule>,
 }
 
 /// The CA in a status report. Field numbers are frozen.

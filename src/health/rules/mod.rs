@@ -9,6 +9,7 @@ mod blobs;
 mod cluster;
 mod drives;
 mod nodes;
+mod targets;
 
 use std::time::Duration;
 
@@ -41,6 +42,9 @@ pub fn verdict(status: &Status) -> Health {
                 drives::check(&mut findings, status, member, drive);
             }
         }
+    }
+    for target in &status.targets {
+        targets::check(&mut findings, target);
     }
     cluster::check_jobs(&mut findings, status);
     cluster::check_recovery(&mut findings, status);

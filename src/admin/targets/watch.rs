@@ -1,0 +1,189 @@
+//! The handler of `hamster watch`, which polls. Any node can continue from a cursor, because all have the same change log.
+
+use std::time::Duration;
+
+use engine::io::{timeout, unix_ms};
+use raft::metadata::EventPage;
+use raft::state::command::{CommandKind, Outcome, WatchBucket};
+use raft::state::key;
+use raft::state::record::{EventKind, EventRecord, Sequencer};
+use s3::http::time::iso8601_string;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::invalid;
+use super::rules::no_such_bucket;
+use crate::admin::{Admin, unexpected};
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::jobs::consumers::trim::RESUME_WINDOW;
+use crate::text::{duration, quoted};
+
+/// The maximum number of changes in a response.
+const PAGE_EVENTS: usize = 1000;
+/// A request waits this long for a change.
+const WAIT: Duration = Duration::from_secs(5);
+/// The lease is renewed about this often.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 600 });
+
+/// The request of [`ReadChanges`](crate::admin::api::ReadChanges). Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ChangesRequest {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The cursor of the last change or page that was handled; absent to get a cursor for now.
+    #[prost(string, optional, tag = "2")]
+    pub cursor: Option<String>,
+}
+
+/// The response of [`ReadChanges`](crate::admin::api::ReadChanges). Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct ChangePage {
+    /// The next changes, in commit order; none if there was none for 5 s.
+    #[prost(message, repeated, tag = "1")]
+    pub changes: Vec<ObjectChange>,
+    /// The cursor for the next request.
+    #[prost(string, tag = "2")]
+    pub cursor: String,
+}
+
+/// One committed change of a version. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct ObjectChange {
+    /// The cursor after this change. It equals the `sequencer` of the change's notifications.
+    #[prost(string, tag = "1")]
+    pub cursor: String,
+    /// The time of the change, ISO 8601.
+    #[prost(string, tag = "2")]
+    pub time: String,
+    /// The name of its notifications, such as `s3:ObjectCreated:Put`.
+    #[prost(string, tag = "3")]
+    pub event: String,
+    /// The version's key.
+    #[prost(string, tag = "4")]
+    pub key: String,
+    /// The version's id.
+    #[prost(string, tag = "5")]
+    pub version_id: String,
+    /// The version's size, bytes; absent for a delete marker.
+    #[prost(uint64, optional, tag = "6")]
+    pub size: Option<u64>,
+    /// The version's ETag, without quotes; absent for a delete marker.
+    #[prost(string, optional, tag = "7")]
+    pub etag: Option<String>,
+    /// The name of the caller's key; empty for an anonymous caller, and absent for a lifecycle rule.
+    #[prost(string, optional, tag = "8")]
+    pub principal: Option<String>,
+}
+
+impl ObjectChange {
+    fn new(position: Sequencer, event: EventRecord) -> ObjectChange {
+        let object = Some(event.version).filter(|version| !version.is_delete_marker);
+        ObjectChange {
+            cursor: position.to_string(),
+            time: iso8601_string(event.at_ms),
+            event: s3::events::name(event.kind()).to_owned(),
+            key: event.key,
+            version_id: event.version.public_id(),
+            size: object.map(|version| version.size),
+            etag: object.map(|version| version.etag()),
+            principal: event.requester.map(|requester| requester.principal),
+        }
+    }
+}
+
+pub(in crate::admin) async fn read(
+    admin: &Admin,
+    ChangesRequest { bucket, cursor }: ChangesRequest,
+) -> RpcResult<ChangePage> {
+    if key::check_bucket(&bucket).is_err() {
+        return Err(no_such_bucket(&bucket));
+    }
+    admin.wait_for_start().await?;
+    let metadata = &admin.metadata;
+    let Some(cursor) = cursor else {
+        renew_lease(admin, &bucket).await?;
+        metadata.read_barrier().await?;
+        let page = metadata.watched_events(&bucket, u64::MAX, 0).await?;
+        let sequence = page.log.ok_or_else(|| no_such_bucket(&bucket))?.last;
+        return Ok(page_after(
+            Sequencer {
+                epoch: page.epoch,
+                sequence,
+            },
+            Vec::new(),
+        ));
+    };
+    let position = Sequencer::parse(&cursor).ok_or_else(|| {
+        invalid(format!(
+            "{} is not a cursor: give one that `hamster watch` has printed",
+            quoted(&cursor)
+        ))
+    })?;
+    let mut signal = metadata.log_signal(&bucket);
+    // Another node may have issued the cursor.
+    metadata.read_barrier().await?;
+    let mut page = read_page(admin, &bucket, position).await?;
+    let watch = page
+        .log
+        .as_ref()
+        .and_then(|log| log.watch)
+        .unwrap_or_default();
+    if watch.resumable_until_ms < unix_ms() + (RESUME_WINDOW + WAIT).as_millis() as u64 {
+        renew_lease(admin, &bucket).await?;
+    }
+    if page.events.is_empty() && timeout(WAIT, signal.changed()).await.is_ok() {
+        page = read_page(admin, &bucket, position).await?;
+    }
+    Ok(page_after(position, page.events))
+}
+
+fn page_after(mut position: Sequencer, events: Vec<(u64, EventRecord)>) -> ChangePage {
+    let mut changes = Vec::new();
+    for (sequence, event) in events {
+        position.sequence = sequence;
+        if event.kind() != EventKind::Blank {
+            changes.push(ObjectChange::new(position, event));
+        }
+    }
+    ChangePage {
+        changes,
+        cursor: position.to_string(),
+    }
+}
+
+async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResult<EventPage> {
+    let page = admin
+        .metadata
+        .watched_events(bucket, position.sequence, PAGE_EVENTS)
+        .await?;
+    if page.continues(position) {
+        return Ok(page);
+    }
+    let cause = if page.epoch == position.epoch {
+        let window = duration(RESUME_WINDOW);
+        format!(
+            "it is older than {window} or than the full change log, the bucket was deleted, or it is another bucket's"
+        )
+    } else {
+        "the cluster was recovered since".to_owned()
+    };
+    Err(ErrorCode::FailedPrecondition.with(format!(
+        "the changes of {bucket} after the cursor {position} are not known, because {cause}: watch without a cursor, and then \
+         list the bucket"
+    )))
+}
+
+async fn renew_lease(admin: &Admin, bucket: &str) -> RpcResult<()> {
+    let command = WatchBucket {
+        bucket: bucket.to_owned(),
+        lease_ms: (RESUME_WINDOW + RENEWAL_INTERVAL).as_millis() as u64,
+        is_resumable: true,
+    };
+    match admin.commit(CommandKind::WatchBucket(command)).await? {
+        Outcome::Done => Ok(()),
+        Outcome::NoSuchBucket => Err(no_such_bucket(bucket)),
+        other => Err(unexpected(&other)),
+    }
+}

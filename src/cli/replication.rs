@@ -1,0 +1,293 @@
+//! `hamster replication`: shows how far replicas are behind, and compares them with their buckets.
+
+use std::thread::park_timeout;
+
+use engine::io::now;
+
+use super::Out;
+use super::remote::{LINE_INTERVAL, POLL_INTERVAL, Remote, STUCK_TIMEOUT, UNREACHABLE_TIMEOUT};
+use super::status::page::Page;
+use super::status::rules::write_rules;
+use crate::admin::api::{
+    FailedCopiesRequest, ListFailedCopies, ListRules, RulesRequest, VerifyReplicas, VerifyRequest,
+};
+use crate::error::{Error, Result};
+use crate::health::report::{FailedCopy, Rule, RuleState, Verification};
+use crate::text::{counted, quoted};
+
+/// The flags of `replication`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(clap::Subcommand)]
+enum Action {
+    /// Show the progress of each rule; for one bucket, also the versions that cannot be copied
+    Status {
+        /// Bucket to show [default: all]
+        bucket: Option<String>,
+        /// Maximum number of failed versions to list
+        #[arg(long, value_name = "N", default_value_t = 100)]
+        limit: usize,
+    },
+    /// Compare a bucket with its replicas, and copy what they lack
+    Verify {
+        /// The bucket
+        bucket: String,
+        /// Return at once; `hamster replication status` shows the result
+        #[arg(long)]
+        no_wait: bool,
+        /// End the running verification
+        #[arg(long)]
+        cancel: bool,
+    },
+}
+
+/// Runs an action.
+pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
+    match action {
+        Action::Status { bucket, limit } => status(&remote, bucket, limit, out),
+        Action::Verify {
+            bucket,
+            no_wait,
+            cancel,
+        } => {
+            let started = remote.call::<VerifyReplicas>(&VerifyRequest {
+                bucket: bucket.clone(),
+                cancel,
+            })?;
+            if cancel {
+                return remote.print(
+                    out,
+                    &started,
+                    "No verification of the bucket is running now.",
+                );
+            }
+            if no_wait {
+                return remote.print(out, &started, "The verification runs in the background.");
+            }
+            let rules = wait(&remote, &bucket, &started.rules, out)?;
+            conclude(&remote, &bucket, &rules, out)
+        }
+    }
+}
+
+/// Returns the rules of all pages, by bucket.
+pub(super) fn all_rules(remote: &Remote, mut request: RulesRequest) -> Result<Vec<Rule>> {
+    let mut rules: Vec<Rule> = Vec::new();
+    loop {
+        let page = remote.call::<ListRules>(&request)?;
+        rules.extend(page.rules);
+        match rules.last() {
+            Some(last) if page.is_truncated => request.after = last.number,
+            _ => break,
+        }
+    }
+    rules.sort_by(|first, second| first.bucket.cmp(&second.bucket));
+    Ok(rules)
+}
+
+fn replication_rules(remote: &Remote, bucket: Option<String>) -> Result<Vec<Rule>> {
+    let mut rules = all_rules(
+        remote,
+        RulesRequest {
+            bucket,
+            ..RulesRequest::default()
+        },
+    )?;
+    rules.retain(|rule| rule.replication.is_some());
+    Ok(rules)
+}
+
+fn name_of(rule: &Rule) -> String {
+    match &rule.replication {
+        Some(replication) => format!(
+            "{}/{} -> {}/{}",
+            rule.bucket,
+            replication.prefix.escape_debug(),
+            rule.target,
+            replication.replica
+        ),
+        None => format!("{} -> {}", rule.bucket, rule.target),
+    }
+}
+
+/// Writes a line for each rule whose target fails.
+pub(super) fn write_errors(page: &mut Page, rules: &[Rule]) {
+    for rule in rules {
+        if let Some(error) = &rule.last_error {
+            page.text += &format!("\n{}: {error}\n", name_of(rule));
+        }
+    }
+}
+
+fn status(remote: &Remote, bucket: Option<String>, limit: usize, out: Out<'_>) -> Result<()> {
+    let is_detailed = bucket.is_some();
+    let rules = replication_rules(remote, bucket)?;
+    let mut page = Page::default();
+    write_rules(&mut page, &rules);
+    write_errors(&mut page, &rules);
+    if rules.is_empty() {
+        page.text.push_str("No replication rule is enabled.");
+    }
+    let mut all_failed = Vec::new();
+    for rule in rules.iter().filter(|_| is_detailed) {
+        if let Some(verification) = verification_of(rule) {
+            page.text += &format!("\n{}\n", describe(rule, verification));
+        }
+        let failed = failed_copies(remote, rule, limit)?;
+        if !failed.is_empty() {
+            page.text += &format!("\n{} cannot copy:\n", name_of(rule));
+        }
+        for FailedCopy {
+            key,
+            version_id,
+            error,
+            ..
+        } in &failed
+        {
+            page.text += &format!("  \"{}\" {version_id}: {error}\n", key.escape_debug());
+        }
+        all_failed.extend(failed);
+    }
+    remote.print(
+        out,
+        &serde_json::json!({"rules": rules, "failed": all_failed}),
+        page.text.trim_start(),
+    )
+}
+
+fn failed_copies(remote: &Remote, rule: &Rule, limit: usize) -> Result<Vec<FailedCopy>> {
+    let mut request = FailedCopiesRequest {
+        rule: rule.number,
+        start: None,
+    };
+    let mut copies = Vec::new();
+    loop {
+        let page = remote.call::<ListFailedCopies>(&request)?;
+        copies.extend(page.copies);
+        request.start = page.next;
+        if request.start.is_none() || copies.len() >= limit {
+            copies.truncate(limit);
+            return Ok(copies);
+        }
+    }
+}
+
+fn verification_of(rule: &Rule) -> Option<&Verification> {
+    rule.replication.as_ref()?.verification.as_ref()
+}
+
+fn describe(rule: &Rule, verification: &Verification) -> String {
+    let Verification {
+        compared,
+        repaired,
+        failed,
+        surplus,
+        ..
+    } = *verification;
+    let verb = if verification.is_done {
+        "the last verification compared"
+    } else {
+        "the verification has so far compared"
+    };
+    let mut text = format!(
+        "{}: {verb} {}, repaired {repaired}, and failed on {failed}.",
+        name_of(rule),
+        counted(compared, "version")
+    );
+    if surplus > 0 {
+        let examples: Vec<String> = verification
+            .surplus_keys
+            .iter()
+            .map(|key| quoted(key))
+            .collect();
+        text += &format!(
+            "\nThe replica has {} that this bucket does not have as current. Such objects are left as they are: {}",
+            counted(surplus, "object"),
+            examples.join(", ")
+        );
+    }
+    text
+}
+
+/// Polls until the verifications of these rules have ended. Returns the rules.
+fn wait(remote: &Remote, bucket: &str, started: &[Rule], out: Out<'_>) -> Result<Vec<Rule>> {
+    let mut answered_at = now();
+    let mut worked_at = now();
+    let mut shown_at = now();
+    loop {
+        park_timeout(POLL_INTERVAL);
+        let mut rules = match replication_rules(remote, Some(bucket.to_owned())) {
+            Err(Error::Refused(_)) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => continue,
+            result => result?,
+        };
+        answered_at = now();
+        rules.retain(|rule| started.iter().any(|first| first.number == rule.number));
+        let is_removed = |rule: &Rule| rule.state() == RuleState::Removed;
+        if rules.len() < started.len()
+            || rules
+                .iter()
+                .any(|rule| is_removed(rule) || verification_of(rule).is_none())
+        {
+            return Err(Error::failed(
+                "another command has cancelled the verification, or has changed a rule",
+            ));
+        }
+        let mut running = Vec::new();
+        for rule in &rules {
+            running.extend(
+                verification_of(rule)
+                    .filter(|verification| !verification.is_done)
+                    .map(|verification| (rule, verification)),
+            );
+        }
+        let Some((first, _)) = running.first() else {
+            return Ok(rules);
+        };
+        if running.iter().any(|(rule, _)| rule.last_error.is_none()) {
+            worked_at = now();
+        } else if worked_at.elapsed() > STUCK_TIMEOUT {
+            let cause = first.last_error.as_deref().unwrap_or_default();
+            return Err(Error::failed(format!(
+                "the verification is stuck, and will continue when it can. Cause: {cause}"
+            )));
+        }
+        if shown_at.elapsed() >= LINE_INTERVAL {
+            shown_at = now();
+            for (rule, verification) in running {
+                remote.say(
+                    out,
+                    &format!(
+                        "{}: {} compared",
+                        name_of(rule),
+                        counted(verification.compared, "version")
+                    ),
+                )?;
+            }
+        }
+    }
+}
+
+fn conclude(remote: &Remote, bucket: &str, rules: &[Rule], out: Out<'_>) -> Result<()> {
+    let mut lines = Vec::new();
+    let mut failed = 0;
+    for rule in rules {
+        if let Some(verification) = verification_of(rule) {
+            lines.push(describe(rule, verification));
+            failed += verification.failed;
+        }
+    }
+    remote.print(out, &serde_json::json!({"rules": rules}), &lines.join("\n"))?;
+    if failed > 0 {
+        let count = counted(failed, "version");
+        return Err(Error::failed(format!(
+            "{count} could not be repaired: see `hamster replication status {bucket}`"
+        )));
+    }
+    Ok(())
+}

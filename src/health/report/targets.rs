@@ -1,0 +1,348 @@
+//! The parts of the status report that describe notifications and replication.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use raft::metadata::ConsumerState;
+use raft::state::record::{DeferredRecord, VerificationPhase};
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use super::by_name;
+
+/// The maximum number of rules in a status report.
+const RULES_MAX: usize = 100;
+
+/// What a rule is doing. If several apply, the last one is reported. Numbers are frozen.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
+)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum RuleState {
+    /// It follows the bucket's changes.
+    Active = 0,
+    /// It was removed, and finishes the changes from before that.
+    Removed = 1,
+    /// It copies the versions that existed before it, or before its replica.
+    Scanning = 2,
+    /// It looks for the versions that a full change log has dropped.
+    Resynchronising = 3,
+    /// Its target fails.
+    Failing = 4,
+}
+
+/// A replication rule, or all notifications of one bucket for one target. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Rule {
+    /// A number that no other rule has, or will have.
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// The bucket.
+    #[prost(string, tag = "2")]
+    pub bucket: String,
+    /// The target's name.
+    #[prost(string, tag = "3")]
+    pub target: String,
+    /// What is replicated; absent for notifications.
+    #[prost(message, optional, tag = "4")]
+    pub replication: Option<Replication>,
+    /// What it is doing.
+    #[prost(enumeration = "RuleState", tag = "5")]
+    #[serde(serialize_with = "by_name::<RuleState, _, _>")]
+    #[schemars(with = "Option<RuleState>")]
+    pub state: i32,
+    /// The number of the node that works on it.
+    #[prost(uint32, optional, tag = "6")]
+    pub node: Option<u32>,
+    /// The age of the oldest change that the target lacks, milliseconds; absent if it lacks none.
+    #[prost(uint64, optional, tag = "7")]
+    pub lag_ms: Option<u64>,
+    /// The changes of the bucket that it has yet to handle.
+    #[prost(uint64, tag = "8")]
+    pub backlog: u64,
+    /// The notifications that were delivered, or the versions that were copied or updated.
+    #[prost(uint64, tag = "9")]
+    pub done: u64,
+    /// The changes that a full change log has dropped, and that nothing makes up for.
+    #[prost(uint64, tag = "10")]
+    pub missed: u64,
+    /// Whether the cluster was recovered since the rule's gaps were last acknowledged.
+    #[prost(bool, tag = "11")]
+    pub was_recovered: bool,
+    /// The last error, while the target fails.
+    #[prost(string, optional, tag = "12")]
+    pub last_error: Option<String>,
+}
+
+/// The details of a replication rule. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Replication {
+    /// The rule's id in the bucket's configuration.
+    #[prost(string, tag = "1")]
+    pub id: String,
+    /// The prefix of the keys that it copies.
+    #[prost(string, tag = "2")]
+    pub prefix: String,
+    /// The bucket at the target.
+    #[prost(string, tag = "3")]
+    pub replica: String,
+    /// The versions that cannot be copied, and are retried.
+    #[prost(uint64, tag = "4")]
+    pub failed: u64,
+    /// The running or the last verification.
+    #[prost(message, optional, tag = "5")]
+    pub verification: Option<Verification>,
+}
+
+/// A comparison of a bucket with its replica. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Verification {
+    /// Whether it has ended.
+    #[prost(bool, tag = "1")]
+    pub is_done: bool,
+    /// When it began, milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub started_ms: u64,
+    /// The versions that were compared.
+    #[prost(uint64, tag = "3")]
+    pub compared: u64,
+    /// Those of them that were copied or updated.
+    #[prost(uint64, tag = "4")]
+    pub repaired: u64,
+    /// Those of them that could not be compared or repaired.
+    #[prost(uint64, tag = "5")]
+    pub failed: u64,
+    /// The keys whose current object at the replica is not the current object here. They are left as they are.
+    #[prost(uint64, tag = "6")]
+    pub surplus: u64,
+    /// The first of those keys.
+    #[prost(string, repeated, tag = "7")]
+    pub surplus_keys: Vec<String>,
+}
+
+/// A version that cannot be replicated. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct FailedCopy {
+    /// Its bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// Its key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// Its id.
+    #[prost(string, tag = "3")]
+    pub version_id: String,
+    /// The last error.
+    #[prost(string, tag = "4")]
+    pub error: String,
+}
+
+impl FailedCopy {
+    pub(crate) fn new(bucket: &str, record: &DeferredRecord) -> FailedCopy {
+        FailedCopy {
+            bucket: bucket.to_owned(),
+            key: record.key.clone(),
+            version_id: record.version.public_id(),
+            error: record.error.clone(),
+        }
+    }
+}
+
+/// The sums over all rules of one target. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct TargetLoad {
+    /// The target's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Whether it receives replicas, and not notifications.
+    #[prost(bool, tag = "2")]
+    pub is_s3: bool,
+    /// The changes that its rules have yet to handle.
+    #[prost(uint64, tag = "3")]
+    pub backlog: u64,
+    /// The age of the oldest of those changes, milliseconds. Unlike a rule's lag, it leaves out scans and failed copies.
+    #[prost(uint64, tag = "4")]
+    pub backlog_age_ms: u64,
+    /// The longest outage among its rules.
+    #[prost(message, optional, tag = "5")]
+    pub outage: Option<Outage>,
+    /// The changes that its rules have missed.
+    #[prost(uint64, tag = "6")]
+    pub missed: u64,
+    /// Whether the cluster was recovered since the gaps of one of its rules were last acknowledged.
+    #[prost(bool, tag = "7")]
+    pub was_recovered: bool,
+    /// The versions that cannot be copied to it.
+    #[prost(uint64, tag = "8")]
+    pub failed: u64,
+    /// One of those versions.
+    #[prost(message, optional, tag = "9")]
+    pub failed_example: Option<FailedCopy>,
+    /// Its rules that copy existing versions.
+    #[prost(uint32, tag = "10")]
+    pub scanning: u32,
+    /// Its rules that look for the versions that a full change log has dropped.
+    #[prost(uint32, tag = "11")]
+    pub resynchronising: u32,
+}
+
+/// A time in which every attempt of a rule has failed. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Outage {
+    /// The rule's bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// How long it has lasted, milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub duration_ms: u64,
+    /// The last error.
+    #[prost(string, tag = "3")]
+    pub error: String,
+}
+
+/// The cluster's epoch and time, by which consumers are described.
+#[derive(Clone, Copy)]
+pub(crate) struct Moment {
+    pub epoch: u32,
+    pub now_ms: u64,
+}
+
+/// Returns a consumer's state apart from an outage.
+fn activity(state: &ConsumerState) -> RuleState {
+    let record = &state.record;
+    match &record.progress.scan {
+        _ if record.end.is_some() => RuleState::Removed,
+        _ if record.rule.is_some() && state.overrun > 0 => RuleState::Resynchronising,
+        Some(scan) if scan.from.is_some() => RuleState::Resynchronising,
+        Some(_) => RuleState::Scanning,
+        None => RuleState::Active,
+    }
+}
+
+impl Rule {
+    pub(crate) fn new(state: &ConsumerState, moment: Moment) -> Rule {
+        let record = &state.record;
+        let progress = &record.progress;
+        let verification = progress
+            .verification
+            .clone()
+            .map(|verification| Verification {
+                is_done: verification.phase() == VerificationPhase::Done,
+                started_ms: verification.started_ms,
+                compared: verification.compared,
+                repaired: verification.repaired,
+                failed: verification.failed,
+                surplus: verification.surplus,
+                surplus_keys: verification.surplus_keys,
+            });
+        let replication = record.rule.as_ref().map(|rule| Replication {
+            id: rule.id.clone(),
+            prefix: rule.prefix.clone(),
+            replica: rule.bucket.clone(),
+            failed: record.failed,
+            verification,
+        });
+        let last_error = state.outage().map(|outage| outage.error.clone());
+        let rule_state = if last_error.is_some() {
+            RuleState::Failing
+        } else {
+            activity(state)
+        };
+        Rule {
+            number: record.id,
+            bucket: record.bucket.clone(),
+            target: record.target.clone(),
+            replication,
+            state: rule_state.into(),
+            node: record.owner.map(|owner| owner.node),
+            lag_ms: state
+                .oldest_pending_ms()
+                .map(|ms| moment.now_ms.saturating_sub(ms)),
+            backlog: state.backlog + record.waiting,
+            done: progress.done,
+            missed: state.missed(),
+            was_recovered: record.epoch != moment.epoch,
+            last_error,
+        }
+    }
+
+    /// Describes the consumers that most need attention.
+    pub(crate) fn worst(consumers: &[ConsumerState], moment: Moment) -> Vec<Rule> {
+        let mut sorted: Vec<&ConsumerState> = consumers.iter().collect();
+        if sorted.len() > RULES_MAX {
+            sorted.select_nth_unstable_by_key(RULES_MAX, |state| {
+                let has_problem = state.outage().is_some() || state.missed() > 0;
+                (
+                    Reverse(has_problem),
+                    state.oldest_pending_ms().unwrap_or(u64::MAX),
+                    state.record.id,
+                )
+            });
+            sorted.truncate(RULES_MAX);
+            sorted.sort_by_key(|state| (&state.record.bucket, state.record.id));
+        }
+        sorted
+            .into_iter()
+            .map(|state| Rule::new(state, moment))
+            .collect()
+    }
+}
+
+impl TargetLoad {
+    /// Sums the consumers by target.
+    pub(crate) fn all(consumers: &[ConsumerState], moment: Moment) -> Vec<TargetLoad> {
+        let mut loads: BTreeMap<&str, TargetLoad> = BTreeMap::new();
+        for state in consumers {
+            let record = &state.record;
+            let load = loads.entry(&record.target).or_insert_with(|| TargetLoad {
+                name: record.target.clone(),
+                is_s3: record.rule.is_some(),
+                ..TargetLoad::default()
+            });
+            load.add(state, moment);
+        }
+        loads.into_values().collect()
+    }
+
+    fn add(&mut self, state: &ConsumerState, moment: Moment) {
+        let record = &state.record;
+        let age_ms = |time_ms| moment.now_ms.saturating_sub(time_ms);
+        self.backlog += state.backlog + record.waiting;
+        self.missed += state.missed();
+        self.was_recovered |= record.epoch != moment.epoch;
+        self.backlog_age_ms = self
+            .backlog_age_ms
+            .max(state.oldest_event_ms.map_or(0, age_ms));
+        if record.waiting > 0 && record.failed == 0 {
+            self.backlog_age_ms = self
+                .backlog_age_ms
+                .max(record.progress.deferred_since_ms.map_or(0, age_ms));
+        }
+        if let Some(outage) = state.outage()
+            && self
+                .outage
+                .as_ref()
+                .is_none_or(|longest| longest.duration_ms < age_ms(outage.since_ms))
+        {
+            self.outage = Some(Outage {
+                bucket: record.bucket.clone(),
+                duration_ms: age_ms(outage.since_ms),
+                error: outage.error.clone(),
+            });
+        }
+        match activity(state) {
+            RuleState::Removed => return,
+            RuleState::Scanning => self.scanning += 1,
+            RuleState::Resynchronising => self.resynchronising += 1,
+            RuleState::Active | RuleState::Failing => {}
+        }
+        self.failed += record.failed;
+        if self.failed_example.is_none() {
+            self.failed_example = state
+                .first_failure
+                .as_ref()
+                .map(|failure| FailedCopy::new(&record.bucket, failure));
+        }
+    }
+}

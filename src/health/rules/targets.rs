@@ -1,0 +1,113 @@
+//! Checks whether notifications and replicas reach their targets.
+
+use std::time::Duration;
+
+use super::Findings;
+use crate::health::CheckKind;
+use crate::health::report::{FailedCopy, Outage, TargetLoad};
+use crate::text::{counted, duration, quoted};
+
+/// A target that lacks an older notification is behind.
+const NOTIFICATION_AGE_MAX: Duration = Duration::from_secs(60);
+/// A target that lacks an older version is behind. AWS promises this time with "S3 Replication Time Control".
+const REPLICA_AGE_MAX: Duration = Duration::from_secs(15 * 60);
+
+pub(super) fn check(findings: &mut Findings, target: &TargetLoad) {
+    check_progress(findings, target);
+    check_gaps(findings, target);
+    check_replicas(findings, target);
+}
+
+fn check_progress(findings: &mut Findings, target: &TargetLoad) {
+    let name = &target.name;
+    let backlog = counted(target.backlog, "change");
+    let age = Duration::from_millis(target.backlog_age_ms);
+    let age_max = if target.is_s3 {
+        REPLICA_AGE_MAX
+    } else {
+        NOTIFICATION_AGE_MAX
+    };
+    if let Some(Outage {
+        bucket,
+        duration_ms,
+        error,
+    }) = &target.outage
+    {
+        let time = duration(Duration::from_millis(*duration_ms));
+        findings.add(
+            CheckKind::TargetFailing,
+            format!("the target {name} has been failing for {time}, with a backlog of {backlog}. For the bucket {bucket}: {error}"),
+            format!("mend the target, and it catches up by itself; `hamster target show {name}` lists its rules"),
+        );
+    } else if age > age_max {
+        findings.add(
+            CheckKind::TargetBehind,
+            format!("the target {name} is {} behind, with a backlog of {backlog}", duration(age)),
+            format!("check the target's speed, the network and any limit on bandwidth: see `hamster target show {name}`"),
+        );
+    }
+}
+
+fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
+    let name = &target.name;
+    let remedy = if target.is_s3 {
+        "find the objects that only the replica has with `hamster replication verify`"
+    } else {
+        "have the receiver compare its state with a listing of the buckets"
+    };
+    let next_step = format!("{remedy}, then run `hamster target acknowledge {name}`");
+    if target.missed > 0 {
+        let count = counted(target.missed, "change");
+        let message = if target.is_s3 {
+            format!(
+                "a full change log has dropped {count} for the target {name}: deletions among them are not replicated"
+            )
+        } else {
+            format!(
+                "a full change log has dropped {count}, whose notifications the target {name} will never get"
+            )
+        };
+        findings.add(CheckKind::ChangesMissed, message, &next_step);
+    }
+    if target.was_recovered {
+        findings.add(
+            CheckKind::ChangesMissed,
+            format!("the cluster was recovered, so the target {name} may have got changes that the cluster has lost"),
+            next_step,
+        );
+    }
+}
+
+fn check_replicas(findings: &mut Findings, target: &TargetLoad) {
+    let name = &target.name;
+    if let Some(FailedCopy {
+        bucket, key, error, ..
+    }) = &target.failed_example
+    {
+        findings.add(
+            CheckKind::ReplicationFailed,
+            format!(
+                "{} cannot be replicated to {name}, such as {} in {bucket}: {error}",
+                counted(target.failed, "version"),
+                quoted(key)
+            ),
+            format!("remove the cause, and the copies are retried; `hamster replication status {bucket}` lists them"),
+        );
+    }
+    if target.resynchronising > 0 {
+        findings.add(
+            CheckKind::ReplicationResynchronising,
+            format!("replication to {name} fell further behind than the change log reaches, so it must list the bucket"),
+            "wait; if it happens again, raise `hamster tune --change-log-limit`",
+        );
+    }
+    if target.scanning > 0 {
+        findings.add(
+            CheckKind::ReplicationScanning,
+            format!(
+                "the existing objects are being copied to {name}, so the replica is not complete"
+            ),
+            "wait: `hamster replication status` shows the progress",
+        );
+    }
+}
