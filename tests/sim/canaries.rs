@@ -10,6 +10,16 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
+    "refused-notification-skipped",
+    "dropped-notifications-not-counted",
+    "one-key-in-several-lanes",
+    "cursor-passes-a-copy-in-flight",
+    "overflow-without-a-scan",
+    "failed-copy-forgotten",
+    "late-copy-stays-current",
+    "new-replica-stays-empty",
+    "pending-version-expires",
+    "removal-of-an-older-version-not-logged",
     "command-in-a-snapshot-counts-as-cancelled",
     "completion-over-a-kept-version-evades-the-quota",
     "disabled-rule-aborts-uploads",

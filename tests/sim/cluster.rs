@@ -1,6 +1,7 @@
 //! A multi-node run. Nodes join one by one, clients use any of them, and rounds of faults and operator mistakes follow.
 //! The cluster must always stay linearizable, and must serve whenever enough nodes are healthy.
 
+mod consumers;
 mod drives;
 mod faults;
 mod links;

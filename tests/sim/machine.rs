@@ -525,6 +525,7 @@ impl Machine {
                 s3_tls: None,
                 website_tls: None,
                 gateway: Default::default(),
+                connector: Arc::new(crate::destinations::Model),
             },
             telemetry: node::Telemetry {
                 registry: board.clone(),

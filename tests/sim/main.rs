@@ -14,6 +14,8 @@ mod client;
 #[cfg(sim)]
 mod cluster;
 #[cfg(sim)]
+mod destinations;
+#[cfg(sim)]
 mod drive;
 #[cfg(sim)]
 mod events;

@@ -10,6 +10,18 @@ pub const SEEDS_MIN: u64 = 2000;
 
 /// The states that a run of [`SEEDS_MIN`] seeds must reach.
 pub const REACHED: &[&str] = &[
+    "change-log-overflows",
+    "change-log-removed",
+    "consumer-taken-over",
+    "copy-failed",
+    "copy-set-aside",
+    "expiry-awaits-replication",
+    "failed-copy-succeeds",
+    "notifications-missed",
+    "replica-replaced",
+    "replication-resynchronises",
+    "save-in-several-commands",
+    "save-of-a-former-owner",
     "drive-passed-its-trial",
     "drive-taken-back",
     "upload-leaves-a-straggler",

@@ -3,6 +3,7 @@
 
 mod abuse;
 mod buckets;
+mod changes;
 mod conditions;
 mod copies;
 mod deletes;
@@ -27,6 +28,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub use abuse::abuse;
+pub use changes::remove_rules;
 use engine::hash::ChecksumAlgorithm;
 use engine::io::sim::{Random, control};
 use engine::io::{sleep, timeout};
@@ -38,6 +40,7 @@ pub use sentinel::Sentinel;
 pub use tenants::{Tenants, check_keys};
 
 use crate::check::availability::Availability;
+use crate::check::changes::Ledger;
 use crate::check::durability;
 use crate::check::durability::Span;
 use crate::check::linearizability::ENTRIES_MAX;
@@ -117,6 +120,8 @@ pub struct Shared {
     versioned_made: Cell<usize>,
     /// The access keys whose state is known.
     access_keys: RefCell<Vec<(Credential, tenants::KeyState)>>,
+    /// The changes of the bucket that has notifications, once it has them.
+    pub ledger: RefCell<Option<Ledger>>,
 }
 
 /// A response that needs no fault to explain it: the status and the error code, which a HEAD response lacks.
@@ -174,6 +179,7 @@ impl Shared {
             versioned: RefCell::default(),
             versioned_made: Cell::default(),
             access_keys: RefCell::default(),
+            ledger: RefCell::default(),
         }
     }
 

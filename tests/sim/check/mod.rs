@@ -4,6 +4,7 @@ pub mod audit;
 pub mod availability;
 pub mod blobs;
 pub mod census;
+pub mod changes;
 pub mod corruption;
 pub mod data_ids;
 pub mod durability;

@@ -13,7 +13,8 @@ use hamster::admin::api::{
 
 use super::faults::SHUTDOWN_TIMEOUT;
 use super::{
-    CONVERGE_TIMEOUT, Cluster, Node, drives, loss, promises, recovery, rotation, upgrade, verbs,
+    CONVERGE_TIMEOUT, Cluster, Node, consumers, drives, loss, promises, recovery, rotation,
+    upgrade, verbs,
 };
 use crate::check::availability::DISK_RECOVERY;
 use crate::check::blobs::StopState;
@@ -67,6 +68,7 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if Topology::of(&cluster.rows()).ignores_pin() {
         cluster.demand::<ChangeProfile>(&auto_profile()).await?;
     }
+    consumers::settle(cluster, random).await?;
     heal(cluster, random).await?;
     if random.one_in(2) && lost.is_none() {
         check_optimize(cluster, random).await?;

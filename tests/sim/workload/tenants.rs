@@ -45,7 +45,7 @@ const RULES: &str = "<LifecycleConfiguration>\
     <AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload></Rule>\
     </LifecycleConfiguration>";
 const LIMITED: &str = "/limited";
-const VERSIONING: &str =
+pub(super) const VERSIONING: &str =
     "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
 const CLEANING_RULES: &str = "<LifecycleConfiguration><Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
     <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration>\
@@ -80,6 +80,7 @@ impl Tenants {
     pub async fn run(self) {
         let tenants = Rc::new(self);
         let tasks = [
+            spawn(tenants.clone().follow_changes()),
             spawn(tenants.clone().revoke_keys()),
             spawn(tenants.clone().watch_expiry()),
             spawn(tenants.clone().watch_versions_expire()),
@@ -99,7 +100,7 @@ impl Tenants {
         )
     }
 
-    async fn admin<O: Operation>(&self, request: &O::Request) -> RpcResult<O::Response> {
+    pub(super) async fn admin<O: Operation>(&self, request: &O::Request) -> RpcResult<O::Response> {
         let machines = (self.machines)();
         operator::call::<O>(&machines[control::random().index(machines.len())], request).await
     }
