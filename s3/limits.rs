@@ -117,3 +117,5 @@ pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);
 pub const THROTTLED_DELAY: Duration = Duration::from_secs(1);
 /// The number of requests of a core that listen for changes, divided between keys.
 pub const LISTENERS: usize = 128;
+/// A bucket's changes are logged for this long after a listener's renewal, which is due when half of that has passed.
+pub const LISTEN_LEASE: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 300 });

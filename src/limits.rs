@@ -28,3 +28,37 @@ pub const HEALTH_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 
 pub const DAMAGED_PAGE_BLOBS: usize = if cfg!(sim) { 5 } else { 512 };
 /// The most stores of a new drive. Each has a log of its own, so more would only divide the group commits.
 pub const STORES_PER_DRIVE_MAX: u32 = 4;
+/// The least limit of a change log. One request can make this many changes.
+pub const CHANGE_LOG_LIMIT_MIN: u64 = if cfg!(sim) { 1 } else { 1000 };
+/// The lease of a watcher with a cursor is renewed about this often.
+pub const WATCH_RENEWAL_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 600 });
+/// A watcher can return with its cursor for this long.
+pub const RESUME_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 120 } else { 24 * 3600 });
+/// A listener, which has no cursor, may fall behind by this much.
+pub const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 120 });
+/// Another node takes over a consumer whose target has failed for this long. The fault may lie in the owner's network.
+pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
+/// The longest pause between two attempts at a failing target.
+pub const TARGET_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
+/// The maximum number of notifications that a consumer delivers at a time.
+pub const NOTIFICATION_PAGE_EVENTS: usize = if cfg!(sim) { 8 } else { 1024 };
+/// The number of requests that a consumer sends to a webhook at the same time.
+pub const WEBHOOK_LANES: usize = if cfg!(sim) { 2 } else { 16 };
+/// A copy of at least this many bytes would hold up others, so it has a queue and threads of its own.
+pub const LARGE_COPY_BYTES: u64 = if cfg!(sim) { 100 << 10 } else { 4 << 20 };
+/// The maximum number of events that replication reads at a time.
+pub const REPLICATION_PAGE_EVENTS: usize = if cfg!(sim) { 4 } else { 256 };
+/// The maximum number of events that a replication rule has read and not finished.
+pub const REPLICATION_WINDOW_EVENTS: usize = if cfg!(sim) { 8 } else { 2048 };
+/// The number of keys from the change log that a replication rule works on at the same time.
+pub const LOGGED_COPY_CONCURRENCY: usize = if cfg!(sim) { 3 } else { 32 };
+/// The same for the keys that wait, and again for those that have failed.
+pub const DEFERRED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 8 };
+/// The same for the keys from a listing.
+pub const SCANNED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
+/// The pause between two passes over a few failed copies doubles up to this.
+pub const COPY_RETRY_PAUSE_LAST: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 60 });
+/// The longest pause between two passes over many failed copies.
+pub const COPY_RETRY_PAUSE_MAX: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 3600 });
+/// A replica that seems to work is probed this often, which finds loops and replaced buckets.
+pub const REPLICA_PROBE_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 30 });

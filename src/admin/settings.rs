@@ -20,13 +20,11 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
+use crate::limits::CHANGE_LOG_LIMIT_MIN;
 use crate::text::quoted;
 
 /// The shortest out delay and scrub interval.
 const SHORTEST_TIME: Duration = Duration::from_secs(1);
-
-/// One request can make this many changes, so a shorter log would drop changes for a target that works.
-const CHANGE_LOG_LIMIT_MIN: u64 = if cfg!(sim) { 1 } else { 1000 };
 
 /// The request of [`super::api::Tune`]. An absent field stays as it is, and 0 restores the default.
 /// Field numbers are frozen.

@@ -150,7 +150,7 @@ fn if_given<T: Default + PartialEq>(settings: T) -> Option<T> {
 impl Settings {
     fn request(self) -> Result<TargetRequest> {
         let secret = match &self.secret_file {
-            Some(path) => Some(key::read(path)?),
+            Some(path) => Some(key::read(path)?.trim_end_matches(['\r', '\n']).to_owned()),
             None => self.no_secret.then(String::new),
         };
         let ca = match &self.target_ca {

@@ -7,7 +7,7 @@ use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
 use crate::copier::copy::Placement;
 use crate::copier::listing::Version;
 use crate::copier::remote::RemoteBucket;
-use crate::jobs::consumers::destination::LARGE_BYTES;
+use crate::limits::LARGE_COPY_BYTES;
 
 /// What the replica has under a version's id.
 #[derive(PartialEq, Eq)]
@@ -40,7 +40,7 @@ fn find(replica: RemoteBucket<'_>, key: &str, version: &Version) -> Outcome<Foun
 pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     let version = &task.version;
     let replica = task.copier.target;
-    let is_worth_looking = !task.is_new || version.size >= LARGE_BYTES;
+    let is_worth_looking = !task.is_new || version.size >= LARGE_COPY_BYTES;
     let mut found = Found::Nothing;
     if is_worth_looking {
         found = find(replica, task.key, version)?;

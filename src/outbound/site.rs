@@ -21,8 +21,9 @@ use crate::copier::copy::{Copier, Original, Placement};
 use crate::copier::listing::{Lister, Version};
 use crate::copier::remote::RemoteBucket;
 use crate::jobs::consumers::destination::{
-    Action, LARGE_BYTES, RemoteObject, Replica, ReplicaKind, Site, SiteError, Step, Target,
+    Action, RemoteObject, Replica, ReplicaKind, Site, SiteError, Step, Target,
 };
+use crate::limits::LARGE_COPY_BYTES;
 use crate::net::http::Signer;
 use crate::net::tls_client;
 use crate::web::Gateway;
@@ -101,7 +102,7 @@ impl Site for S3Site {
 
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>> {
         let pool = match &step.action {
-            Action::Copy { version, .. } if version.size >= LARGE_BYTES => &self.large_copies,
+            Action::Copy { version, .. } if version.size >= LARGE_COPY_BYTES => &self.large_copies,
             Action::Copy { .. } | Action::Delete(_) => &self.small_copies,
         };
         self.call(pool, move |server, is_abandoned| {

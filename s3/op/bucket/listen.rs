@@ -18,10 +18,9 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::events::{self, CurrentChange, EventMessage, Origin};
 use crate::http::uri::{Plus, decode_str};
 use crate::iam::principal::Principal;
+use crate::limits::LISTEN_LEASE;
 use crate::pipeline::{Exchange, outcome};
 
-/// The bucket's changes are logged for this long after a renewal. A listener renews when half of that has passed.
-const LEASE: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 300 });
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of events that are read at a time.
 const PAGE_EVENTS: usize = 64;
@@ -129,7 +128,7 @@ async fn start(ex: &Exchange<'_, '_>) -> S3Result<Sequencer> {
 
 /// Extends the lease unless more than half of it is left. Returns whether it did.
 async fn renew_if_due(ex: &Exchange<'_, '_>, page: &EventPage) -> S3Result<bool> {
-    let lease_ms = LEASE.as_millis() as u64;
+    let lease_ms = LISTEN_LEASE.as_millis() as u64;
     let watch = page.log.as_ref().and_then(|log| log.watch);
     if watch.is_some_and(|watch| watch.until_ms > unix_ms() + lease_ms / 2) {
         return Ok(false);

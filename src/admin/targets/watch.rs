@@ -15,15 +15,13 @@ use super::invalid;
 use super::rules::no_such_bucket;
 use crate::admin::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
-use crate::jobs::consumers::trim::RESUME_WINDOW;
+use crate::limits::{RESUME_WINDOW, WATCH_RENEWAL_INTERVAL};
 use crate::text::{duration, quoted};
 
 /// The maximum number of changes in a response.
 const PAGE_EVENTS: usize = 1000;
 /// A request waits this long for a change.
 const WAIT: Duration = Duration::from_secs(5);
-/// The lease is renewed about this often.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 600 });
 
 /// The request of [`ReadChanges`](crate::admin::api::ReadChanges). Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -57,7 +55,7 @@ pub struct ObjectChange {
     /// The time of the change, ISO 8601.
     #[prost(string, tag = "2")]
     pub time: String,
-    /// The name of its notifications, such as `s3:ObjectCreated:Put`.
+    /// The name of its notifications, such as `ObjectCreated:Put`.
     #[prost(string, tag = "3")]
     pub event: String,
     /// The version's key.
@@ -178,7 +176,7 @@ async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResul
 async fn renew_lease(admin: &Admin, bucket: &str) -> RpcResult<()> {
     let command = WatchBucket {
         bucket: bucket.to_owned(),
-        lease_ms: (RESUME_WINDOW + RENEWAL_INTERVAL).as_millis() as u64,
+        lease_ms: (RESUME_WINDOW + WATCH_RENEWAL_INTERVAL).as_millis() as u64,
         is_resumable: true,
     };
     match admin.commit(CommandKind::WatchBucket(command)).await? {

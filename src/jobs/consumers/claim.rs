@@ -10,6 +10,8 @@ use engine::io::Instant;
 use raft::metadata::ConsumerState;
 use raft::state::record::{Owner, VerificationPhase};
 
+use crate::limits::OUTAGE_PATIENCE;
+
 /// An owner with work saves its progress at least this often.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause between two looks at the consumers.
@@ -18,8 +20,6 @@ pub const POLL_INTERVAL_MAX: Duration = Duration::from_secs(3);
 const UNREACHABLE_PATIENCE: Duration = Duration::from_secs(3);
 /// The patience with an owner that has work, and saves nothing.
 const STALLED_PATIENCE: Duration = Duration::from_secs(10);
-/// The patience with an owner whose target fails. The fault may lie in that node's network.
-const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
 /// Each further member in the order waits this much longer.
 const TURN: Duration = Duration::from_secs(2);
 

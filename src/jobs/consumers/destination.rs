@@ -12,9 +12,6 @@ use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
 use serde::{Deserialize, Serialize};
 
-/// A copy of at least this many bytes would hold up others, so it has a queue and threads of its own.
-pub const LARGE_BYTES: u64 = if cfg!(sim) { 100 << 10 } else { 4 << 20 };
-
 /// The secrets of a target.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]

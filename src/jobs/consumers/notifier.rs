@@ -16,11 +16,7 @@ use s3::events::{EventMessage, Origin};
 use super::Client;
 use super::destination::{Message, Sink};
 use super::worker::{Forever, Stop, Worker};
-
-/// The maximum number of events of a page.
-const PAGE_EVENTS: usize = if cfg!(sim) { 8 } else { 1024 };
-/// The number of requests that a consumer sends to a webhook at the same time.
-const WEBHOOK_LANES: usize = if cfg!(sim) { 2 } else { 16 };
+use crate::limits::{NOTIFICATION_PAGE_EVENTS, WEBHOOK_LANES};
 
 /// Messages with their sequence numbers, in order.
 type Lane = Vec<(u64, Message)>;
@@ -72,7 +68,7 @@ pub(super) async fn run(worker: &Worker) -> Forever {
             worker.back_off(failures, target.revision).await;
             continue;
         }
-        page_events = PAGE_EVENTS.min(2 * page_events);
+        page_events = NOTIFICATION_PAGE_EVENTS.min(2 * page_events);
         if !sequences.is_empty() {
             failures = 0;
             worker.end_outage();
@@ -128,7 +124,7 @@ async fn messages(worker: &Worker, page: &EventPage) -> Result<Lane, Stop> {
 async fn deliver(sink: &Arc<dyn Sink>, target: &TargetRecord, messages: Lane) -> Option<Refusal> {
     let (lanes_max, batch) = match &target.server {
         Some(TargetServer::Webhook(webhook)) => (WEBHOOK_LANES, webhook.batch.max(1) as usize),
-        _ => (1, PAGE_EVENTS),
+        _ => (1, NOTIFICATION_PAGE_EVENTS),
     };
     let mut lanes = vec![Lane::new(); messages.len().div_ceil(batch).min(lanes_max)];
     for (sequence, message) in messages {

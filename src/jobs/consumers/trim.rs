@@ -1,7 +1,6 @@
 //! Trims the change logs: deletes the events that every consumer has passed and that no watcher may ask for.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use engine::io::unix_ms;
 use raft::Metadata;
@@ -11,12 +10,9 @@ use raft::state::command::{CommandKind, TrimLog};
 
 use super::LogReader;
 use crate::jobs::{Job, JobError, Next};
+use crate::limits::{LISTEN_WINDOW, RESUME_WINDOW};
 use crate::telemetry::metrics::JobProgress;
 
-/// A watcher can return with its cursor for this long.
-pub const RESUME_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 120 } else { 24 * 3600 });
-/// A listener, which has no cursor, may fall behind by this much.
-const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 120 });
 /// The maximum number of commands for one log, before the others have their turn.
 const COMMANDS_PER_TURN: u64 = 16;
 

@@ -18,15 +18,14 @@ use tokio::sync::Notify;
 
 use super::claim::HEARTBEAT_INTERVAL;
 use super::{Client, Shared};
-use crate::limits::JOB_POLL_INTERVAL;
+use crate::limits::{JOB_POLL_INTERVAL, TARGET_BACKOFF_MAX};
 
 /// The least time between two saves. A successor repeats at most the work of about this time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
 /// The pause after a metadata operation has failed for lack of a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The pauses between attempts at a failing target double from the first to the last.
+/// The pauses between attempts at a failing target double from this one.
 const BACKOFF_FIRST: Duration = Duration::from_millis(250);
-const BACKOFF_LAST: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
 /// The maximum number of deferred and resolved versions that wait to be saved.
 const UNSAVED_MAX: usize = 16 * DEFERRED_PER_SAVE;
 /// The maximum length of an error that is stored, in characters. Other servers choose its text.
@@ -267,7 +266,7 @@ impl Worker {
     /// Pauses after this many failures in a row, but only until the target's revision is no longer the one that has failed.
     pub(super) async fn back_off(&self, failures: u32, revision: u64) {
         let pause = BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
-        let end = now() + pause.min(BACKOFF_LAST);
+        let end = now() + pause.min(TARGET_BACKOFF_MAX);
         while now() < end && self.target_revision() == Some(revision) {
             sleep((end - now()).min(JOB_POLL_INTERVAL)).await;
         }

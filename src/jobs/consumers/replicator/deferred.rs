@@ -11,17 +11,14 @@ use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
 
 use super::{Effect, Entry, Replicator};
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, Worker, persist};
+use crate::limits::{COPY_RETRY_PAUSE_LAST, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY};
 
-/// The number of keys of each state that are worked on at the same time.
-const PLACES: usize = if cfg!(sim) { 2 } else { 8 };
 /// The pause between two passes over the waiting versions.
 const WAITING_PAUSE: Duration = Duration::from_millis(100);
-/// The pauses between the passes over the failed versions double from the first to the last, until a copy succeeds.
+/// The pauses between the passes over the failed versions double from this one, until a copy succeeds.
 const RETRY_PAUSE_FIRST: Duration = Duration::from_secs(2);
-const RETRY_PAUSE_LAST: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 60 });
-/// While no copy succeeds, the pause is also at least this multiple of a pass's duration, up to an hour.
+/// While no copy succeeds, the pause is also at least this multiple of a pass's duration.
 const RETRY_PAUSE_FACTOR: u32 = 4;
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 3600 });
 
 /// What is known about the rows of one state. Times are milliseconds since 1970.
 #[derive(Default)]
@@ -133,7 +130,7 @@ impl Replicator {
     /// Makes passes over the rows of one state for as long as there are any.
     pub(super) async fn work_off(self: &Rc<Self>, state: DeferredState) -> Forever {
         let rows = &self.deferred.rows[state as usize];
-        let places = Semaphore::new(PLACES);
+        let places = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
         let mut retry_pause = RETRY_PAUSE_FIRST;
         let mut pause = Duration::ZERO;
         loop {
@@ -166,10 +163,10 @@ impl Replicator {
                 retry_pause = RETRY_PAUSE_FIRST;
                 pause = retry_pause;
             } else {
-                retry_pause = RETRY_PAUSE_LAST.min(2 * retry_pause);
+                retry_pause = COPY_RETRY_PAUSE_LAST.min(2 * retry_pause);
                 pause = retry_pause
                     .max(began.elapsed() * RETRY_PAUSE_FACTOR)
-                    .min(RETRY_PAUSE_MAX);
+                    .min(COPY_RETRY_PAUSE_MAX);
             }
         }
     }

@@ -6,15 +6,10 @@ use engine::io::{Semaphore, yield_if_needed};
 use raft::state::record::{DeferredRecord, DeferredState, EventKind, EventRecord};
 
 use super::{Entry, Replicator};
-use crate::jobs::consumers::destination::LARGE_BYTES;
 use crate::jobs::consumers::worker::{Forever, Stop};
-
-/// The maximum number of events that are read at a time.
-const PAGE_EVENTS: usize = if cfg!(sim) { 4 } else { 256 };
-/// The maximum number of events that were read and are not done.
-const WINDOW_EVENTS: usize = if cfg!(sim) { 8 } else { 2048 };
-/// The number of keys that are worked on at the same time.
-const PLACES: usize = if cfg!(sim) { 3 } else { 32 };
+use crate::limits::{
+    LARGE_COPY_BYTES, LOGGED_COPY_CONCURRENCY, REPLICATION_PAGE_EVENTS, REPLICATION_WINDOW_EVENTS,
+};
 
 fn entry_of(sequence: u64, event: EventRecord) -> Entry {
     let kind = event.kind();
@@ -37,13 +32,15 @@ impl Replicator {
     pub(super) async fn follow_log(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
         let mut signal = worker.metadata().log_signal(&worker.bucket);
-        let places = Semaphore::new(PLACES);
+        let places = Semaphore::new(LOGGED_COPY_CONCURRENCY);
         loop {
             self.keys
-                .wait_until(|| self.outstanding.borrow().len() < WINDOW_EVENTS)
+                .wait_until(|| self.outstanding.borrow().len() < REPLICATION_WINDOW_EVENTS)
                 .await;
             worker.wait_for_room().await;
-            let (consumer, page) = worker.read(self.position.get(), PAGE_EVENTS).await?;
+            let (consumer, page) = worker
+                .read(self.position.get(), REPLICATION_PAGE_EVENTS)
+                .await?;
             let trimmed = page.log.ok_or(Stop::Released)?.trimmed;
             if trimmed > self.position.get() {
                 self.skip_to(
@@ -136,8 +133,9 @@ impl Replicator {
 
     /// Whether these entries would keep a place for long: they are large, or must wait for other versions of their key.
     async fn is_slow(&self, key: &str, entries: &[Entry]) -> Result<bool, Stop> {
-        let is_large =
-            |entry: &Entry| !entry.record.is_deleted && entry.record.version.size >= LARGE_BYTES;
+        let is_large = |entry: &Entry| {
+            !entry.record.is_deleted && entry.record.version.size >= LARGE_COPY_BYTES
+        };
         if entries.iter().any(is_large) || self.reserved.borrow().contains(key) {
             return Ok(true);
         }

@@ -11,10 +11,8 @@ use super::Replicator;
 use crate::jobs::consumers::Client;
 use crate::jobs::consumers::destination::{Replica, Site, SiteError};
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
-use crate::limits::JOB_POLL_INTERVAL;
+use crate::limits::{JOB_POLL_INTERVAL, REPLICA_PROBE_INTERVAL};
 
-/// A replica that seems to work is probed this often, which finds loops and replaced buckets.
-const INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 30 });
 /// The least time between two probes.
 const PAUSE: Duration = Duration::from_millis(100);
 /// For this long after a successful probe, a definite refusal counts against its version alone.
@@ -103,7 +101,7 @@ impl Replicator {
             }
             failures = 0;
             self.worker.end_outage();
-            let due = now() + INTERVAL;
+            let due = now() + REPLICA_PROBE_INTERVAL;
             sleep(PAUSE).await;
             let is_wanted = || prober.wanted.get() > prober.ended.get();
             while now() < due && self.worker.target_revision() == Some(target.revision) {

@@ -16,10 +16,8 @@ use raft::state::record::{
 use super::{Effect, Entry, Replicator};
 use crate::jobs::consumers::destination::{RemoteObject, ReplicaKind};
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
-use crate::limits::JOB_POLL_INTERVAL;
+use crate::limits::{JOB_POLL_INTERVAL, SCANNED_COPY_CONCURRENCY};
 
-/// The number of keys that are worked on at the same time.
-const PLACES: usize = if cfg!(sim) { 2 } else { 16 };
 /// The maximum number of keys that are remembered as copied ahead of the scan.
 const CAUGHT_UP_MAX: usize = 1024;
 /// The maximum number of keys that a verification names.
@@ -149,7 +147,7 @@ impl Replicator {
     /// Runs the scan, or else the verification, whenever there is one.
     pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
-        let places = Semaphore::new(PLACES);
+        let places = Semaphore::new(SCANNED_COPY_CONCURRENCY);
         loop {
             self.connection().await;
             let number = self.scans.number();
