@@ -7,13 +7,11 @@ const CRATES_IO: &str = "registry+https://github.com/rust-lang/crates.io-index";
 
 /// Crates that hold keys, check signatures or parse untrusted bytes. With two versions of such a crate, a security
 /// update could fix one version and leave the other in use.
-const SINGLE_VERSION: [&str; 25] = [
-    "base64",
+const SINGLE_VERSION: [&str; 23] = [
     "clap",
     "fjall",
     "futures-rustls",
     "hex",
-    "hmac",
     "httparse",
     "jiff",
     "md-5",
@@ -36,16 +34,23 @@ const SINGLE_VERSION: [&str; 25] = [
 ];
 
 /// Old versions that are tolerated: crate, version, and the dependencies that may use it. Our own crates must not.
-const OLD_VERSIONS: [(&str, &str, &[&str]); 6] = [
-    // Names of quorum trees inside of the consensus library.
-    ("sha2", "0.10", &["quorum-set"]),
-    // The trait that CRCs implement.
-    ("digest", "0.10", &["crc-fast", "sha2", "blake2"]),
-    // The system's random bytes, for the keys that ring makes.
-    ("getrandom", "0.2", &["ring"]),
-    // Perfect hashes of time zone names, made when the consensus library is built.
-    ("rand", "0.8", &["phf_generator"]),
-    ("rand_core", "0.6", &["rand"]),
+const OLD_VERSIONS: [(&str, &str, &[&str]); 8] = [
+    // The messages of SCRAM.
+    ("base64", "0.22", &["rsasl"]),
+    // Names of quorum trees inside of the consensus library, and SCRAM at a Kafka broker.
+    ("sha2", "0.10", &["quorum-set", "rsasl"]),
+    ("hmac", "0.12", &["pbkdf2", "rsasl"]),
+    // The trait that CRCs implement, and those of SCRAM.
+    (
+        "digest",
+        "0.10",
+        &["crc-fast", "sha2", "blake2", "hmac", "pbkdf2", "rsasl"],
+    ),
+    // The system's random bytes, for the keys that ring makes and for the nonces of SCRAM.
+    ("getrandom", "0.2", &["ring", "rand_core"]),
+    // Perfect hashes of time zone names, made when the consensus library is built. The Kafka client's nonces and jitter.
+    ("rand", "0.8", &["phf_generator", "rsasl", "rskafka"]),
+    ("rand_core", "0.6", &["rand", "rand_chacha"]),
     ("crypto-common", "0.1", &["digest"]),
 ];
 

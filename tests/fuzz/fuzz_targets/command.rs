@@ -135,12 +135,7 @@ fn squeeze(command: &mut Command) {
             squeeze_id(&mut c.id);
             squeeze_id(&mut c.marker_version_id);
         }
-        Some(CommandKind::ChangeTarget(c)) => {
-            squeeze_name(&mut c.name);
-            if let Some(new) = &mut c.new {
-                squeeze_name(&mut new.name);
-            }
-        }
+        Some(CommandKind::ChangeTarget(c)) => squeeze_target(c),
         Some(CommandKind::WatchBucket(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::TrimLog(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::ClaimConsumer(c)) => c.id %= 8,
@@ -156,6 +151,13 @@ fn squeeze(command: &mut Command) {
             | CommandKind::ChangeKey(_),
         )
         | None => {}
+    }
+}
+
+fn squeeze_target(command: &mut raft::state::command::ChangeTarget) {
+    squeeze_name(&mut command.name);
+    if let Some(new) = &mut command.new {
+        squeeze_name(&mut new.name);
     }
 }
 
