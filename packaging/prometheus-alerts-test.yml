@@ -301,3 +301,39 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, drive: "2"}
             exp_annotations: {summary: "Drive 2 of a is slow or unstable", runbook_url: docs/MONITORING.md#hamsterdriveslow}
+
+  - interval: 1m
+    input_series:
+      - {series: 'hamster_rule_lag_seconds{instance="a",kind="replication",bucket="late",target="b",rule="all"}', values: '0+100x20'}
+      - {series: 'hamster_rule_lag_seconds{instance="a",kind="replication",bucket="busy",target="b",rule="all"}', values: '100x20'}
+      - {series: 'hamster_rule_lag_seconds{instance="a",kind="notification",bucket="late",target="hook"}', values: '100x20'}
+      - {series: 'hamster_rule_target_failing{instance="a",bucket="late",target="hook"}', values: '1x20'}
+      - {series: 'hamster_rule_target_failing{instance="a",bucket="late",target="b"}', values: '0x18 1x2'}
+      - {series: 'hamster_rule_failed_versions{instance="a",bucket="late",target="b"}', values: '3x20'}
+      - {series: 'hamster_health_check{instance="a",check="changes_missed"}', values: '1x20'}
+    alert_rule_test:
+      - alertname: HamsterTargetFailing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, target: hook}
+            exp_annotations: {summary: "The target hook keeps failing", runbook_url: docs/MONITORING.md#hamstertargetfailing}
+      - alertname: HamsterNotificationLag
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, bucket: late, target: hook}
+            exp_annotations: {summary: "The notifications of late for hook are over a minute behind", runbook_url: docs/MONITORING.md#hamsternotificationlag}
+      - alertname: HamsterReplicationLag
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, bucket: late, target: b, rule: all}
+            exp_annotations: {summary: "The replica of late at b is over 15 minutes behind", runbook_url: docs/MONITORING.md#hamsterreplicationlag}
+      - alertname: HamsterReplicationFailed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, bucket: late, target: b}
+            exp_annotations: {summary: "Versions of late cannot be replicated to b", runbook_url: docs/MONITORING.md#hamsterreplicationfailed}
+      - alertname: HamsterChangesMissed
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "A target has missed changes", runbook_url: docs/MONITORING.md#hamsterchangesmissed}

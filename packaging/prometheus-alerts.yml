@@ -277,3 +277,40 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} dropped {{ $value | humanize }} lines of its access log"
           runbook_url: docs/MONITORING.md#hamsteraccesslogdropped
+
+  - name: hamster-targets
+    rules:
+      - alert: HamsterTargetFailing
+        expr: max by (target) (hamster_rule_target_failing) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The target {{ $labels.target }} keeps failing"
+          runbook_url: docs/MONITORING.md#hamstertargetfailing
+      - alert: HamsterNotificationLag
+        expr: max by (bucket, target) (hamster_rule_lag_seconds{kind="notification"}) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The notifications of {{ $labels.bucket }} for {{ $labels.target }} are over a minute behind"
+          runbook_url: docs/MONITORING.md#hamsternotificationlag
+      - alert: HamsterReplicationLag
+        expr: max by (bucket, target, rule) (hamster_rule_lag_seconds{kind="replication"}) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replica of {{ $labels.bucket }} at {{ $labels.target }} is over 15 minutes behind"
+          runbook_url: docs/MONITORING.md#hamsterreplicationlag
+      - alert: HamsterReplicationFailed
+        expr: max by (bucket, target) (hamster_rule_failed_versions) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Versions of {{ $labels.bucket }} cannot be replicated to {{ $labels.target }}"
+          runbook_url: docs/MONITORING.md#hamsterreplicationfailed
+      - alert: HamsterChangesMissed
+        expr: max(hamster_health_check{check="changes_missed"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A target has missed changes"
+          runbook_url: docs/MONITORING.md#hamsterchangesmissed

@@ -32,6 +32,7 @@ const FILES: &[(&str, &str)] = &files![
     "sign-in.js",
     "snippets.js",
     "style.css",
+    "targets.js",
     "tasks.js",
     "trace.js",
     "ui.js",

@@ -3,6 +3,7 @@
 import { admin } from "./api.js";
 import { chart } from "./chart.js";
 import { blobs, bytes, counted, href, micros, number, sum } from "./format.js";
+import { rulesCard } from "./targets.js";
 import {
   badge,
   card,
@@ -228,6 +229,7 @@ export function overviewPage() {
     charts([...history.samples, currentLoad(status)]),
     history.missing.length > 0 &&
       h("small", `The charts are incomplete. ${history.missing.join("; ")}`),
+    rulesCard(status),
     h(
       ".grid.halves",
       card("Redundancy", redundancy(status.data)),
