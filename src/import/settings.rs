@@ -24,7 +24,7 @@ const SETTINGS: [(&str, &str); 8] = [
     LIFECYCLE,
     POLICY,
 ];
-/// The settings that Hamster does not have, in the same form.
+/// The settings that an import cannot copy, in the same form.
 const UNSUPPORTED: [(&str, &str); 4] = [
     ("replication", "<Rule>"),
     ("notification", "<Event>"),
@@ -253,6 +253,11 @@ impl Bucket<'_> {
         let document = match original {
             Some(_) if name == "acl" => {
                 return Ok(Some("it has grants to groups; replace them with a policy"));
+            }
+            Some(_) if matches!(name, "replication" | "notification") => {
+                return Ok(Some(
+                    "it names the source's targets; add them with `hamster target add`, and set the rules again",
+                ));
             }
             Some(_) if UNSUPPORTED.contains(&setting) => {
                 return Ok(Some("Hamster does not have this feature"));
