@@ -13,6 +13,8 @@ from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
 
 def pytest_configure(config):
+    # kafka-python calls deprecated functions of importlib when it is imported.
+    config.addinivalue_line("filterwarnings", "ignore:(read|open)_text is deprecated:DeprecationWarning")
     config.addinivalue_line("markers", "short: also runs in the short tier; needs no root and no system package")
     config.addinivalue_line("markers", "shape(cores, drives): the nodes of `lab` differ from two cores and two drives")
 

@@ -14,9 +14,11 @@ import pytest
 from playwright.sync_api import expect
 
 from support.access import caller, fetch, key_verb, new_key, outcome, policy, statement
+from support.changes import root
 from support.console import Console, chromium, needs_browser, tab, three_nodes
 from support.lab import BUCKET, MIB, until
 from support.provider import Provider, add_node, role_flags
+from support.receiver import Receiver, notify
 from support.server import free_port
 
 pytestmark = needs_browser
@@ -476,3 +478,19 @@ def test_a_frozen_node_does_not_look_healthy(browser, lab):
         console.sees("The node is not responding")
         expect(console.card("Health")).to_have_count(0)
         console.look("unreachable")
+
+
+def test_the_overview_shows_how_far_each_rule_is_behind(console, cluster):
+    node, receiver, bucket = cluster.asked, Receiver(), f"notified-{next(_numbers)}"
+    s3 = root(node)
+    s3.create_bucket(Bucket=bucket)
+    notify(s3, bucket, receiver.add_to(node, bucket))
+    receiver.status = 500
+    s3.put_object(Bucket=bucket, Key="late")
+    row = console.page.get_by_role("region", name="Notifications and replication").get_by_role("row").filter(has_text=bucket)
+    expect(row).to_contain_text(re.compile(r"failing\s*[1-9]\d* s"), timeout=30_000)
+    console.look("rules")
+    receiver.status = 200
+    expect(row).to_contain_text(re.compile(r"active\s*none"), timeout=30_000)
+    notify(s3, bucket)
+    receiver.stop()

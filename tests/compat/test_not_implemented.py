@@ -5,7 +5,7 @@ import pytest
 SELECT = {"Expression": "select * from s3object", "ExpressionType": "SQL", "InputSerialization": {"CSV": {}}, "OutputSerialization": {"CSV": {}}}
 
 BUCKET_CALLS = {
-    "DeleteBucketReplication": {}, "PutBucketLogging": {"BucketLoggingStatus": {}},
+    "PutBucketLogging": {"BucketLoggingStatus": {}},
 }
 OBJECT_CALLS = {
     "RestoreObject": {"RestoreRequest": {"Days": 1}}, "SelectObjectContent": SELECT, "GetObjectTorrent": {},

@@ -22,6 +22,7 @@ def start_minio(*flags, **variables):
     settings = clean_env(MINIO_ROOT_USER=server.access_key, MINIO_ROOT_PASSWORD=server.secret_key, MINIO_CI_CD="on",
                          MINIO_BROWSER="off", MINIO_UPDATE="off", **variables)
     command = ["minio", *flags, "server", "--quiet", "--address", f"127.0.0.1:{server.s3_port}", temp_dir("minio")]
+    server.settings = settings
     server.process = subprocess.Popen(command, env=settings)
 
     def is_up():

@@ -1,0 +1,430 @@
+"""Replication to a second Hamster cluster and to a real MinIO."""
+
+import datetime
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from support.access import caller, key_verb, outcome
+from support.changes import Writers, blocks, caught_up, history, overflow, root, versioned
+from support.lab import KIB, MIB, Lab, start_together, until
+from support.minio import mc, needs_mc, start_minio
+from support.server import binary, temp_dir
+from support.traffic import DataSet
+
+GUIDE = "REPLICATION.md"
+BOX = "photos"
+
+
+@pytest.fixture
+def remote():
+    """The lab of the second site."""
+    remote = Lab()
+    yield remote
+    remote.close()
+
+
+@pytest.fixture
+def minio():
+    server = start_minio()
+    yield server
+    server.kill()
+
+
+def guide_policy(bucket, *more):
+    policy = json.loads(blocks(GUIDE, "Set it up", "json")[0].replace("photos", bucket))
+    policy["Statement"][0]["Action"] += more
+    return policy
+
+
+def replica_key(node, bucket=BOX, *more):
+    """Returns the caller with the guide's policy, and with these further actions."""
+    path = temp_dir("policy") / "replica.json"
+    path.write_text(json.dumps(guide_policy(bucket, *more)))
+    key = key_verb(node, "create", f"replica-{os.urandom(4).hex()}", "--policy", path)
+    return caller(node, key["access_key_id"], key["secret_access_key"])
+
+
+def add_target(node, site, *flags, name="b"):
+    path = temp_dir("secret") / "secret"
+    path.write_text(site.secret_key + "\n")
+    node.does("target", "add", name, "--s3", site.endpoint, "--access-key-id", site.access_key, "--secret-file", path, *flags)
+
+
+def replicate(node, bucket=BOX, replica=None, target="b", name="all", prefix="", markers="Enabled"):
+    rule = {"ID": name, "Status": "Enabled", "Priority": 1, "Filter": {"Prefix": prefix}, "DeleteMarkerReplication": {"Status": markers},
+            "Destination": {"Bucket": f"arn:aws:s3:::{replica or bucket}"}}
+    root(node).put_bucket_replication(Bucket=bucket, ReplicationConfiguration={"Role": target, "Rules": [rule]})
+
+
+def connect(source, replica, *more, **settings):
+    """Creates BOX at both nodes, and the target. Returns clients of both."""
+    for node in (source, replica):
+        versioned(root(node), BOX, **settings)
+    add_target(source, replica_key(replica, BOX, *more))
+    return source.s3(6), replica.s3(6)
+
+
+def contents(s3, bucket=BOX):
+    """Returns the history with the bytes, headers, tags and lock of each version."""
+    found = history(s3, bucket)
+    for (key, version), facts in found.items():
+        if facts["ETag"]:
+            reply = s3.get_object(Bucket=bucket, Key=key, VersionId=version)
+            facts.update({name: fact for name, fact in reply.items() if name.startswith(("ObjectLock", "Content", "Metadata", "Cache"))})
+            facts["Body"] = hash(reply["Body"].read())
+            facts["Tags"] = s3.get_object_tagging(Bucket=bucket, Key=key, VersionId=version)["TagSet"]
+    return found
+
+
+def current_keys(s3, bucket=BOX):
+    return [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket).get("Contents", [])]
+
+
+def current(s3, bucket=BOX):
+    return {key: hash(s3.get_object(Bucket=bucket, Key=key)["Body"].read()) for key in current_keys(s3, bucket)}
+
+
+def status_of(s3, key, **version):
+    return s3.head_object(Bucket=BOX, Key=key, **version).get("ReplicationStatus")
+
+
+def verify(node, bucket=BOX):
+    return node.report("replication", "verify", bucket)["rules"][0]["replication"]["verification"]
+
+
+def in_days(days):
+    return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)).replace(microsecond=0)
+
+
+@pytest.mark.short
+def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, remote):
+    lab.cluster(3)
+    node, site = lab.follower(), remote.add()
+    data, bucket = DataSet(node), DataSet.BUCKET
+    data.add(node, "before")
+    source, replica = node.s3(6), site.s3(6)
+    add_target(node, replica_key(site, bucket))
+    with pytest.raises(Exception, match="create the bucket"):
+        replicate(node, bucket)
+    replica.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
+    replicate(node, bucket)
+    data.add(node, "after ü+%")
+    at = {"Bucket": bucket, "Key": "before/size-1"}
+    source.put_object(**at, Body=b"{}", ContentType="application/json", CacheControl="no-store", Metadata={"a": "b"}, Tagging="x=1&y=%C3%BC")
+    caught_up(node)
+    assert contents(replica, bucket) == contents(source, bucket)
+    assert (source.head_object(**at)["ReplicationStatus"], replica.head_object(**at)["ReplicationStatus"]) == ("COMPLETED", "REPLICA")
+
+    source.put_object_tagging(**at, Tagging={"TagSet": [{"Key": "z", "Value": "2"}]})
+    source.put_object_retention(**at, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": in_days(2)})
+    source.put_object_legal_hold(**at, LegalHold={"Status": "ON"})
+    caught_up(node)
+    assert contents(replica, bucket) == contents(source, bucket)
+    source.delete_object_tagging(**at)
+    caught_up(node)
+    assert replica.get_object_tagging(**at)["TagSet"] == []
+    result = verify(node, bucket)
+    assert (result["compared"], result["repaired"], result["failed"], result["surplus"]) == (len(history(source, bucket)), 0, 0, 0)
+    assert node.status()["health"]["status"] == "OK" and f"b/{bucket}" in node.screen()
+    assert node.metric("hamster_rule_lag_seconds", kind="replication", bucket=bucket, rule="all") == 0
+
+
+def test_whoever_takes_over_the_source_cannot_destroy_the_replica_unless_the_rule_asks(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site, "s3:DeleteObjectVersion", ObjectLockEnabledForBucket=True)
+    replicate(node, prefix="in/", markers="Disabled")
+    lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": in_days(2), "ObjectLockLegalHoldStatus": "ON"}
+    locked = {"Bucket": BOX, "Key": "in/locked", "VersionId": source.put_object(Bucket=BOX, Key="in/locked", **lock)["VersionId"]}
+    plain = source.put_object(Bucket=BOX, Key="in/plain", Body=b"precious")["VersionId"]
+    source.put_object(Bucket=BOX, Key="out")
+    caught_up(node)
+    before = contents(replica)
+    assert len(before) == 2 and status_of(source, "out") is None
+    source.put_object_legal_hold(**locked, LegalHold={"Status": "OFF"})
+    source.put_object_retention(**locked, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": in_days(1)}, BypassGovernanceRetention=True)
+    caught_up(node)
+    source.delete_object(Bucket=BOX, Key="in/locked")
+    source.delete_object(Bucket=BOX, Key="in/plain", VersionId=plain)
+    assert outcome(source.delete_bucket_replication, Bucket=BOX) == "AccessDenied"
+    assert outcome(source.put_bucket_versioning, Bucket=BOX, VersioningConfiguration={"Status": "Suspended"}) == "InvalidBucketState"
+    result = verify(node)
+    assert (result["repaired"], result["surplus_keys"]) == (0, ["in/plain"]) and contents(replica) == before
+
+    replicate(node, name="all+delete-versions", prefix="in/")
+    doomed = source.put_object(Bucket=BOX, Key="in/doomed")["VersionId"]
+    caught_up(node)
+    assert ("in/doomed", doomed) in history(replica, BOX)
+    source.delete_object(Bucket=BOX, Key="in/doomed", VersionId=doomed)
+    caught_up(node)
+    assert set(history(replica, BOX)) == {name for name in history(source, BOX) if name[0] != "out"} | {("in/plain", plain)}
+
+
+def test_a_hamster_converges_while_nodes_of_both_sites_are_killed(lab, remote):
+    node, site = lab.cluster(3)[0], remote.add()
+    source, replica = connect(node, site)
+    with Writers(lab, BOX, sizes=[0, 100, 5000, 200_000] * 8 + [5 * MIB]).running() as writers:
+        writers.progress()
+        replicate(node)
+        writers.survive(site.kill, site.start, lambda: len(history(replica, BOX)))
+    caught_up(node, 180)
+    assert contents(replica) == contents(source) and set(writers.acknowledged) <= set(history(replica, BOX))
+    node.shows(lambda status: status["health"]["status"] == "OK")
+
+
+def test_minio_converges_while_nodes_and_minio_are_killed(lab, minio):
+    node = lab.cluster(3)[0]
+    source, replica = node.s3(6), minio.boto3()
+    for s3 in (source, replica):
+        versioned(s3, BOX)
+    add_target(node, minio)
+
+    def restart():
+        minio.process = subprocess.Popen(minio.process.args, env=minio.settings)
+
+    with Writers(lab, BOX, sizes=[0, 100, 5000, 200_000] * 8 + [5 * MIB]).running() as writers:
+        writers.progress()
+        replicate(node)
+        writers.survive(minio.kill, restart, lambda: len(history(replica, BOX)))
+    caught_up(node, 180)
+    assert current(replica) == current(source)
+    copies = {(key, replica.head_object(Bucket=BOX, Key=key, VersionId=version)["Metadata"]["hamster-version-id"]): facts["ETag"]
+              for (key, version), facts in history(replica, BOX).items() if facts["ETag"]}
+    assert copies == {name: facts["ETag"] for name, facts in history(source, BOX).items() if facts["ETag"]}
+    result = verify(node)
+    assert (result["repaired"], result["failed"], result["surplus"]) == (0, 0, 0)
+
+
+@needs_mc
+@pytest.mark.parametrize("settings", [{"ObjectLockEnabledForBucket": True}, {}], ids=["locked", "unversioned"])
+def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repairs_it(lab, minio, tmp_path, settings):
+    node, replica = lab.add(), minio.boto3()
+    source, bucket = node.s3(6), DataSet.BUCKET
+    if settings:
+        DataSet(node).add(node, "ü +%")
+    else:
+        versioned(source, bucket)
+        for key in ("hidden", "twice", "twice"):
+            source.put_object(Bucket=bucket, Key=key, Body=os.urandom(9))
+        source.delete_object(Bucket=bucket, Key="hidden")
+    replica.create_bucket(Bucket=bucket, **settings)
+    policy = guide_policy(bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration")
+    policy["Statement"][0]["Action"] = [action for action in policy["Statement"][0]["Action"] if "Replicate" not in action]
+    (tmp_path / "policy.json").write_text(json.dumps(policy))
+    mc(minio, tmp_path, "admin", "accesskey", "create", "store", "--access-key", "replicator", "--secret-key", "its-own-secret", "--policy", "policy.json")
+    add_target(node, caller(minio, "replicator", "its-own-secret"))
+    replicate(node, bucket)
+    at = {"Bucket": bucket, "Key": "tagged"}
+    source.put_object(**at, Body=b"x", Tagging="a=1", ContentType="text/x")
+    caught_up(node)
+    source.put_object_tagging(**at, Tagging={"TagSet": [{"Key": "b", "Value": "2"}]})
+    caught_up(node)
+    assert current(replica, bucket) == current(source, bucket)
+    assert replica.get_object_tagging(**at)["TagSet"] == [{"Key": "b", "Value": "2"}] and replica.head_object(**at)["ContentType"] == "text/x"
+    if settings:
+        assert replica.head_object(Bucket=bucket, Key="ü +%/retained")["ObjectLockMode"] == "COMPLIANCE"
+        assert replica.head_object(Bucket=bucket, Key="ü +%/held")["ObjectLockLegalHoldStatus"] == "ON"
+        assert sorted(str(facts["ETag"]) for facts in history(replica, bucket).values()) == \
+            sorted(str(facts["ETag"]) for facts in history(source, bucket).values())
+    replica.delete_object(**at, VersionId=replica.head_object(**at).get("VersionId", "null"))
+    replica.put_object(Bucket=bucket, Key="stranger")
+    result = verify(node, bucket)
+    assert (result["repaired"], result["failed"], result["surplus_keys"]) == (1, 0, ["stranger"])
+    assert replica.get_object(**at)["Body"].read() == b"x"
+
+
+def test_a_version_that_cannot_be_copied_is_reported_blocks_nothing_and_is_kept_from_lifecycle(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:PutObject", "Resource": f"arn:aws:s3:::{BOX}/bad"}
+    root(site).put_bucket_policy(Bucket=BOX, Policy=json.dumps({"Version": "2012-10-17", "Statement": [deny]}))
+    replicate(node)
+    for key in ("a", "bad", "z"):
+        source.put_object(Bucket=BOX, Key=key, Body=b"x")
+    until(lambda: [status_of(source, key) for key in ("a", "bad", "z")] == ["COMPLETED", "FAILED", "COMPLETED"])
+    until(lambda: "AccessDenied" in node.checks().get("replication_failed", ""))
+    assert '"bad"' in node.does("replication", "status", BOX) and node.metric("hamster_rule_failed_versions") == 1
+    assert "1 version could not be repaired" in node.refuses("replication", "verify", BOX)
+    expiry = {"Status": "Enabled", "Filter": {"Prefix": ""}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+    source.put_bucket_lifecycle_configuration(Bucket=BOX, LifecycleConfiguration={"Rules": [expiry]})
+    until(lambda: set(current_keys(source)) == {"bad"})
+    root(site).delete_bucket_policy(Bucket=BOX)
+    caught_up(node)
+    assert [facts["Size"] for (key, _), facts in history(replica, BOX).items() if key == "bad" and facts["ETag"]] == [1]
+    node.shows(lambda status: status["health"]["status"] == "OK")
+
+
+def test_an_outage_beyond_the_logs_bound_ends_with_a_listing(lab, remote):
+    node, site = lab.cluster(3)[1], remote.add()
+    source, replica = connect(node, site, "s3:DeleteObjectVersion")
+    node.does("tune", "--change-log-limit", "1000")
+    replicate(node, name="all+delete-versions")
+    doomed = source.put_object(Bucket=BOX, Key="doomed")["VersionId"]
+    caught_up(node)
+    site.kill()
+    source.delete_object(Bucket=BOX, Key="doomed", VersionId=doomed)
+    source.put_object(Bucket=BOX, Key="dropped from the log", Body=b"x")
+    assert status_of(source, "dropped from the log") == "PENDING"
+    until(lambda: "target_failing" in node.checks())
+    overflow(source, BOX)
+    until(lambda: "changes_missed" in node.checks())
+    # The owner has read the first events, and would still handle them.
+    for member in lab.nodes:
+        member.kill()
+    start_together(lab.nodes)
+    assert status_of(source, "dropped from the log") == "PENDING" and node.metric("hamster_rule_lag_seconds") > 2
+    site.start()
+    caught_up(node, 180)
+    copied = history(replica, BOX)
+    assert copied.pop(("doomed", doomed)) and copied == history(source, BOX)
+    assert "deletions among them" in node.checks()["changes_missed"] and verify(node)["surplus_keys"] == ["doomed"]
+
+
+@pytest.mark.parametrize("recovered", ["source", "replica"])
+def test_after_a_recovery_from_a_backup_the_replica_has_everything(lab, remote, recovered):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site, "s3:DeleteObjectVersion")
+    replicate(node, name="all+delete-versions")
+    source.put_object(Bucket=BOX, Key="old", Body=b"old")
+    caught_up(node)
+    victim = {"source": node, "replica": site}[recovered]
+    victim.does("backup", backup := victim.data_dir.with_name("backup"))
+    source.put_object(Bucket=BOX, Key="after the backup", Body=b"x")
+    caught_up(node)
+    victim.kill()
+    victim.does("recover", "--force", "--from", backup)
+    victim.start()
+    source.put_object(Bucket=BOX, Key="new", Body=b"new")
+    until(lambda: current_keys(replica) == ["after the backup", "new", "old"], 90)
+    if recovered == "source":
+        until(lambda: "recovered" in node.checks().get("changes_missed", ""))
+        assert verify(node)["surplus_keys"] == ["after the backup"]
+
+
+def test_loops_and_unfit_replicas_are_refused(lab, remote):
+    node, site = lab.add(), remote.add()
+    connect(node, site)
+    add_target(site, node, name="a")
+    add_target(node, node, name="self")
+    versioned(root(node), "third")
+    versioned(root(node), "locked", ObjectLockEnabledForBucket=True)
+
+    def refusal(*words, **more):
+        with pytest.raises(Exception, match="InvalidRequest") as error:
+            replicate(*words, **more)
+        return str(error.value)
+
+    assert "itself" in refusal(node, target="self")
+    assert "versioning" in refusal(node, replica="lab", target="self")
+    assert "Object Lock" in refusal(node, "locked", BOX)
+    replicate(node)
+    replicate(site, replica="third", target="a")
+    root(node).put_object(Bucket=BOX, Key="travels")
+    until(lambda: history(root(node), "third") == history(root(node), BOX))
+    # The first bucket learns of the third with its next probe.
+    node.restart()
+    caught_up(node)
+    time.sleep(2)
+    assert "loop" in refusal(site, target="a") and "loop" in refusal(node, "third", BOX, "self")
+
+
+def test_bandwidth_is_limited_and_a_large_copy_holds_up_no_small_one(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    node.does("target", "update", "b", "--bandwidth", "256KiB")
+    replicate(node)
+    caught_up(node)
+    began = time.monotonic()
+    source.put_object(Bucket=BOX, Key="timed", Body=os.urandom(MIB))
+    until(lambda: current_keys(replica))
+    assert time.monotonic() - began > 3
+    source.put_object(Bucket=BOX, Key="large", Body=os.urandom(64 * MIB))
+    source.put_object(Bucket=BOX, Key="small", Body=os.urandom(KIB))
+    until(lambda: status_of(source, "small") == "COMPLETED")
+    assert status_of(source, "large") == "PENDING"
+    node.does("target", "update", "b", "--bandwidth", "none")
+    caught_up(node)
+    assert contents(replica) == contents(source)
+
+
+def test_a_frozen_replica_is_reported_and_the_source_still_stops(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    replicate(node)
+    caught_up(node)
+    site.process.send_signal(signal.SIGSTOP)
+    try:
+        source.put_object(Bucket=BOX, Key="key", Body=os.urandom(8 * MIB))
+        until(lambda: "target_failing" in node.checks(), 90)
+        node.restart()
+    finally:
+        site.process.send_signal(signal.SIGCONT)
+    caught_up(node)
+    assert contents(replica) == contents(source)
+
+
+class Operator:
+    """Runs the blocks of the guide, each at the site that its first line names."""
+
+    def __init__(self, folder, **sites):
+        self.folder, self.sites, self.variables = folder, sites, {}
+        (folder / "replica.json").write_text(blocks(GUIDE, "Set it up", "json")[0])
+
+    def run(self, block):
+        name = re.match(r"# At site ([AB])\n", block)[1]
+        for letter, node in self.sites.items():
+            block = block.replace(f"https://{letter.lower()}.example.com", node.endpoint)
+        site = self.sites[name]
+        path = os.pathsep.join([str(binary().parent), os.path.dirname(sys.executable), os.environ["PATH"]])
+        env = site.client_env(HAMSTER_DATA_DIR=str(site.data_dir), PATH=path, **self.variables)
+        said = subprocess.check_output(["bash", "-ec", block], cwd=self.folder, env=env, text=True, timeout=180)
+        if "key create" in block:
+            self.variables[f"{name}_KEY_ID"] = re.search(r"access key id +(\S+)", said)[1]
+            (self.folder / f"{name.lower()}.secret").write_text(re.search(r"secret access key +(\S+)", said)[1] + "\n")
+
+
+@pytest.mark.parametrize("site_a", ["returns", "is rebuilt"])
+def test_failover_and_failback_work_as_the_guide_says(lab, remote, tmp_path, site_a):
+    first, second = lab.cluster(3)[1], remote.cluster(3)[1]
+    operator = Operator(tmp_path, A=first, B=second)
+    first.s3().create_bucket(Bucket=BOX)
+    first.s3().put_object(Bucket=BOX, Key="key 0", Body=b"a null version")
+    setup = blocks(GUIDE, "Set it up")
+    for block in setup:
+        operator.run(block)
+    with Writers(lab, BOX).running() as at_first:
+        at_first.progress()
+        operator.run(*blocks(GUIDE, "Know that it works"))
+        at_first.progress()
+        for node in lab.nodes:
+            node.kill()
+    with Writers(remote, BOX).running() as at_second:
+        at_second.progress()
+        drain, key, reverse, finish, restore = blocks(GUIDE, "Fail back to site A")
+        if site_a == "returns":
+            start_together(lab.nodes)
+            operator.run(drain)
+        else:
+            lab.close()
+            lab.nodes.clear()
+            first = operator.sites["A"] = lab.add()
+            versioned(root(first), BOX)
+        operator.run(key)
+        operator.run(reverse)
+        at_second.progress()
+    operator.run(finish)
+    if site_a == "is rebuilt":
+        operator.run("\n".join(setup[1].splitlines()[:2]))
+    operator.run(restore)
+    restored = contents(first.s3(6))
+    assert restored == contents(second.s3(6)) and ("key 0", "null") in restored
+    assert set(at_second.acknowledged + (at_first.acknowledged if site_a == "returns" else [])) <= set(restored)
+    first.s3(6).put_object(Bucket=BOX, Key="home again")
+    operator.run(*blocks(GUIDE, "Fail over to site B"))
+    assert history(second.s3(6), BOX) == history(first.s3(6), BOX)
