@@ -82,6 +82,15 @@ fn is_unmodified_since(raw_name: &[u8]) -> bool {
         .is_ok_and(|name| name.eq_ignore_ascii_case(b"if-unmodified-since"))
 }
 
+/// How the values of a repeated query parameter are ordered.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ValueOrder {
+    /// As AWS specifies.
+    Sorted,
+    /// As minio-go signs the `events` of ListenBucketNotification.
+    AsSent,
+}
+
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter
 /// is omitted.
 pub(crate) fn request(
@@ -89,6 +98,7 @@ pub(crate) fn request(
     signed_headers: &[u8],
     payload: &[u8],
     presigned: bool,
+    order: ValueOrder,
     out: &mut Vec<u8>,
 ) {
     out.extend_from_slice(head.method_text());
@@ -98,7 +108,7 @@ pub(crate) fn request(
         path => uri::recode_into(path, EncodeSet::Path, Plus::Literal, out),
     }
     out.push(b'\n');
-    query(head, presigned, out);
+    query(head, presigned, order, out);
     out.push(b'\n');
     // All names go into one buffer, so that converting their case needs no allocation for each.
     let mut names = LowerCase::new();
@@ -155,8 +165,8 @@ fn collapse_spaces(value: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the query parameters, re-encoded and sorted by name, then value.
-fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
+/// Appends the query parameters, re-encoded and sorted by name.
+fn query(head: &RequestHead, presigned: bool, order: ValueOrder, out: &mut Vec<u8>) {
     if head.query().raw().is_empty() {
         return;
     }
@@ -175,7 +185,8 @@ fn query(head: &RequestHead, presigned: bool, out: &mut Vec<u8>) {
         spans.push((start, value_start, text.len()));
     }
     spans.sort_by_key(|&(start, value_start, end)| {
-        (&text[start..value_start], &text[value_start..end])
+        let value = (order == ValueOrder::Sorted).then(|| &text[value_start..end]);
+        (&text[start..value_start], value)
     });
     for (index, (start, value_start, end)) in spans.into_iter().enumerate() {
         if index > 0 {

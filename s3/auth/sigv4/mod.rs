@@ -18,6 +18,7 @@ pub mod keys;
 mod mismatch;
 mod query;
 
+use canonical::ValueOrder;
 use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
 use raft::metadata::KeyTable;
 use sha2::{Digest, Sha256};
@@ -372,12 +373,37 @@ impl Verifier {
             _ => SigningKey::derive_for(&secret, scope.day, scope.region, claim.service),
         };
 
+        let mut checked = self.check_signature(head, claim, &key, ValueOrder::Sorted);
+        if checked.is_err() && head.query().has("events") {
+            checked = self.check_signature(head, claim, &key, ValueOrder::AsSent);
+        }
+        checked?;
+        let signature = Some(Signature {
+            auth_type,
+            signed_s: Some(claim.signed_s),
+        });
+        Ok(Verified {
+            principal,
+            payload: Verifier::payload_mode(content, key, claim),
+            signature,
+        })
+    }
+
+    fn check_signature(
+        &mut self,
+        head: &RequestHead,
+        claim: &Claim<'_>,
+        key: &SigningKey,
+        order: ValueOrder,
+    ) -> Result<(), S3Error> {
+        let scope = &claim.scope;
         self.scratch.clear();
         canonical::request(
             head,
             claim.signed_headers,
             claim.payload_text,
             claim.presigned,
+            order,
             &mut self.scratch,
         );
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
@@ -402,19 +428,10 @@ impl Verifier {
                 &hex64(&hash),
             ],
         );
-        if keys::matches(mac, &claim.signature) {
-            let signature = Some(Signature {
-                auth_type,
-                signed_s: Some(claim.signed_s),
-            });
-            Ok(Verified {
-                principal,
-                payload: Verifier::payload_mode(content, key, claim),
-                signature,
-            })
-        } else {
-            Err(mismatch::error(claim, &self.scratch, &hash))
+        if !keys::matches(mac, &claim.signature) {
+            return Err(mismatch::error(claim, &self.scratch, &hash));
         }
+        Ok(())
     }
 
     /// Returns the payload mode for this `x-amz-content-sha256`.

@@ -273,7 +273,14 @@ fn header_values_are_trimmed_joined_and_collapsed() {
             .replace("c d", "c+d")
             .as_str(),
     );
-    canonical::request(&head, b"host;x", b"UNSIGNED-PAYLOAD", false, &mut out);
+    canonical::request(
+        &head,
+        b"host;x",
+        b"UNSIGNED-PAYLOAD",
+        false,
+        canonical::ValueOrder::Sorted,
+        &mut out,
+    );
     let want =
         "GET\n/a/b//../c%2Bd\na=&a=%2F&a-b=1&b=2\nhost:h\nx:a b,c\n\nhost;x\nUNSIGNED-PAYLOAD";
     assert_eq!(String::from_utf8(out).unwrap(), want);
