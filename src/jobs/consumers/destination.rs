@@ -7,13 +7,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_lite::future::BoxedLocal;
-use raft::state::record::{BucketRecord, Bytes16, TargetRecord, VersionRecord, VersionSummary};
+use raft::state::record::{
+    BucketRecord, Bytes16, TargetRecord, TargetServer, VersionRecord, VersionSummary,
+};
 use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
 use serde::{Deserialize, Serialize};
 
 /// The secrets of a target.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TargetSecrets {
     /// A webhook's URL, which may contain a token.
@@ -57,6 +59,20 @@ pub struct Target {
 }
 
 impl Target {
+    /// Whether one client serves both. A change of the bandwidth must reach the copies that are in progress.
+    pub(crate) fn has_same_client(&self, other: &Target) -> bool {
+        let server = |target: &Target| {
+            let mut server = target.record.server.clone();
+            if let Some(TargetServer::S3(server)) = &mut server {
+                server.bandwidth = 0;
+            }
+            server
+        };
+        server(self) == server(other)
+            && self.record.ca == other.record.ca
+            && self.secrets == other.secrets
+    }
+
     /// Decrypts a target's secrets with any of a node's root credentials; `None` if none fits.
     pub(crate) fn unlock(record: TargetRecord, roots: &CredentialTable) -> Option<Target> {
         let secrets = roots

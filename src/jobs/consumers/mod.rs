@@ -90,7 +90,7 @@ struct Shared {
     metadata: Metadata,
     region: String,
     /// The targets whose secrets this node can decrypt, by name.
-    targets: RefCell<BTreeMap<String, (TargetRecord, Client)>>,
+    targets: RefCell<BTreeMap<String, (Target, Client)>>,
     /// The consumers that have a worker here, each with whether other nodes expect it to make progress.
     workers: RefCell<BTreeMap<u64, Rc<Cell<bool>>>>,
 }
@@ -153,7 +153,7 @@ impl Consumers {
         }
     }
 
-    /// Keeps one client for the current revision of each target that consumers use.
+    /// Keeps one client for the current settings of each target that consumers use.
     fn connect(&self, records: Vec<TargetRecord>, consumers: &[ConsumerState]) {
         let Some(credentials) = &self.outlets.credentials else {
             return;
@@ -162,29 +162,33 @@ impl Consumers {
         let mut old = self.shared.targets.take();
         let mut targets = BTreeMap::new();
         for record in records.into_iter().filter(|record| record.consumers > 0) {
-            let client = match old.remove(&record.name) {
-                Some((known, client)) if known.revision == record.revision => client,
-                _ => match Target::unlock(record.clone(), &roots) {
-                    Some(target) if record.is_s3() => {
-                        Client::Site(self.outlets.connector.site(target))
-                    }
-                    Some(target) => Client::Sink(
-                        self.outlets.connector.sink(target),
-                        Semaphore::new(PAGES_PER_SINK),
-                    ),
-                    // The job `target-secrets` reports it.
-                    None => continue,
-                },
+            // The job `target-secrets` reports a target whose secrets cannot be decrypted.
+            let Some(target) = Target::unlock(record, &roots) else {
+                continue;
             };
-            if let (Client::Site(site), Some(TargetServer::S3(server))) = (&client, &record.server)
-            {
-                site.set_bandwidth(
-                    server
-                        .bandwidth
-                        .div_ceil(busy_nodes(&record.name, consumers)),
-                );
+            let record = &target.record;
+            let known = old.remove(&record.name);
+            let client = match &known {
+                Some((known, client)) if known.has_same_client(&target) => client.clone(),
+                _ if record.is_s3() => Client::Site(self.outlets.connector.site(target.clone())),
+                _ => Client::Sink(
+                    self.outlets.connector.sink(target.clone()),
+                    Semaphore::new(PAGES_PER_SINK),
+                ),
+            };
+            // A replaced client finishes its copies, so it gets the new limit too.
+            for client in known.iter().map(|(_, client)| client).chain([&client]) {
+                if let (Client::Site(site), Some(TargetServer::S3(server))) =
+                    (client, &record.server)
+                {
+                    site.set_bandwidth(
+                        server
+                            .bandwidth
+                            .div_ceil(busy_nodes(&record.name, consumers)),
+                    );
+                }
             }
-            targets.insert(record.name.clone(), (record, client));
+            targets.insert(record.name.clone(), (target, client));
         }
         self.shared.targets.replace(targets);
     }

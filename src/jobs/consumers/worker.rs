@@ -160,12 +160,15 @@ impl Worker {
     /// Returns the consumer's target as it is now, with its client.
     pub(super) fn client(&self) -> Result<(TargetRecord, Client), Stop> {
         let targets = self.shared.targets.borrow();
-        targets.get(&self.target).cloned().ok_or(Stop::Released)
+        let (target, client) = targets.get(&self.target).ok_or(Stop::Released)?;
+        Ok((target.record.clone(), client.clone()))
     }
 
     pub(super) fn target_revision(&self) -> Option<u64> {
         let targets = self.shared.targets.borrow();
-        targets.get(&self.target).map(|(record, _)| record.revision)
+        targets
+            .get(&self.target)
+            .map(|(target, _)| target.record.revision)
     }
 
     /// Returns a consumer that was read with something else, if it is still this worker's.
