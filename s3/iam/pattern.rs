@@ -29,6 +29,7 @@ impl Variable {
     fn value<'a>(&'a self, context: &'a dyn Context) -> Option<Cow<'a, str>> {
         match context.get(&self.key) {
             Value::One(value) | Value::Aliased(value, _) => Some(value),
+            Value::Unknown => None,
             _ => self.default.as_deref().map(Cow::Borrowed),
         }
     }

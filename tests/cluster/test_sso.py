@@ -125,6 +125,9 @@ def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit, subject):
                                   ([everything, statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=own_name)], 403)]:
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(*statements))
         assert [impostor.s3("PUT", key) for key in ("hr/ann@example.com/file", "elsewhere")] == [403, elsewhere], statements
+    if subject == "u-ann/x":
+        s3.put_bucket_policy(Bucket=BUCKET, Policy=policy({**everything, **statement("PutObject", f"{BUCKET}/hr/${{jwt:email, 'guest'}}/*")}))
+        assert impostor.s3("PUT", "hr/guest/file") == 403
     either_name = {"StringLike": {"aws:PrincipalArn": ["${jwt:email}", "arn:*"]}}
     s3.put_bucket_policy(Bucket=BUCKET, Policy=policy({**everything, "Condition": either_name}))
     assert impostor.s3("PUT", "elsewhere") == 200
