@@ -164,6 +164,19 @@ impl Bucket<'_> {
                     "make its ACL private",
                 ));
             }
+            // A Deny overrides an ACL, and a policy is set only after the objects, if at all.
+            let has_deny = self
+                .setting(Side::Source, POLICY)?
+                .is_some_and(|policy| policy.contains("Deny"));
+            if has_deny
+                && (self.setting(Side::Target, POLICY)?.is_none()
+                    || self.has_other_setting(POLICY)?)
+            {
+                return Err(self.stale_setting(
+                    "an ACL with grants to groups, but not the source's policy, which restricts them",
+                    "make its ACL private",
+                ));
+            }
             self.tighten_block()?;
         }
         if let Some(current) = self.setting(Side::Target, LIFECYCLE)?
