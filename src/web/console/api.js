@@ -136,7 +136,8 @@ export async function resume() {
 
 /** Ends the session. If the node does not confirm that, the tab stays signed in and can try again. */
 export async function signOut() {
-  await post("api/console/sign-out", {});
+  // The node may have ended the session already, and the other tabs must still be cleared.
+  await orNull(post("api/console/sign-out", {}), (error) => error.status === 401);
   // This tells the other tabs that the user is leaving, and that the session has not just ended.
   localStorage.setItem("signed-out", Date.now());
   endSession();
