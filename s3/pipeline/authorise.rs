@@ -276,11 +276,15 @@ impl Exchange<'_, '_> {
     ) -> T {
         let operation = self.route.operation;
         // PostObject has no action in its row, and is authorised as a PutObject.
-        let action = operation.row().action.unwrap_or(Action::PUT_OBJECT);
+        let mut action = operation.row().action.unwrap_or(Action::PUT_OBJECT);
         let version_id = match self.head.query().get("versionId") {
             Ok(version_id) if operation.takes_version() => version_id,
             _ => None,
         };
+        // The handler makes sure that the version is a delete marker.
+        if version_id.is_some() && super::import::removes_marker(self) {
+            action = Action::REPLICATE_DELETE;
+        }
         let details = Details {
             version_id: version_id.as_deref(),
             ..Details::default()

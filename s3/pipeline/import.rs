@@ -3,14 +3,15 @@
 //!
 //! | operation | value | effect |
 //! |---|---|---|
-//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, and `follows=ID` for an import or `id=ID` for a replica | see [`Import`] |
+//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, `follows=ID`, and `id=ID` for a replica | see [`Import`] |
+//! | DeleteObject with a version id | any, for a replica | removes a delete marker, without `s3:DeleteObjectVersion` |
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
 //! | HeadBucket | any | the response has the header too; see [`ReplicaBucket`](crate::replica::ReplicaBucket) |
 //!
 //! Only an administrator may import: a backdated version makes lifecycle rules expire its predecessor early, and escapes the
 //! default retention. A replica does neither, so it needs only `s3:ReplicateObject`, or `s3:ReplicateDelete` for a delete marker.
 
-use raft::state::command::{Import, Precondition};
+use raft::state::command::{Import, Precondition, Selector};
 use raft::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use raft::state::record::Bytes16;
 
@@ -23,6 +24,9 @@ use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::{IMPORT_HEADER, REPLICA_HEADER};
+
+/// A replica's time may be this far ahead of the node's clock, like that of a signature.
+const REPLICA_AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
 
 /// The value of one of the two headers.
 #[derive(Clone, Copy)]
@@ -41,15 +45,21 @@ impl Fields<'_> {
         Code::InvalidArgument.field("ArgumentName", name)
     }
 
-    /// Returns a replica's id. Its time must leave room for the ids of later versions.
-    fn replica_id(self) -> S3Result<Bytes16> {
+    /// Returns a replica's id. One from the future would hide all versions that are written until then.
+    fn replica_id(self, modified_ms: u64, now_ms: u64) -> S3Result<Bytes16> {
         let id = self
             .values
             .get("id")?
             .and_then(|text| Bytes16::from_hex(&text));
-        let time_ms = |id: &Bytes16| u128::from_be_bytes(id.to_bytes()) >> 80;
-        id.filter(|id| (1..u128::from(LAST_SECOND) * 1000).contains(&time_ms(id)))
-            .ok_or_else(|| self.invalid())
+        let id = id
+            .filter(|id| *id != Bytes16::default())
+            .ok_or_else(|| self.invalid())?;
+        let time_ms = (u128::from_be_bytes(id.to_bytes()) >> 80) as u64;
+        if time_ms.max(modified_ms) > now_ms + REPLICA_AHEAD_MS_MAX {
+            return Err(Code::InvalidArgument
+                .with("The version's time is in the future. Check the clocks of both sites."));
+        }
+        Ok(id)
     }
 }
 
@@ -119,6 +129,28 @@ fn authorise_replica(ex: &Exchange<'_, '_>) -> S3Result<()> {
     Ok(())
 }
 
+/// Whether a request that names a version is replication's removal of a delete marker.
+pub(crate) fn removes_marker(ex: &Exchange<'_, '_>) -> bool {
+    ex.route.operation == Operation::DeleteObject && ex.head.header(REPLICA_HEADER).is_some()
+}
+
+/// Fails unless the version of such a request is a delete marker. Only a null version can turn into an object.
+pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> S3Result<()> {
+    fields(ex)?;
+    ex.read_barrier().await?;
+    let version = ex
+        .service
+        .metadata
+        .resolve_local(ex.bucket()?, ex.key()?, selector.clone())
+        .await?;
+    match (selector, version) {
+        (Selector::Id(_), Some(version)) if version.is_delete_marker() => Ok(()),
+        (Selector::Id(_), None) => Err(Code::NoSuchVersion.into()),
+        _ => Err(Code::AccessDenied
+            .with("s3:ReplicateDelete removes only delete markers that have an id.")),
+    }
+}
+
 /// Adds the request's import, if it has one, to its precondition.
 pub(crate) fn add_to(
     ex: &Exchange<'_, '_>,
@@ -129,16 +161,20 @@ pub(crate) fn add_to(
     };
     let values = fields.values;
     let modified_ms = values.get("modified")?.and_then(|text| text.parse().ok());
+    let modified_ms = modified_ms
+        .filter(|ms| *ms < LAST_SECOND * 1000)
+        .ok_or_else(|| fields.invalid())?;
     let import = Import {
-        modified_ms: modified_ms
-            .filter(|ms| *ms < LAST_SECOND * 1000)
-            .ok_or_else(|| fields.invalid())?,
+        modified_ms,
         is_null: values.has("null"),
         follows: values
             .get("follows")?
             .map(|id| parse_version_id(&id))
             .transpose()?,
-        replica_id: fields.is_replica.then(|| fields.replica_id()).transpose()?,
+        replica_id: fields
+            .is_replica
+            .then(|| fields.replica_id(modified_ms, ex.now_ms))
+            .transpose()?,
     };
     Ok(Some(Precondition {
         import: Some(Box::new(import)),

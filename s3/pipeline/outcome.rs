@@ -91,7 +91,7 @@ fn replica_refused(refusal: ReplicaRefusal) -> S3Error {
         ReplicaRefusal::OtherNullVersion => Code::InvalidBucketState
             .with("The key has another null version, which a replica never replaces. Delete that version."),
         ReplicaRefusal::TooManyNewerVersions => Code::InvalidBucketState
-            .with("The key has more than 1,000 newer versions, so this one cannot be inserted below them."),
+            .with("The key has more than 1,000 newer versions, and lacks the one that follows this one at the source. Copy that first."),
         ReplicaRefusal::NoVersioning => {
             Code::InvalidBucketState.with("A bucket receives replicas only while its versioning is enabled.")
         }

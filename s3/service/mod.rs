@@ -36,7 +36,7 @@ pub use failures::AuthFailures;
 use futures_lite::future::BoxedLocal;
 use health::{HealthPath, Probe};
 use raft::Metadata;
-use raft::state::record::{BucketRecord, TargetRecord};
+use raft::state::record::{BucketRecord, ReplicationRule, TargetRecord};
 use rustls::ProtocolVersion;
 use stages::StageTimes;
 
@@ -55,9 +55,9 @@ pub type TlsSource = Box<dyn Fn(Port) -> Option<Arc<rustls::ServerConfig>>>;
 /// Receives each finished request, for the access log.
 pub type LogSink = Box<dyn Fn(&RequestRecord<'_>)>;
 
-/// Asks the bucket with this name at a target whether a bucket can replicate to it. Returns the reason if it certainly cannot.
+/// Asks a rule's replica at a target whether a bucket can replicate to it. Returns the reason if it certainly cannot.
 pub type ReplicaCheck =
-    Box<dyn Fn(Arc<BucketRecord>, TargetRecord, String) -> BoxedLocal<Result<(), String>>>;
+    Box<dyn Fn(Arc<BucketRecord>, TargetRecord, ReplicationRule) -> BoxedLocal<Result<(), String>>>;
 
 /// Returns whether the node is ready for requests.
 pub type Readiness = Box<dyn Fn() -> bool>;

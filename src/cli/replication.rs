@@ -41,6 +41,9 @@ enum Action {
         /// Return at once; `hamster replication status` shows the result
         #[arg(long)]
         no_wait: bool,
+        /// Exit with 0 even if the replica shows other objects, as it does after a failover
+        #[arg(long)]
+        allow_differing: bool,
         /// End the running verification
         #[arg(long)]
         cancel: bool,
@@ -54,6 +57,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
         Action::Verify {
             bucket,
             no_wait,
+            allow_differing,
             cancel,
         } => {
             let started = remote.call::<VerifyReplicas>(&VerifyRequest {
@@ -71,7 +75,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 return remote.print(out, &started, "The verification runs in the background.");
             }
             let rules = wait(&remote, &bucket, &started.rules, out)?;
-            conclude(&remote, &bucket, &rules, out)
+            conclude(&remote, &bucket, &rules, allow_differing, out)
         }
     }
 }
@@ -200,17 +204,26 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         name_of(rule),
         counted(compared, "version")
     );
-    if surplus > 0 {
-        let examples: Vec<String> = verification
-            .surplus_keys
-            .iter()
-            .map(|key| quoted(key))
-            .collect();
-        text += &format!(
-            "\nThe replica has {} that this bucket does not have as current. Such objects are left as they are: {}",
-            counted(surplus, "object"),
-            examples.join(", ")
-        );
+    for (count, keys, finding) in [
+        (
+            verification.differing,
+            &verification.differing_keys,
+            "the replica shows another version or none",
+        ),
+        (
+            surplus,
+            &verification.surplus_keys,
+            "only the replica has an object",
+        ),
+    ] {
+        if count > 0 {
+            let examples: Vec<String> = keys.iter().map(|key| quoted(key)).collect();
+            text += &format!(
+                "\nFor {}, {finding}. That is left as it is: {}",
+                counted(count, "key"),
+                examples.join(", ")
+            );
+        }
     }
     text
 }
@@ -273,13 +286,21 @@ fn wait(remote: &Remote, bucket: &str, started: &[Rule], out: Out<'_>) -> Result
     }
 }
 
-fn conclude(remote: &Remote, bucket: &str, rules: &[Rule], out: Out<'_>) -> Result<()> {
+fn conclude(
+    remote: &Remote,
+    bucket: &str,
+    rules: &[Rule],
+    allows_differing: bool,
+    out: Out<'_>,
+) -> Result<()> {
     let mut lines = Vec::new();
     let mut failed = 0;
+    let mut differing = 0;
     for rule in rules {
         if let Some(verification) = verification_of(rule) {
             lines.push(describe(rule, verification));
             failed += verification.failed;
+            differing += verification.differing;
         }
     }
     remote.print(out, &serde_json::json!({"rules": rules}), &lines.join("\n"))?;
@@ -287,6 +308,12 @@ fn conclude(remote: &Remote, bucket: &str, rules: &[Rule], out: Out<'_>) -> Resu
         let count = counted(failed, "version");
         return Err(Error::failed(format!(
             "{count} could not be repaired: see `hamster replication status {bucket}`"
+        )));
+    }
+    if differing > 0 && !allows_differing {
+        return Err(Error::failed(format!(
+            "after a failover, {} would not be as here: write them again here, or delete their newer versions at the replica",
+            counted(differing, "object")
         )));
     }
     Ok(())

@@ -46,6 +46,8 @@ const STORAGE_CLASSES: [&str; 6] = [
 ];
 /// The size of the parts of an object whose own parts are unknown, bytes. 10,000 of them hold 10 TB.
 const PART_BYTES: u64 = 1 << 30;
+/// AWS's limit of the parts of an upload.
+const PARTS_MAX: usize = 10_000;
 const ENCRYPTION: &str = "x-amz-server-side-encryption";
 /// Bodies of at least this many bytes use `Expect: 100-continue`, so that the reason for a refusal
 /// is not lost in a broken pipe.
@@ -185,8 +187,12 @@ pub struct Original<'a> {
 pub enum Placement<'a> {
     /// In a Hamster, with the original's time, after the version with this id.
     Import { follows: Option<&'a str> },
-    /// In a Hamster, with the original's time and with this id, which decides its place.
-    Replica { id: &'a str },
+    /// In a Hamster, with the original's time and with this id, which decides its place. The id of the original's successor
+    /// shortens the search for that place.
+    Replica {
+        id: &'a str,
+        successor: Option<&'a str>,
+    },
     /// In any server, as the key's current object. It gets only what all servers accept.
     Plain { original_id: &'a str },
 }
@@ -211,7 +217,12 @@ impl Placement<'_> {
             Placement::Import { follows: Some(id) } => {
                 Some((IMPORT_HEADER, format!("{common}&follows={id}")))
             }
-            Placement::Replica { id } => Some((REPLICA_HEADER, format!("{common}&id={id}"))),
+            Placement::Replica { id, successor } => {
+                let hint = successor
+                    .map(|id| format!("&follows={id}"))
+                    .unwrap_or_default();
+                Some((REPLICA_HEADER, format!("{common}&id={id}{hint}")))
+            }
             Placement::Plain { .. } => None,
         }
     }
@@ -232,6 +243,26 @@ impl Placement<'_> {
             Placement::Replica { .. } => failure.is_transient(),
             Placement::Plain { .. } => false,
         }
+    }
+
+    /// Fails unless the response to a commit is that of the intended server. A proxy's maintenance page has the status 200 too.
+    fn check_response(self, version: &Version, headers: &HeaderMap) -> Outcome<()> {
+        let is_confirmed = match self {
+            Placement::Import { .. } => true,
+            Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
+            Placement::Plain { .. } => {
+                !version.is_marker
+                    || headers
+                        .keys()
+                        .any(|name| name.as_str().starts_with("x-amz-"))
+            }
+        };
+        if !is_confirmed {
+            return Err(Failure::Transport(
+                "the target's response does not confirm the copy".to_owned(),
+            ));
+        }
+        Ok(())
     }
 
     fn is_plain(self) -> bool {
@@ -264,6 +295,7 @@ impl Copier<'_> {
         if version.is_marker {
             let delete = self.target.call("DELETE", key, &[]);
             let response = delete.headers(placement.commit_header(version)).send()?;
+            placement.check_response(version, response.headers())?;
             return Ok(Copied {
                 id: version_id_of(response.headers()).to_owned(),
                 notes,
@@ -287,6 +319,7 @@ impl Copier<'_> {
         } else {
             copy.copy_with_put(&mut notes)?
         };
+        placement.check_response(version, &target_headers)?;
         if etag != version.etag {
             notes.insert(
                 0,
@@ -453,6 +486,11 @@ impl VersionCopy<'_> {
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
         if !self.has_arrived(&target_headers, md5, expected_digest) {
+            if !matches!(self.placement, Placement::Import { .. }) {
+                return Err(Failure::Transport(
+                    "the target's response does not confirm the bytes of the copy".to_owned(),
+                ));
+            }
             let id = version_id_of(&target_headers);
             let delete = self.target("DELETE", &[("versionId", id)]).fetch();
             let cleanup_note = delete
@@ -478,8 +516,9 @@ impl VersionCopy<'_> {
         md5: [u8; 16],
         announced: Option<[u8; 16]>,
     ) -> bool {
-        etag_of(response) == hex::encode(md5)
-            || (self.placement.is_plain() && announced == Some(md5))
+        let etag = etag_of(response);
+        etag == hex::encode(md5)
+            || (self.placement.is_plain() && !etag.is_empty() && announced == Some(md5))
     }
 
     /// Copies the version as a multipart upload. Keeps the source's part boundaries if the source
@@ -644,6 +683,7 @@ impl VersionCopy<'_> {
             );
             let (_, xml) = list.fetch()?;
             let page: PartPage = parse(&xml)?;
+            let known = parts.len();
             for part in page.part {
                 if let Some((md5, _)) = split_etag(part.etag.trim_matches('"')) {
                     parts.insert(part.part_number, (part.size, md5));
@@ -651,6 +691,11 @@ impl VersionCopy<'_> {
             }
             if !page.is_truncated {
                 return Ok((upload_id, parts));
+            }
+            if parts.len() == known || parts.len() > PARTS_MAX {
+                return Err(Failure::Invalid(
+                    "a listing of parts does not end".to_owned(),
+                ));
             }
         }
     }

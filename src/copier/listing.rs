@@ -147,6 +147,8 @@ pub struct Lister<'a> {
     is_one_key: bool,
     /// The parameters for the next page; `None` after the last.
     next: Option<Vec<(&'static str, String)>>,
+    /// The number of further pages that may be requested.
+    pages_left: u64,
     /// The versions that were listed and not yet returned.
     listed: VecDeque<ListedVersion>,
 }
@@ -179,6 +181,7 @@ impl<'a> Lister<'a> {
             prefix: "",
             is_one_key: false,
             next: Some(Vec::new()),
+            pages_left: u64::MAX,
             listed: VecDeque::new(),
         }
     }
@@ -199,6 +202,11 @@ impl<'a> Lister<'a> {
     /// Lists only the keys that begin with `prefix`.
     pub fn under(self, prefix: &'a str) -> Lister<'a> {
         Lister { prefix, ..self }
+    }
+
+    /// Fails instead of requesting more pages than this, so that a faulty server cannot fill the memory or keep a thread.
+    pub fn within_pages(self, pages_left: u64) -> Lister<'a> {
+        Lister { pages_left, ..self }
     }
 
     /// Lists only the keys after this one. Not for a listing of versions.
@@ -252,6 +260,10 @@ impl<'a> Lister<'a> {
     }
 
     fn fetch(&mut self, markers: &[(&'static str, String)]) -> Outcome<()> {
+        self.pages_left = self
+            .pages_left
+            .checked_sub(1)
+            .ok_or_else(|| Failure::Invalid("a listing has too many pages".to_owned()))?;
         let kind = if self.lists_versions {
             ("versions", "")
         } else {

@@ -12,6 +12,9 @@ use super::client::{Call, Client, Failure, Outcome, parse};
 use super::listing::Version;
 
 const BUFFER_BYTES: usize = 256 << 10;
+/// The maximum number of pages of the open uploads of one key, and of a prefix.
+const KEY_PAGES_MAX: usize = 10;
+const PREFIX_PAGES_MAX: usize = 10_000;
 
 /// A bucket, and the client of its server.
 #[derive(Clone, Copy)]
@@ -70,7 +73,11 @@ impl<'a> RemoteBucket<'a> {
         let (UploadScope::Key(prefix) | UploadScope::Prefix(prefix)) = scope;
         let mut uploads = Vec::new();
         let mut last = Upload::default();
-        loop {
+        let pages_max = match scope {
+            UploadScope::Key(_) => KEY_PAGES_MAX,
+            UploadScope::Prefix(_) => PREFIX_PAGES_MAX,
+        };
+        for _ in 0..pages_max {
             let query = [
                 ("uploads", ""),
                 ("encoding-type", "url"),
@@ -101,6 +108,9 @@ impl<'a> RemoteBucket<'a> {
                 return Ok(uploads);
             }
         }
+        Err(Failure::Invalid(format!(
+            "a listing of open uploads has more than {pages_max} pages: abort some"
+        )))
     }
 
     /// Aborts the uploads that interrupted runs have left under a prefix, once no version needs them.

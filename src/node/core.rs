@@ -397,12 +397,12 @@ fn outlets(plan: &Plan) -> Outlets {
 fn replica_check(plan: &Plan, metadata: &Metadata) -> ReplicaCheck {
     let outlets = outlets(plan);
     let metadata = metadata.clone();
-    Box::new(move |source, target, replica| {
+    Box::new(move |source, target, rule| {
         let outlets = outlets.clone();
         let metadata = metadata.clone();
         Box::pin(async move {
             outlets
-                .check_replica(&metadata, &source, target, replica)
+                .check_replica(&metadata, &source, target, rule)
                 .await
         })
     })

@@ -1,11 +1,13 @@
 //! Replicates to another Hamster. A copy has its original's id, so finding it takes one request, and a second copy is refused.
 
 use raft::state::record::VersionSummary;
+use s3::REPLICA_HEADER;
+use s3::http::time::parse_http_date;
 
 use super::site::{CopyTask, version_of};
 use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
 use crate::copier::copy::Placement;
-use crate::copier::listing::Version;
+use crate::copier::listing::{NULL, Version};
 use crate::copier::remote::RemoteBucket;
 use crate::limits::LARGE_COPY_BYTES;
 
@@ -27,7 +29,13 @@ fn find(replica: RemoteBucket<'_>, key: &str, version: &Version) -> Outcome<Foun
             let etag = header(&headers, "etag")
                 .unwrap_or_default()
                 .trim_matches('"');
-            !version.is_marker && etag == version.etag
+            // Another null version may have the same bytes. The time of a deleted version is not known.
+            let modified_s =
+                header(&headers, "last-modified").and_then(|date| parse_http_date(date.as_bytes()));
+            let has_same_time = version.id != NULL
+                || version.modified_ms == 0
+                || modified_s == Some(version.modified_ms / 1000);
+            !version.is_marker && etag == version.etag && has_same_time
         }
         Err(failure) if failure.is(DELETE_MARKER) => version.is_marker,
         Err(failure) if failure.status() == Some(404) => return Ok(Found::Nothing),
@@ -47,7 +55,12 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     }
     if found == Found::Nothing {
         let id = task.record.version_id.to_hex();
-        match task.send(&task.attributes, Placement::Replica { id: &id }) {
+        let successor = task.record.newer.map(|id| id.to_hex());
+        let placement = Placement::Replica {
+            id: &id,
+            successor: successor.as_deref(),
+        };
+        match task.send(&task.attributes, placement) {
             Ok(()) => return Ok(true),
             Err(failure) if failure.status() == Some(412) => {
                 found = find(replica, task.key, version)?
@@ -78,8 +91,10 @@ pub(super) fn delete(
     if find(replica, key, &version)? != Found::Copy {
         return Ok(false);
     }
-    replica
-        .call_version("DELETE", (key, &version), &[])
+    let is_marker = version.is_marker && version.id != NULL;
+    let delete = replica.call_version("DELETE", (key, &version), &[]);
+    delete
+        .headers(is_marker.then_some((REPLICA_HEADER, "marker")))
         .fetch()?;
     Ok(true)
 }

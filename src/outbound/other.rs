@@ -8,7 +8,7 @@ use raft::state::record::{Bytes16, VersionSummary};
 use s3::http::time::parse_http_date;
 use ureq::http::HeaderMap;
 
-use super::site::CopyTask;
+use super::site::{CopyTask, PAGES_MAX};
 use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
 use crate::copier::copy::{ORIGINAL_ID_HEADER, Placement};
 use crate::copier::listing::{Lister, NULL, Version};
@@ -51,6 +51,12 @@ impl Object {
     }
 }
 
+/// Whether the headers of an object of the replica are those of a version's copy.
+pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> bool {
+    let object = Object::of(headers);
+    object.is_copy_of(original) || object.has_bytes_of(original)
+}
+
 /// The end of a key's history at the replica.
 #[derive(Default)]
 struct Top {
@@ -68,7 +74,7 @@ struct Key<'a> {
 
 impl Key<'_> {
     fn lister(&self) -> Lister<'_> {
-        Lister::new(self.replica.client, self.replica.name, true)
+        Lister::new(self.replica.client, self.replica.name, true).within_pages(PAGES_MAX)
     }
 
     fn head(&self, version: &Version) -> Outcome<Object> {
@@ -152,23 +158,33 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     }
     if let Some(last) = object {
         let is_late = last.original > Some(original.version_id);
-        if is_late && (original.is_delete_marker || !replica.is_versioned) {
+        // It may have been written while the replica stood in for this cluster.
+        let is_foreign_and_newer =
+            last.original.is_none() && last.version.modified_ms > task.version.modified_ms;
+        let is_hidden_wrongly = task.is_restored && marker.is_some();
+        if (original.is_delete_marker && (is_late || is_foreign_and_newer))
+            || (is_late && !replica.is_versioned)
+        {
             return Ok(false);
         }
         let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
-        if !original.is_delete_marker && (last.is_copy_of(&original) || is_visible_seed) {
+        if !original.is_delete_marker
+            && !is_hidden_wrongly
+            && (last.is_copy_of(&original) || is_visible_seed)
+        {
             return update(task, &last.version);
         }
-        if is_late && let Some(copy) = key.search(&original)? {
+        if (is_late || is_foreign_and_newer)
+            && replica.is_versioned
+            && let Some(copy) = key.search(&original)?
+        {
             return update(task, &copy);
         }
-        // Without versions, the object would be lost. It may have been written while the replica stood in for this cluster.
-        if !replica.is_versioned
-            && last.original.is_none()
-            && last.version.modified_ms > task.version.modified_ms
-        {
+        if is_foreign_and_newer {
             return Err(Failure::Invalid(
-                "the replica has a newer object that replication did not write, and keeps no versions: delete it there".to_owned(),
+                "its copy would replace a newer object that replication did not write: copy that object to this bucket, or delete \
+                 it there"
+                    .to_owned(),
             ));
         }
     }

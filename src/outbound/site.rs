@@ -9,6 +9,7 @@ use futures_lite::future::BoxedLocal;
 use md5::{Digest, Md5};
 use raft::state::record::{LockMode, S3Server, TargetServer, VersionRecord, VersionSummary};
 use s3::REPLICA_HEADER;
+use s3::http::time::iso8601_string;
 use s3::replica::ReplicaBucket;
 use zeroize::Zeroizing;
 
@@ -16,12 +17,12 @@ use super::pool::Pool;
 use super::{client_config, hamster, local, other};
 use crate::config::credentials::Credentials;
 use crate::copier::attributes::{Attributes, Governance, Tag};
-use crate::copier::client::{Client, Failure, Outcome, Patience, header};
+use crate::copier::client::{Client, DELETE_MARKER, Failure, Outcome, Patience, header};
 use crate::copier::copy::{Copier, Original, Placement};
 use crate::copier::listing::{Lister, Version};
 use crate::copier::remote::RemoteBucket;
 use crate::jobs::consumers::destination::{
-    Action, RemoteObject, Replica, ReplicaKind, Site, SiteError, Step, Target,
+    Action, Replica, ReplicaKind, Site, SiteError, Step, Target,
 };
 use crate::limits::LARGE_COPY_BYTES;
 use crate::net::http::Signer;
@@ -38,8 +39,17 @@ const PATIENCE: Patience = Patience {
     rate_min: 1024,
     pauses_ms: &[],
 };
+/// The maximum number of pages that one listing of a replica may have.
+pub(super) const PAGES_MAX: u64 = 100;
 /// The maximum number of objects that one call lists.
 const LISTED_MAX: usize = 999;
+
+/// The root elements of the responses to a probe. A server that ignores its parameter lists the bucket.
+const S3_DOCUMENTS: [&str; 3] = [
+    "<VersioningConfiguration",
+    "<ObjectLockConfiguration",
+    "<ListBucketResult",
+];
 
 /// The client of one server.
 pub struct S3Site {
@@ -115,29 +125,54 @@ impl Site for S3Site {
         bucket: String,
         prefix: String,
         after: String,
-    ) -> BoxedLocal<Result<Vec<RemoteObject>, SiteError>> {
+    ) -> BoxedLocal<Result<Vec<String>, SiteError>> {
         self.call(&self.small_copies, move |server, _| {
             let lister = Lister::new(server.remote()?, &bucket, false)
                 .under(&prefix)
-                .after(&after);
-            let mut objects = Vec::new();
+                .after(&after)
+                .within_pages(PAGES_MAX);
+            let mut keys = Vec::new();
             for history in lister.take(LISTED_MAX) {
-                let mut history = history?;
+                let history = history?;
                 // A server that ignores `start-after` would keep the verification at its first page.
                 if history.key <= after {
                     return Err(Failure::Invalid(
                         "the server lists its keys in another order than S3".to_owned(),
                     ));
                 }
-                if let Some(Version { size, etag, .. }) = history.versions.pop() {
-                    objects.push(RemoteObject {
-                        key: history.key,
-                        size,
-                        etag,
-                    });
-                }
+                keys.push(history.key);
             }
-            Ok(objects)
+            Ok(keys)
+        })
+    }
+
+    fn shows(
+        &self,
+        bucket: String,
+        kind: ReplicaKind,
+        key: String,
+        version: VersionSummary,
+    ) -> BoxedLocal<Result<bool, SiteError>> {
+        self.call(&self.small_copies, move |server, _| {
+            let headers = match server
+                .remote()?
+                .call("HEAD", &bucket, &key, &[])
+                .fetch_headers()
+            {
+                Ok(headers) => headers,
+                Err(failure) if failure.is(DELETE_MARKER) || failure.status() == Some(404) => {
+                    return Ok(false);
+                }
+                Err(failure) => return Err(failure),
+            };
+            Ok(match kind {
+                ReplicaKind::Hamster => {
+                    header(&headers, "x-amz-version-id") == Some(&version.public_id())
+                }
+                ReplicaKind::Versioned | ReplicaKind::Unversioned => {
+                    other::describes_copy(&headers, &version)
+                }
+            })
         })
     }
 
@@ -216,6 +251,9 @@ impl Server {
             ));
         }
         let has_setting = |name, mark| match client.call("GET", bucket, "", &[(name, "")]).fetch() {
+            Ok((_, document)) if !S3_DOCUMENTS.iter().any(|root| document.contains(root)) => Err(
+                Failure::Invalid("the response is not that of an S3 server".to_owned()),
+            ),
             Ok((_, document)) => Ok(document.contains(mark)),
             Err(failure) if matches!(failure.status(), Some(400 | 404 | 405 | 501)) => Ok(false),
             Err(failure) => Err(failure),
@@ -266,6 +304,7 @@ impl Server {
             Action::Copy {
                 version,
                 is_new,
+                is_restored,
                 releases_hold,
             } => {
                 let task = CopyTask {
@@ -275,6 +314,7 @@ impl Server {
                     version: version_of(&VersionSummary::from(&**version), version.modified_ms),
                     attributes: attributes_of(version),
                     is_new: *is_new,
+                    is_restored: *is_restored,
                     releases_hold: *releases_hold,
                 };
                 match step.kind {
@@ -345,6 +385,7 @@ pub(super) struct CopyTask<'a> {
     pub(super) version: Version,
     pub(super) attributes: Attributes,
     pub(super) is_new: bool,
+    pub(super) is_restored: bool,
     releases_hold: bool,
 }
 
@@ -378,10 +419,29 @@ impl CopyTask<'_> {
         if self.releases_hold {
             desired.has_hold = self.attributes.has_hold;
         }
-        if desired == current {
-            return Ok(false);
+        let is_changed = desired != current;
+        if is_changed {
+            // Even a change to the stricter mode needs the bypass. The date is no earlier, or it would have been kept above.
+            let modes = current.retention.as_ref().zip(desired.retention.as_ref());
+            let changes_mode = modes.is_some_and(|((old, _), (new, _))| old != new);
+            let governance = if changes_mode {
+                Governance::Bypassed
+            } else {
+                Governance::Respected
+            };
+            target.change_attributes((self.key, copy), &current, &desired, governance)?;
         }
-        target.change_attributes((self.key, copy), &current, &desired, Governance::Respected)?;
-        Ok(true)
+        let wanted = self.attributes.clone().without_ended_retention().retention;
+        if let (Some((mode, until_ms)), Some((copy_mode, copy_until_ms))) =
+            (wanted, desired.retention)
+            && (copy_until_ms < until_ms || (mode == "COMPLIANCE" && copy_mode != mode))
+        {
+            return Err(Failure::Invalid(format!(
+                "its copy is retained in the mode {copy_mode} until {}, and cannot get this version's retention without losing \
+                 some of that: give the version the stricter mode and the later date",
+                iso8601_string(copy_until_ms)
+            )));
+        }
+        Ok(is_changed)
     }
 }

@@ -1,12 +1,15 @@
 """Replication to a second Hamster cluster and to a real MinIO."""
 
+import contextlib
 import datetime
+import http.server
 import json
 import os
 import re
 import signal
 import subprocess
 import sys
+import threading
 import time
 
 import pytest
@@ -51,10 +54,14 @@ def replica_key(node, bucket=BOX, *more):
     return caller(node, key["access_key_id"], key["secret_access_key"])
 
 
-def add_target(node, site, *flags, name="b"):
+def key_flags(site):
     path = temp_dir("secret") / "secret"
     path.write_text(site.secret_key + "\n")
-    node.does("target", "add", name, "--s3", site.endpoint, "--access-key-id", site.access_key, "--secret-file", path, *flags)
+    return ["--access-key-id", site.access_key, "--secret-file", path]
+
+
+def add_target(node, site, name="b"):
+    node.does("target", "add", name, "--s3", site.endpoint, *key_flags(site))
 
 
 def replicate(node, bucket=BOX, replica=None, target="b", name="all", prefix="", markers="Enabled"):
@@ -152,11 +159,13 @@ def test_whoever_takes_over_the_source_cannot_destroy_the_replica_unless_the_rul
     caught_up(node)
     source.delete_object(Bucket=BOX, Key="in/locked")
     source.delete_object(Bucket=BOX, Key="in/plain", VersionId=plain)
+    assert outcome(replica_key(site).boto3().put_object_legal_hold, **locked, LegalHold={"Status": "OFF"}) == "AccessDenied"
     assert outcome(source.delete_bucket_replication, Bucket=BOX) == "AccessDenied"
     assert outcome(source.put_bucket_versioning, Bucket=BOX, VersioningConfiguration={"Status": "Suspended"}) == "InvalidBucketState"
     result = verify(node)
     assert (result["repaired"], result["surplus_keys"]) == (0, ["in/plain"]) and contents(replica) == before
 
+    node.does("target", "update", "b", *key_flags(replica_key(site, BOX, "s3:DeleteObjectVersion", "s3:PutObjectLegalHold")))
     replicate(node, name="all+delete-versions", prefix="in/")
     doomed = source.put_object(Bucket=BOX, Key="in/doomed")["VersionId"]
     caught_up(node)
@@ -219,7 +228,10 @@ def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repai
     (tmp_path / "policy.json").write_text(json.dumps(policy))
     mc(minio, tmp_path, "admin", "accesskey", "create", "store", "--access-key", "replicator", "--secret-key", "its-own-secret", "--policy", "policy.json")
     add_target(node, caller(minio, "replicator", "its-own-secret"))
-    replicate(node, bucket)
+    if not settings:
+        with pytest.raises(Exception, match="would destroy the copy"):
+            replicate(node, bucket)
+    replicate(node, bucket, name="all" if settings else "all+delete-versions")
     at = {"Bucket": bucket, "Key": "tagged"}
     source.put_object(**at, Body=b"x", Tagging="a=1", ContentType="text/x")
     caught_up(node)
@@ -428,3 +440,128 @@ def test_failover_and_failback_work_as_the_guide_says(lab, remote, tmp_path, sit
     first.s3(6).put_object(Bucket=BOX, Key="home again")
     operator.run(*blocks(GUIDE, "Fail over to site B"))
     assert history(second.s3(6), BOX) == history(first.s3(6), BOX)
+
+
+def test_only_a_key_that_is_named_a_replicator_writes_history_and_never_that_of_the_future(lab):
+    node = lab.add()
+    versioned(root(node), BOX)
+
+    def delete(user, seconds_ahead=None, **version):
+        s3, time_ms = user.boto3(), int((time.time() + (seconds_ahead or 0)) * 1000)
+        value = "marker" if seconds_ahead is None else f"modified={time_ms}&id={time_ms:012x}{os.urandom(10).hex()}"
+        s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header("x-amz-hamster-replica", value))
+        return outcome(s3.delete_object, Bucket=BOX, Key="key", **version)
+
+    replicator = replica_key(node)
+    assert [delete(node.user, 0), delete(replicator, 3600), delete(replicator, 0)] == ["AccessDenied", "InvalidArgument", "ok"]
+    [(_, marker)] = history(root(node), BOX)
+    version = root(node).put_object(Bucket=BOX, Key="key")["VersionId"]
+    assert [delete(replicator, VersionId=name) for name in (version, "null", marker)] == ["AccessDenied", "AccessDenied", "ok"]
+    assert list(history(root(node), BOX)) == [("key", version)]
+
+
+@pytest.fixture(params=["hamster", "minio"])
+def either(request, lab, remote):
+    """Yields the source, and clients of BOX there and at a replica of each kind."""
+    node = lab.add()
+    if request.param == "hamster":
+        yield node, *connect(node, remote.add())
+        return
+    minio = request.getfixturevalue("minio")
+    for s3 in (root(node), minio.boto3()):
+        versioned(s3, BOX)
+    add_target(node, minio)
+    yield node, node.s3(6), minio.boto3()
+
+
+def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_rollback(either):
+    node, source, replica = either
+    replicate(node)
+    versions = {key: source.put_object(Bucket=BOX, Key=key, Body=b"1")["VersionId"] for key in ("restored", "purged", "rolled back")}
+    markers = {key: source.delete_object(Bucket=BOX, Key=key)["VersionId"] for key in ("restored", "purged")}
+    newer = source.put_object(Bucket=BOX, Key="rolled back", Body=b"2")["VersionId"]
+    caught_up(node)
+    for key, version in [("purged", versions["purged"]), *markers.items(), ("rolled back", newer)]:
+        source.delete_object(Bucket=BOX, Key=key, VersionId=version)
+    caught_up(node)
+    assert current_keys(replica) == ["restored", "rolled back"]
+    assert 'shows another version or none. That is left as it is: "rolled back"' in node.refuses("replication", "verify", BOX)
+
+
+def test_nothing_buries_what_was_written_at_the_replica_after_a_failover(either):
+    node, source, replica = either
+    replicate(node)
+    for body in (b"1", b"2"):
+        source.put_object(Bucket=BOX, Key="key", Body=body)
+    source.delete_object(Bucket=BOX, Key="key")
+    source.put_object(Bucket=BOX, Key="key", Body=b"3")
+    caught_up(node)
+    time.sleep(1.1)
+    replica.put_object(Bucket=BOX, Key="key", Body=b"after the failover")
+    source.put_object_tagging(Bucket=BOX, Key="key", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    caught_up(node)
+    result = node.report("replication", "verify", BOX, "--allow-differing")["rules"][0]["replication"]["verification"]
+    assert (result["repaired"], result["differing_keys"]) == (0, ["key"])
+    assert replica.get_object(Bucket=BOX, Key="key")["Body"].read() == b"after the failover"
+
+
+def test_verify_covers_the_changes_before_it_even_if_another_verification_is_running(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    node.does("target", "update", "b", "--bandwidth", "1MiB")
+    replicate(node)
+    caught_up(node)
+    source.put_object(Bucket=BOX, Key="z", Body=os.urandom(4 * MIB))
+    node.does("replication", "verify", BOX, "--no-wait")
+    time.sleep(2)
+    source.put_object(Bucket=BOX, Key="a", Body=os.urandom(6 * MIB))
+    source.put_object_tagging(Bucket=BOX, Key="z", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    verify(node)
+    assert contents(replica) == contents(source)
+
+
+def test_a_retention_that_the_copy_cannot_get_and_a_deletion_that_an_edit_drops_are_reported(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, _ = connect(node, site, "s3:DeleteObjectVersion", "s3:BypassGovernanceRetention", ObjectLockEnabledForBucket=True)
+    replicate(node, name="all+delete-versions")
+    at = {"Bucket": BOX, "Key": "key"}
+    source.put_object(**at, ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=in_days(100))
+    doomed = source.put_object(Bucket=BOX, Key="key 2")["VersionId"]
+    caught_up(node)
+    source.put_object_retention(**at, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(90)}, BypassGovernanceRetention=True)
+    until(lambda: "stricter mode" in node.checks().get("replication_failed", ""))
+    source.put_object_retention(**at, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(101)})
+    caught_up(node)
+    site.kill()
+    source.delete_object(Bucket=BOX, Key="key 2", VersionId=doomed)
+    replicate(node, name="all+delete-versions", prefix="key")
+    until(lambda: "changed rule" in node.checks().get("changes_missed", ""))
+
+
+def test_a_page_that_answers_everything_with_200_is_no_replica(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, _ = connect(node, site)
+    replicate(node)
+    caught_up(node)
+    site.kill()
+
+    class Maintenance(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.rfile.read(int(self.headers.get("content-length", 0)))
+            self.send_response(200)
+            self.end_headers()
+
+        do_HEAD = do_PUT = do_DELETE = do_GET
+
+    def listen():
+        # The kernel closes the sockets of a killed process's ring a little later.
+        with contextlib.suppress(OSError):
+            return http.server.ThreadingHTTPServer((site.host, site.s3_port), Maintenance)
+
+    with until(listen) as page:
+        threading.Thread(target=page.serve_forever, daemon=True).start()
+        source.put_object(Bucket=BOX, Key="key", Body=b"x")
+        source.delete_object(Bucket=BOX, Key="marker")
+        until(lambda: "not that of an S3 server" in node.checks().get("target_failing", ""))
+        assert status_of(source, "key") == "PENDING" and node.status()["rules"][0]["done"] == 0
+        page.shutdown()

@@ -10,8 +10,7 @@ use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 use futures_lite::future::BoxedLocal;
 use hamster::destination::{
-    Action, Connector, Message, RemoteObject, Replica, ReplicaKind, Sink, Site, SiteError, Step,
-    Target,
+    Action, Connector, Message, Replica, ReplicaKind, Sink, Site, SiteError, Step, Target,
 };
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
@@ -209,21 +208,31 @@ impl Site for Model {
         _: String,
         _: String,
         after: String,
-    ) -> BoxedLocal<Result<Vec<RemoteObject>, SiteError>> {
+    ) -> BoxedLocal<Result<Vec<String>, SiteError>> {
         call(|destinations| {
             let later = destinations.copies.iter().filter(|(key, _)| **key > after);
-            let current = later.filter_map(|(key, copies)| {
-                let version = copies
+            let current = later.filter(|(_, copies)| {
+                copies
                     .last()
-                    .filter(|copy| !copy.version.is_delete_marker)?
-                    .version;
-                Some(RemoteObject {
-                    key: key.clone(),
-                    size: version.size,
-                    etag: version.etag(),
-                })
+                    .is_some_and(|copy| !copy.version.is_delete_marker)
             });
-            Ok(current.take(2).collect())
+            Ok(current.map(|(key, _)| key.clone()).take(2).collect())
+        })
+    }
+
+    fn shows(
+        &self,
+        _: String,
+        _: ReplicaKind,
+        key: String,
+        version: VersionSummary,
+    ) -> BoxedLocal<Result<bool, SiteError>> {
+        call(|destinations| {
+            Ok(destinations
+                .copies
+                .get(&key)
+                .and_then(|copies| copies.last())
+                .is_some_and(|copy| copy.version == version))
         })
     }
 

@@ -254,7 +254,7 @@ pub enum Steering {
     Acknowledge = 0,
     /// Gives up the notifications that were not delivered.
     Discard = 1,
-    /// Starts to compare the bucket with its replica, unless that is in progress.
+    /// Starts to compare the bucket with its replica, or makes the comparison in progress cover the changes so far.
     Verify = 2,
     /// Ends that comparison.
     CancelVerification = 3,

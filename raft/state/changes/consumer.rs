@@ -151,8 +151,10 @@ pub enum VerificationPhase {
     Source = 0,
     /// Each object of the replica is looked up at the source.
     Replica = 1,
+    /// The changes up to the verification's `until` are awaited, and the versions that were set aside are tried.
+    Backlog = 2,
     /// It has ended.
-    Done = 2,
+    Done = 3,
 }
 
 /// A comparison of a bucket with its replica.
@@ -167,7 +169,7 @@ pub struct Verification {
     /// When it began.
     #[prost(uint64, tag = "3")]
     pub started_ms: u64,
-    /// The end of the log at that time. Later changes are left to replication.
+    /// The end of the log when it was last asked for. Later changes are left to replication.
     #[prost(uint64, tag = "4")]
     pub until: u64,
     /// The versions that were compared.
@@ -176,15 +178,21 @@ pub struct Verification {
     /// Those of them that were copied or updated.
     #[prost(uint64, tag = "6")]
     pub repaired: u64,
-    /// Those of them that could not be compared or repaired.
+    /// The versions that could not be compared or repaired.
     #[prost(uint64, tag = "7")]
     pub failed: u64,
-    /// The keys whose current object at the replica is not the current object here. They are left as they are.
+    /// The keys that have a current object only at the replica. They are left as they are.
     #[prost(uint64, tag = "8")]
     pub surplus: u64,
     /// The first of those keys.
     #[prost(string, repeated, tag = "9")]
     pub surplus_keys: Vec<String>,
+    /// The keys whose current object is not current at the replica.
+    #[prost(uint64, tag = "10")]
+    pub differing: u64,
+    /// The first of those keys.
+    #[prost(string, repeated, tag = "11")]
+    pub differing_keys: Vec<String>,
 }
 
 /// Why replication has set a version aside. The numbers are part of row keys.

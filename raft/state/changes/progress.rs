@@ -114,7 +114,12 @@ impl<R: Reader> Session<'_, R> {
                 progress.cursor = last;
                 progress.outage = None;
             }
-            Steering::Verify if is_verifying => return Ok(Outcome::Done),
+            Steering::Verify if is_verifying => {
+                progress.verification = progress.verification.take().map(|running| Verification {
+                    until: last,
+                    ..running
+                });
+            }
             Steering::Verify if is_replicating => {
                 progress.verification = Some(Verification {
                     started_ms: self.now_ms,

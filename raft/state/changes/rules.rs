@@ -118,7 +118,8 @@ impl ReplicationRule {
     fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
         let is_followed = match kind {
             EventKind::Blank | EventKind::Expire | EventKind::PutAcl => false,
-            EventKind::Delete => self.deletes_versions,
+            // Removing a delete marker destroys nothing, and is how an object is restored.
+            EventKind::Delete => self.deletes_versions || version.is_delete_marker(),
             EventKind::Put
             | EventKind::Post
             | EventKind::Copy

@@ -84,17 +84,34 @@ impl<R: Reader> Session<'_, R> {
         if let Some(refusal) = self.refuse_consumers(&bucket.name, &added, true)? {
             return Ok(Some(refusal));
         }
+        // A rule that takes over a replica scans the bucket, which does not find the deletions that its predecessor still owes.
+        let mut owed: BTreeMap<(String, String), u64> = BTreeMap::new();
         for old in unmatched {
-            self.end_consumer(self.consumer_of_log(old.consumer)?)?;
+            let consumer = self.consumer_of_log(old.consumer)?;
+            let mut count = consumer.progress.missed;
+            if old.deletes_versions {
+                let backlog = self
+                    .change_log(&bucket.name)?
+                    .last
+                    .saturating_sub(consumer.progress.cursor);
+                count += backlog + consumer.waiting + consumer.failed;
+            }
+            *owed
+                .entry((old.target.clone(), old.bucket.clone()))
+                .or_default() += count;
+            self.end_consumer(consumer)?;
         }
         for rule in replication.rules.iter_mut().filter(|rule| rule.is_enabled) {
             if rule.consumer == 0 {
                 rule.consumer = self.add_consumer(&bucket.name, &rule.target, Some(rule))?;
             }
-            self.put_consumer(&ConsumerRecord {
-                rule: Some(rule.clone()),
-                ..self.consumer_of_log(rule.consumer)?
-            });
+            let mut consumer = self.consumer_of_log(rule.consumer)?;
+            consumer.rule = Some(rule.clone());
+            if let Some(count @ 1..) = owed.remove(&(rule.target.clone(), rule.bucket.clone())) {
+                consumer.progress.missed += count;
+                consumer.release();
+            }
+            self.put_consumer(&consumer);
         }
         bucket.replication = (!replication.rules.is_empty()).then_some(replication);
         Ok(None)

@@ -52,7 +52,19 @@ async fn check_replicas(ex: &Exchange<'_, '_>, replication: &Replication) -> S3R
             .replication_rules()
             .iter()
             .filter(|old| old.is_enabled);
-        if in_effect.any(|old| old.target == rule.target && old.bucket == rule.bucket) {
+        if in_effect.any(|old| {
+            (
+                &old.target,
+                &old.bucket,
+                old.copies_markers,
+                old.deletes_versions,
+            ) == (
+                &rule.target,
+                &rule.bucket,
+                rule.copies_markers,
+                rule.deletes_versions,
+            )
+        }) {
             continue;
         }
         let Some(target) = targets
@@ -64,7 +76,7 @@ async fn check_replicas(ex: &Exchange<'_, '_>, replication: &Replication) -> S3R
                 rule.target
             )));
         };
-        let check = (ex.service.check_replica)(bucket.clone(), target.clone(), rule.bucket.clone());
+        let check = (ex.service.check_replica)(bucket.clone(), target.clone(), rule.clone());
         if let Err(why) = check.await {
             return Err(
                 Code::InvalidRequest.with(format!("The rule \"{}\" cannot work: {why}.", rule.id))

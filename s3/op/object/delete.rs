@@ -36,7 +36,13 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if names_version && headers::parse_precondition(ex).is_some() {
         return Err(conditional_delete_of_version().field("Header", "If-Match"));
     }
-    let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
+    let mut precondition = headers::write_precondition(ex).await?;
+    match &selector {
+        Some(selector) if import::removes_marker(ex) => {
+            Box::pin(import::check_marker(ex, selector)).await?
+        }
+        _ => precondition = import::add_to(ex, precondition)?,
+    }
     check_write_id(ex, precondition.as_ref())?;
     let delete = CommandKind::DeleteVersion(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),

@@ -65,7 +65,7 @@ shows the flags of an action.",
 
 `verify` looks up each version at the replica, with its tags and its lock, and copies what is
 missing. It deletes nothing. After Ctrl-C it continues in the background. It exits with 1 if a
-version could not be repaired.",
+version could not be repaired, or if a current object is not current at the replica.",
         examples: &[
             "hamster replication status --data-dir /var/lib/hamster",
             "hamster replication verify photos",

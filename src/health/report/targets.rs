@@ -110,15 +110,21 @@ pub struct Verification {
     /// Those of them that were copied or updated.
     #[prost(uint64, tag = "4")]
     pub repaired: u64,
-    /// Those of them that could not be compared or repaired.
+    /// The versions that could not be compared or repaired.
     #[prost(uint64, tag = "5")]
     pub failed: u64,
-    /// The keys whose current object at the replica is not the current object here. They are left as they are.
+    /// The keys that have a current object only at the replica. They are left as they are.
     #[prost(uint64, tag = "6")]
     pub surplus: u64,
     /// The first of those keys.
     #[prost(string, repeated, tag = "7")]
     pub surplus_keys: Vec<String>,
+    /// The keys whose current object is not current at the replica.
+    #[prost(uint64, tag = "8")]
+    pub differing: u64,
+    /// The first of those keys.
+    #[prost(string, repeated, tag = "9")]
+    pub differing_keys: Vec<String>,
 }
 
 /// A version that cannot be replicated. Field numbers are frozen.
@@ -235,6 +241,8 @@ impl Rule {
                 failed: verification.failed,
                 surplus: verification.surplus,
                 surplus_keys: verification.surplus_keys,
+                differing: verification.differing,
+                differing_keys: verification.differing_keys,
             });
         let replication = record.rule.as_ref().map(|rule| Replication {
             id: rule.id.clone(),

@@ -60,7 +60,7 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
         let count = counted(target.missed, "change");
         let message = if target.is_s3 {
             format!(
-                "a full change log has dropped {count} for the target {name}: deletions among them are not replicated"
+                "a full change log or a changed rule has dropped {count} for the target {name}: deletions among them are not replicated"
             )
         } else {
             format!(

@@ -8,7 +8,8 @@ use std::sync::Arc;
 
 use futures_lite::future::BoxedLocal;
 use raft::state::record::{
-    BucketRecord, Bytes16, TargetRecord, TargetServer, VersionRecord, VersionSummary,
+    BucketRecord, Bytes16, ReplicationRule, TargetRecord, TargetServer, VersionRecord,
+    VersionSummary,
 };
 use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
@@ -119,13 +120,22 @@ pub trait Site {
     /// Brings one version up to date. It is safe to repeat. Returns whether the replica was changed.
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>>;
 
-    /// Returns some of a bucket's current objects under a prefix that follow a key, in order; none after the last.
+    /// Returns the keys of some of a bucket's current objects under a prefix that follow a key, in order; none after the last.
     fn list(
         &self,
         bucket: String,
         prefix: String,
         after: String,
-    ) -> BoxedLocal<Result<Vec<RemoteObject>, SiteError>>;
+    ) -> BoxedLocal<Result<Vec<String>, SiteError>>;
+
+    /// Whether the current object of a key is the copy of this version.
+    fn shows(
+        &self,
+        bucket: String,
+        kind: ReplicaKind,
+        key: String,
+        version: VersionSummary,
+    ) -> BoxedLocal<Result<bool, SiteError>>;
 
     /// Limits the bytes per second that all calls of this client send; 0 for no limit.
     fn set_bandwidth(&self, bytes_per_second: u64);
@@ -171,7 +181,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// Checks that a bucket with this identity may replicate here.
+    /// Checks that a bucket with this identity may replicate here by this rule.
     ///
     /// # Errors
     /// The reason why it may not, with the next step.
@@ -179,6 +189,7 @@ impl Replica {
         &self,
         source: &BucketRecord,
         identity: Bytes16,
+        rule: &ReplicationRule,
     ) -> Result<(), String> {
         if self.identity == identity {
             return Err("the replica is the bucket itself: choose another bucket".to_owned());
@@ -190,6 +201,16 @@ impl Replica {
             return Err(
                 "the bucket has Object Lock, and the replica does not: enable it there".to_owned(),
             );
+        }
+        self.check_markers(rule)
+    }
+
+    /// Checks that the rule's delete markers destroy nothing that it has not asked to delete.
+    pub(crate) fn check_markers(&self, rule: &ReplicationRule) -> Result<(), String> {
+        if self.kind == ReplicaKind::Unversioned && rule.copies_markers && !rule.deletes_versions {
+            return Err("the replica has no versioning, so a delete marker would destroy the copy: enable versioning there, or \
+                        disable DeleteMarkerReplication"
+                .to_owned());
         }
         Ok(())
     }
@@ -218,19 +239,11 @@ pub enum Action {
         version: Box<VersionRecord>,
         /// The version was just created, so looking for a copy is rarely worth a request.
         is_new: bool,
+        /// The version is current because a delete marker was removed, so no marker may hide its copy.
+        is_restored: bool,
         /// Whether a legal hold of the copy may be released.
         releases_hold: bool,
     },
     /// Deletes the copy of a version, if the replica has one.
     Delete(VersionSummary),
-}
-
-/// A current object of a replica.
-pub struct RemoteObject {
-    /// Its key.
-    pub key: String,
-    /// Its size, bytes.
-    pub size: u64,
-    /// Its ETag, without quotes.
-    pub etag: String,
 }

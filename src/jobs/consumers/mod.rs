@@ -23,7 +23,9 @@ use engine::io::{Instant, Semaphore, now, random_u64, spawn, yield_if_needed};
 use futures_lite::future;
 use raft::Metadata;
 use raft::metadata::{ConsumerState, LogState};
-use raft::state::record::{BucketRecord, MemberState, Owner, TargetRecord, TargetServer};
+use raft::state::record::{
+    BucketRecord, MemberState, Owner, ReplicationRule, TargetRecord, TargetServer,
+};
 use s3::auth::sigv4::keys::Credentials;
 use worker::Stop;
 pub(crate) use worker::storable;
@@ -49,7 +51,7 @@ pub(crate) struct Outlets {
 }
 
 impl Outlets {
-    /// Asks the bucket with the name `replica` at a target whether a bucket can replicate to it. A target that does not respond
+    /// Asks a rule's replica whether a bucket can replicate to it. A target that does not respond
     /// passes, because the replicator asks again before it copies.
     ///
     /// # Errors
@@ -59,7 +61,7 @@ impl Outlets {
         metadata: &Metadata,
         source: &BucketRecord,
         target: TargetRecord,
-        replica: String,
+        rule: ReplicationRule,
     ) -> Result<(), String> {
         let roots = self
             .credentials
@@ -69,8 +71,10 @@ impl Outlets {
         let site = self
             .connector
             .site(target.ok_or("the target's secrets cannot be decrypted: see `hamster status`")?);
-        match site.probe(Some(replica)).await {
-            Ok(Some(replica)) => replica.check_source(source, metadata.bucket_identity(source)),
+        match site.probe(Some(rule.bucket.clone())).await {
+            Ok(Some(replica)) => {
+                replica.check_source(source, metadata.bucket_identity(source), &rule)
+            }
             Err(error) if !error.is_transient => Err(error.text),
             Ok(None) | Err(_) => Ok(()),
         }

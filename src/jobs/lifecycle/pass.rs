@@ -149,7 +149,7 @@ impl Pass {
             Position::Current { is_only: false }
         } else {
             Position::Noncurrent {
-                since_ms: chain.since_ms,
+                since_ms: version.noncurrent_since_ms(chain.since_ms),
                 newer: chain.newer,
             }
         };

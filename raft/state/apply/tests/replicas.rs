@@ -84,6 +84,13 @@ fn a_replica_replaces_nothing_and_searches_only_so_far() {
         refused(ReplicaRefusal::TooManyNewerVersions)
     );
     assert_eq!(world.versions("k"), "16 15 14 13 12 11 10n");
+    let mut hinted = replica_of(9, false);
+    let import = hinted
+        .as_mut()
+        .and_then(|precondition| precondition.import.as_mut());
+    import.unwrap().follows = Some(Selector::Id(id(11)));
+    world.run(put("k", 104, hinted));
+    assert_eq!(world.versions("k"), "16 15 14 13 12 11 10n 9");
 }
 
 #[test]

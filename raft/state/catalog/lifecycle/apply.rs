@@ -138,13 +138,8 @@ impl<R: Reader> Session<'_, R> {
             next = successor.newer;
             newer += u32::from(!successor.is_delete_marker());
         }
-        Ok(Some((
-            version,
-            Position::Noncurrent {
-                since_ms: since_ms.unwrap_or(newest.supersedes_ms()),
-                newer,
-            },
-        )))
+        let since_ms = version.noncurrent_since_ms(since_ms.unwrap_or(newest.supersedes_ms()));
+        Ok(Some((version, Position::Noncurrent { since_ms, newer })))
     }
 
     pub(crate) fn save_lifecycle(&mut self, command: &SaveLifecycle) -> Result<Outcome> {

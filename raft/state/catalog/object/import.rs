@@ -17,7 +17,8 @@ pub struct Import {
     /// no version.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub follows: Option<Selector>,
-    /// Makes the version a replica with this id, which decides its place instead of `follows`. Since generation 8.
+    /// Makes the version a replica with this id, which decides its place. `follows` is then only a hint: the next newer
+    /// version at the source. Since generation 8.
     #[prost(message, optional, tag = "6")]
     pub replica_id: Option<Bytes16>,
 }

@@ -97,7 +97,11 @@ impl<R: Reader> Session<'_, R> {
             let mut state = self.key_state(name, Versioning::Enabled)?;
             state.imported_ms = Some(*modified_ms);
             let place = if bucket.versioning() == Versioning::Enabled {
-                self.place_replica(name, state.newest.as_ref(), *id, *is_null)?
+                let hint = match follows {
+                    Some(Selector::Id(hint)) => Some(*hint),
+                    _ => None,
+                };
+                self.place_replica(name, state.newest.as_ref(), *id, *is_null, hint)?
             } else {
                 Err(ReplicaRefusal::NoVersioning)
             };

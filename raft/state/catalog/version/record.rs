@@ -104,6 +104,11 @@ impl VersionRecord {
         self.arrived_ms.unwrap_or(self.modified_ms)
     }
 
+    /// When the version became noncurrent, given when its successor superseded it. A replica may arrive after its successor.
+    pub fn noncurrent_since_ms(&self, superseded_ms: u64) -> u64 {
+        superseded_ms.max(self.arrived_ms.unwrap_or(0))
+    }
+
     /// The id by which clients know the version, in a bucket that keeps or kept versions.
     pub fn public_id(&self) -> String {
         public_id(self.version_id, self.null_version)

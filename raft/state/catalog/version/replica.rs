@@ -26,13 +26,14 @@ pub(crate) struct ReplicaPlace {
 }
 
 impl<R: Reader> Session<'_, R> {
-    /// Finds the place of a replica, or the reason why it has none.
+    /// Finds the place of a replica, or the reason why it has none. The search begins at `hint` if that is a newer version.
     pub(super) fn place_replica(
         &self,
         name: Name<'_>,
         newest: Option<&VersionRecord>,
         id: Bytes16,
         is_null: bool,
+        hint: Option<Bytes16>,
     ) -> Result<Result<ReplicaPlace, ReplicaRefusal>> {
         let mut place = ReplicaPlace {
             id,
@@ -53,6 +54,9 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Ok(place));
         }
         let mut newer = newest.clone();
+        if let Some(hint) = hint.filter(|hint| *hint > id) {
+            newer = self.record(&name.version(hint))?.unwrap_or(newer);
+        }
         for _ in 0..NEWER_VERSIONS_MAX {
             match read::next_older_row(&self.rows, name, &newer)? {
                 Some(older) if older.version_id > id => newer = older,

@@ -68,7 +68,7 @@ impl State {
     }
 }
 
-async fn read_chunk(
+pub(super) async fn read_chunk(
     worker: &Worker,
     state: DeferredState,
     start: Option<Vec<u8>>,

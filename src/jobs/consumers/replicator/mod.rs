@@ -7,7 +7,7 @@
 //! Versions come from four sources, each with its own places, so that none holds up another:
 //! - `log.rs`: the change log. It sets large versions aside, so that the cursor keeps moving.
 //! - `deferred.rs`: the versions that were set aside, and those whose copies have failed.
-//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for a verification.
+//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`.
 //!
 //! One task at a time works on a key. While the replica as a whole fails (`probe.rs`), all steps wait.
 
@@ -15,6 +15,7 @@ mod deferred;
 mod log;
 mod probe;
 mod scan;
+mod verify;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,16 @@ struct Entry {
     record: DeferredRecord,
     /// Whether the change log has just announced its creation.
     is_new: bool,
+}
+
+/// The version that a step works on.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    Entry(&'a Entry),
+    /// The key's newest version that the rule covers; see [`Action::Copy`].
+    Newest {
+        is_restored: bool,
+    },
 }
 
 /// The result of the work on one version.
@@ -172,14 +183,17 @@ impl Replicator {
             if kind == ReplicaKind::Unversioned && !entry.record.is_deleted {
                 effects.push(Effect::Unchanged);
             } else {
-                effects.push(self.step(key, Some(entry)).await?);
+                effects.push(self.step(key, Subject::Entry(entry)).await?);
             }
         }
         // At another server the last copy is the current object, so the current version must follow any late copy.
         let is_in_order =
             kind == ReplicaKind::Versioned && entries.iter().all(|entry| entry.is_new);
         if kind != ReplicaKind::Hamster && !is_in_order {
-            let effect = self.step(key, None).await?;
+            let is_restored = entries
+                .iter()
+                .any(|entry| entry.record.is_deleted && entry.record.version.is_delete_marker);
+            let effect = self.step(key, Subject::Newest { is_restored }).await?;
             if let Some(last) = effects.last_mut()
                 && effect != Effect::Unchanged
                 && !matches!(last, Effect::Failed(_))
@@ -190,13 +204,20 @@ impl Replicator {
         Ok(effects)
     }
 
-    /// Makes the replica agree about an entry's version, or else about the key's newest version that the rule covers.
-    async fn step(&self, key: &str, entry: Option<&Entry>) -> Result<Effect, Stop> {
+    /// Makes the replica agree about one version.
+    async fn step(&self, key: &str, subject: Subject<'_>) -> Result<Effect, Stop> {
+        let entry = match subject {
+            Subject::Entry(entry) => Some(entry),
+            Subject::Newest { .. } => None,
+        };
         let mut failures = 0;
         loop {
             let connection = self.connection().await;
             let version_id = entry.map(|entry| entry.record.version.version_id);
             let (rule, version) = self.read_version(key, version_id).await?;
+            if let Err(reason) = connection.replica.check_markers(&rule) {
+                return Ok(Effect::Failed(reason));
+            }
             let action = match (version, entry) {
                 (Some(version), _) if check_customer_key(&version, None).is_err() => {
                     let reason = "it is encrypted with a client's key (SSE-C), which the cluster does not have";
@@ -205,9 +226,14 @@ impl Replicator {
                 (Some(version), _) => Action::Copy {
                     version: Box::new(version),
                     is_new: failures == 0 && entry.is_some_and(|entry| entry.is_new),
+                    is_restored: matches!(subject, Subject::Newest { is_restored: true }),
                     releases_hold: rule.deletes_versions,
                 },
-                (None, Some(entry)) if entry.record.is_deleted && rule.deletes_versions => {
+                (None, Some(entry))
+                    if self
+                        .follows_deletion(&entry.record, &rule, connection.replica.kind)
+                        .await? =>
+                {
                     Action::Delete(entry.record.version)
                 }
                 (None, _) => return Ok(Effect::Unchanged),
@@ -234,6 +260,24 @@ impl Replicator {
                 }
             }
         }
+    }
+
+    /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless
+    /// the key's versions are gone too: their copies would reappear.
+    async fn follows_deletion(
+        &self,
+        record: &DeferredRecord,
+        rule: &ReplicationRule,
+        kind: ReplicaKind,
+    ) -> Result<bool, Stop> {
+        if !record.is_deleted || rule.deletes_versions {
+            return Ok(record.is_deleted);
+        }
+        if kind != ReplicaKind::Hamster || !record.version.is_delete_marker {
+            return Ok(false);
+        }
+        let (_, newest) = self.read_version(&record.key, None).await?;
+        Ok(newest.is_some())
     }
 
     /// Returns the rule and a version as they are now. The read barrier keeps a node that has lost its claim from acting.

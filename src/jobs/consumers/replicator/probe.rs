@@ -125,7 +125,9 @@ impl Replicator {
         let metadata = worker.metadata();
         let bucket = persist(async || metadata.local_bucket(&worker.bucket).await).await?;
         let bucket = bucket.ok_or(Stop::Released)?;
-        let verdict = replica.check_source(&bucket, metadata.bucket_identity(&bucket));
+        let (consumer, _) = worker.read(0, 0).await?;
+        let rule = consumer.rule.ok_or(Stop::Released)?;
+        let verdict = replica.check_source(&bucket, metadata.bucket_identity(&bucket), &rule);
         // A refused rule announces no path, so the other rules of a loop go on.
         let mut downstream = Vec::new();
         if verdict.is_ok() {

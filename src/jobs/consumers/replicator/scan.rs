@@ -4,24 +4,18 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::io::{Semaphore, sleep, unix_ms, yield_if_needed};
+use engine::io::{Semaphore, unix_ms, yield_if_needed};
 use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::catalog::list::Listed;
-use raft::state::record::{
-    ConsumerProgress, DeferredRecord, DeferredState, Scan, Verification, VerificationPhase,
-    VersionRecord, VersionSummary,
-};
+use raft::state::record::{DeferredRecord, DeferredState, Scan, VersionSummary};
 
-use super::{Effect, Entry, Replicator};
-use crate::jobs::consumers::destination::{RemoteObject, ReplicaKind};
+use super::{Entry, Replicator, verify};
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
-use crate::limits::{JOB_POLL_INTERVAL, SCANNED_COPY_CONCURRENCY};
+use crate::limits::SCANNED_COPY_CONCURRENCY;
 
 /// The maximum number of keys that are remembered as copied ahead of the scan.
 const CAUGHT_UP_MAX: usize = 1024;
-/// The maximum number of keys that a verification names.
-const EXAMPLES_MAX: usize = 10;
 
 /// The versions of a key with their sequence numbers, oldest first.
 type History = Vec<(VersionSummary, u64)>;
@@ -64,13 +58,6 @@ struct Walk {
     in_flight: RefCell<BTreeMap<String, String>>,
     /// The last key that was looked at.
     last_key: RefCell<String>,
-}
-
-fn verification_in(progress: &ConsumerProgress, phase: VerificationPhase) -> Option<Verification> {
-    progress
-        .verification
-        .clone()
-        .filter(|verification| verification.phase() == phase)
 }
 
 impl Replicator {
@@ -155,25 +142,8 @@ impl Replicator {
                 if self.walk(scan, false, &places).await? {
                     worker.update(|progress| progress.scan = None);
                 }
-            } else if let Some(verification) =
-                worker.progress(|progress| verification_in(progress, VerificationPhase::Source))
-            {
-                let range = Scan {
-                    after_key: verification.after_key,
-                    from: None,
-                    until: verification.until,
-                    since_ms: verification.started_ms,
-                };
-                if self.walk(range, true, &places).await? {
-                    self.update_verification(|verification| {
-                        verification.set_phase(VerificationPhase::Replica);
-                        verification.after_key.clear();
-                    });
-                }
-            } else if let Some(verification) =
-                worker.progress(|progress| verification_in(progress, VerificationPhase::Replica))
-            {
-                self.compare_page(&verification).await?;
+            } else if let Some(verification) = worker.progress(verify::running) {
+                self.continue_verification(verification, &places).await?;
             } else {
                 self.scans
                     .requested
@@ -183,16 +153,8 @@ impl Replicator {
         }
     }
 
-    fn update_verification(&self, change: impl FnOnce(&mut Verification)) {
-        self.worker.update(|progress| {
-            if let Some(verification) = &mut progress.verification {
-                change(verification);
-            }
-        });
-    }
-
     /// Handles the versions of a range. Returns false if a new scan has interrupted that.
-    async fn walk(
+    pub(super) async fn walk(
         self: &Rc<Self>,
         range: Scan,
         is_verification: bool,
@@ -275,13 +237,7 @@ impl Replicator {
         let effects = self.replicate_reserved(key, entries).await?;
         self.record_failures(entries, &effects);
         if walk.is_verification {
-            self.update_verification(|verification| {
-                for effect in effects {
-                    verification.compared += 1;
-                    verification.repaired += u64::from(effect == Effect::Changed);
-                    verification.failed += u64::from(matches!(effect, Effect::Failed(_)));
-                }
-            });
+            self.conclude_key(key, entries, &effects).await?;
         }
         walk.in_flight.borrow_mut().remove(key);
         self.save_position(walk);
@@ -305,62 +261,4 @@ impl Replicator {
             }
         });
     }
-
-    /// Looks up the next of the replica's objects at the source.
-    async fn compare_page(&self, verification: &Verification) -> Result<(), Stop> {
-        let worker = &self.worker;
-        let connection = self.connection().await;
-        let listing = connection.site.list(
-            self.rule.bucket.clone(),
-            self.rule.prefix.clone(),
-            verification.after_key.clone(),
-        );
-        let objects = match listing.await {
-            Ok(objects) => objects,
-            Err(error) => {
-                // The next successful probe ends this outage, and the next failed listing begins another.
-                if self.is_replica_working(&error).await {
-                    worker.note_outage(&format!(
-                        "the verification cannot list the replica: {error}"
-                    ));
-                    sleep(10 * JOB_POLL_INTERVAL).await;
-                }
-                return Ok(());
-            }
-        };
-        let keys: Vec<String> = objects.iter().map(|object| object.key.clone()).collect();
-        let metadata = worker.metadata();
-        let originals = persist(async || {
-            metadata
-                .newest_covered(&worker.bucket, &self.rule, &keys)
-                .await
-        })
-        .await?;
-        let kind = connection.replica.kind;
-        self.update_verification(|verification| {
-            if objects.is_empty() {
-                verification.set_phase(VerificationPhase::Done);
-            }
-            for (object, original) in objects.into_iter().zip(originals) {
-                let is_explained = original.is_some_and(|original| {
-                    original.sequence > verification.until || is_copy(&object, &original, kind)
-                });
-                if !is_explained {
-                    verification.surplus += 1;
-                    if verification.surplus_keys.len() < EXAMPLES_MAX {
-                        verification.surplus_keys.push(object.key.clone());
-                    }
-                }
-                verification.after_key = object.key;
-            }
-        });
-        Ok(())
-    }
-}
-
-/// Whether a listed object looks like the copy of a version. Other servers may compute other ETags.
-fn is_copy(object: &RemoteObject, original: &VersionRecord, kind: ReplicaKind) -> bool {
-    !original.is_delete_marker()
-        && object.size == original.size
-        && (kind != ReplicaKind::Hamster || object.etag == original.etag())
 }
