@@ -150,6 +150,8 @@ pub struct Client {
     observer: Observer,
     patience: Patience,
     may_write: bool,
+    /// The flag with which the operator gives the server's CA.
+    ca_flag: &'static str,
 }
 
 /// A request that has not been sent.
@@ -175,6 +177,7 @@ impl Client {
                 pauses_ms: &PAUSES_MS,
             },
             may_write: false,
+            ca_flag: "--ca",
         }
     }
 
@@ -186,6 +189,11 @@ impl Client {
     /// Replaces the default patience, which outlasts an election.
     pub fn with_patience(self, patience: Patience) -> Client {
         Client { patience, ..self }
+    }
+
+    /// Names another flag than `--ca` in the error about an untrusted certificate.
+    pub fn with_ca_flag(self, ca_flag: &'static str) -> Client {
+        Client { ca_flag, ..self }
     }
 
     /// Reports that more bytes of a response have arrived.
@@ -310,6 +318,7 @@ impl Call<'_> {
             agent,
             signer,
             may_write,
+            ca_flag,
             ..
         } = self.client;
         if !may_write && !matches!(self.method, "GET" | "HEAD" | "OPTIONS") {
@@ -344,7 +353,7 @@ impl Call<'_> {
             .map_err(|error| {
                 if is_certificate_error(&error) {
                     return Failure::Invalid(format!(
-                        "the certificate of {endpoint} is not trusted ({error}): give --ca a file with it or its CA"
+                        "the certificate of {endpoint} is not trusted ({error}): give {ca_flag} a file with it or its CA"
                     ));
                 }
                 self.transport_failure(&error)

@@ -246,10 +246,17 @@ impl Placement<'_> {
     }
 
     /// Fails unless the response to a commit is that of the intended server. A proxy's maintenance page has the status 200 too.
-    fn check_response(self, version: &Version, headers: &HeaderMap) -> Outcome<()> {
+    fn check_response(
+        self,
+        target: RemoteBucket<'_>,
+        version: &Version,
+        headers: &HeaderMap,
+    ) -> Outcome<()> {
         let is_confirmed = match self {
             Placement::Import { .. } => true,
             Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
+            // Its versioning may have been suspended since the last probe.
+            Placement::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
             Placement::Plain { .. } => {
                 !version.is_marker
                     || headers
@@ -295,7 +302,7 @@ impl Copier<'_> {
         if version.is_marker {
             let delete = self.target.call("DELETE", key, &[]);
             let response = delete.headers(placement.commit_header(version)).send()?;
-            placement.check_response(version, response.headers())?;
+            placement.check_response(self.target, version, response.headers())?;
             return Ok(Copied {
                 id: version_id_of(response.headers()).to_owned(),
                 notes,
@@ -319,7 +326,7 @@ impl Copier<'_> {
         } else {
             copy.copy_with_put(&mut notes)?
         };
-        placement.check_response(version, &target_headers)?;
+        placement.check_response(self.target, version, &target_headers)?;
         if etag != version.etag {
             notes.insert(
                 0,

@@ -1,7 +1,7 @@
 //! The client of an S3 server that holds replicas. The [copier](crate::copier) moves the bytes.
 
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use engine::blob::RateLimiter;
@@ -66,6 +66,8 @@ struct Server {
     remote: OnceLock<Result<Client, String>>,
     /// A rate of 0 stands for no limit.
     limiter: RateLimiter,
+    /// Set by each probe of a server that is no Hamster.
+    is_aws: AtomicBool,
 }
 
 impl S3Site {
@@ -79,6 +81,7 @@ impl S3Site {
                 local: local::client(gateway).with_patience(PATIENCE),
                 remote: OnceLock::new(),
                 limiter: RateLimiter::new(0),
+                is_aws: AtomicBool::new(false),
             }),
         }
     }
@@ -200,7 +203,7 @@ impl Server {
             let agent = tls_client::agent(client_config().build(), &self.target.record.ca)?;
             let mut client = Client::new(settings.endpoint.parse()?, agent, Some(signer));
             client.allow_writes();
-            Ok(client.with_patience(PATIENCE))
+            Ok(client.with_patience(PATIENCE).with_ca_flag("--target-ca"))
         });
         client.as_ref().map_err(|why| Failure::Invalid(why.clone()))
     }
@@ -250,15 +253,29 @@ impl Server {
                 "the target is a Hamster without replication: upgrade it".to_owned(),
             ));
         }
-        let has_setting = |name, mark| match client.call("GET", bucket, "", &[(name, "")]).fetch() {
-            Ok((_, document)) if !S3_DOCUMENTS.iter().any(|root| document.contains(root)) => Err(
-                Failure::Invalid("the response is not that of an S3 server".to_owned()),
-            ),
-            Ok((_, document)) => Ok(document.contains(mark)),
-            Err(failure) if matches!(failure.status(), Some(400 | 404 | 405 | 501)) => Ok(false),
+        let setting = |name| match client.call("GET", bucket, "", &[(name, "")]).fetch() {
+            Ok((_, document)) if S3_DOCUMENTS.iter().any(|root| document.contains(root)) => {
+                Ok(document)
+            }
+            Ok(_) => Err(Failure::Invalid(
+                "the response is not that of an S3 server".to_owned(),
+            )),
+            Err(failure) if matches!(failure.status(), Some(400 | 404 | 405 | 501)) => {
+                Ok(String::new())
+            }
             Err(failure) => Err(failure),
         };
-        let is_versioned = has_setting("versioning", "<Status>Enabled<")?;
+        let versioning = setting("versioning")?;
+        if versioning.contains("<Status>Suspended<") {
+            return Err(Failure::Invalid(format!(
+                "the versioning of the replica {bucket} is suspended: enable it there"
+            )));
+        }
+        let is_versioned = versioning.contains("<Status>Enabled<");
+        self.is_aws.store(
+            header(&headers, "server") == Some("AmazonS3"),
+            Ordering::Relaxed,
+        );
         let endpoint = &self.settings().map_err(Failure::Invalid)?.endpoint;
         let identity: [u8; 16] = Md5::digest(format!("{endpoint} {bucket} {is_versioned}")).into();
         Ok(Replica {
@@ -268,12 +285,25 @@ impl Server {
                 ReplicaKind::Unversioned
             },
             identity: identity.into(),
-            has_lock: is_versioned && has_setting("object-lock", "<ObjectLockEnabled>Enabled<")?,
+            has_lock: is_versioned
+                && setting("object-lock")?.contains("<ObjectLockEnabled>Enabled<"),
             downstream: Vec::new(),
         })
     }
 
     fn apply(&self, step: &Step, is_abandoned: &dyn Fn() -> bool) -> Outcome<bool> {
+        // MinIO drops the slash, and would overwrite the copy of another key.
+        if step.key.starts_with('/')
+            && step.kind != ReplicaKind::Hamster
+            && !self.is_aws.load(Ordering::Relaxed)
+        {
+            return match step.action {
+                Action::Copy { .. } => Err(Failure::Invalid(
+                    "its key begins with a slash, which this server may ignore".to_owned(),
+                )),
+                Action::Delete(_) => Ok(false),
+            };
+        }
         let has_lock =
             matches!(&step.action, Action::Copy { version, .. } if version.lock.is_some());
         let before_sending = |bytes| {

@@ -565,3 +565,21 @@ def test_a_page_that_answers_everything_with_200_is_no_replica(lab, remote):
         until(lambda: "not that of an S3 server" in node.checks().get("target_failing", ""))
         assert status_of(source, "key") == "PENDING" and node.status()["rules"][0]["done"] == 0
         page.shutdown()
+
+
+def test_minio_fails_visibly_for_a_key_that_it_would_confuse_and_while_its_versioning_is_suspended(lab, minio):
+    node, replica = lab.add(), minio.boto3()
+    source = node.s3(6)
+    for s3 in (source, replica):
+        versioned(s3, BOX)
+    add_target(node, minio)
+    replicate(node)
+    for key in ("key", "/key"):
+        source.put_object(Bucket=BOX, Key=key, Body=key)
+    until(lambda: [status_of(source, key) for key in ("key", "/key")] == ["COMPLETED", "FAILED"])
+    assert replica.get_object(Bucket=BOX, Key="key")["Body"].read() == b"key"
+    assert "cannot be copied" in node.refuses("replication", "wait", BOX)
+    replica.put_bucket_versioning(Bucket=BOX, VersioningConfiguration={"Status": "Suspended"})
+    source.put_object(Bucket=BOX, Key="later")
+    until(lambda: "suspended" in node.checks().get("target_failing", ""))
+    assert status_of(source, "later") != "COMPLETED"
