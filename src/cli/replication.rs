@@ -1,6 +1,8 @@
 //! `hamster replication`: shows how far replicas are behind, and compares them with their buckets.
 
+use std::collections::BTreeMap;
 use std::thread::park_timeout;
+use std::time::Duration;
 
 use engine::io::now;
 
@@ -12,8 +14,11 @@ use crate::admin::api::{
     FailedCopiesRequest, ListFailedCopies, ListRules, RulesRequest, VerifyReplicas, VerifyRequest,
 };
 use crate::error::{Error, Result};
-use crate::health::report::{FailedCopy, Rule, RuleState, Verification};
+use crate::health::report::{FailedCopy, Rule, RuleState, Verification, json_name};
 use crate::text::{counted, quoted};
+
+/// A lag is the difference of two nodes' clocks, and may be too short by this much.
+const CLOCK_MARGIN: Duration = Duration::from_secs(10);
 
 /// The flags of `replication`.
 #[derive(clap::Args)]
@@ -33,6 +38,11 @@ enum Action {
         /// Maximum number of failed versions to list
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: usize,
+    },
+    /// Wait until the replicas have all changes that were made so far
+    Wait {
+        /// The bucket
+        bucket: String,
     },
     /// Compare a bucket with its replicas, and copy what they lack
     Verify {
@@ -54,6 +64,7 @@ enum Action {
 pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
     match action {
         Action::Status { bucket, limit } => status(&remote, bucket, limit, out),
+        Action::Wait { bucket } => wait_for_changes(&remote, &bucket, out),
         Action::Verify {
             bucket,
             no_wait,
@@ -74,7 +85,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             if no_wait {
                 return remote.print(out, &started, "The verification runs in the background.");
             }
-            let rules = wait(&remote, &bucket, &started.rules, out)?;
+            let rules = wait_for_verification(&remote, &bucket, out)?;
             conclude(&remote, &bucket, &rules, allow_differing, out)
         }
     }
@@ -228,62 +239,118 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
     text
 }
 
-/// Polls until the verifications of these rules have ended. Returns the rules.
-fn wait(remote: &Remote, bucket: &str, started: &[Rule], out: Out<'_>) -> Result<Vec<Rule>> {
+/// Polls a bucket's replication rules until each is done, and returns them. `progress` describes one that is not.
+fn poll(
+    remote: &Remote,
+    bucket: &str,
+    out: Out<'_>,
+    mut progress: impl FnMut(&Rule) -> Result<Option<String>>,
+) -> Result<Vec<Rule>> {
     let mut answered_at = now();
     let mut worked_at = now();
     let mut shown_at = now();
+    let mut numbers = None;
     loop {
-        park_timeout(POLL_INTERVAL);
         let mut rules = match replication_rules(remote, Some(bucket.to_owned())) {
-            Err(Error::Refused(_)) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => continue,
+            Err(Error::Refused(_)) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => {
+                park_timeout(POLL_INTERVAL);
+                continue;
+            }
             result => result?,
         };
         answered_at = now();
-        rules.retain(|rule| started.iter().any(|first| first.number == rule.number));
-        let is_removed = |rule: &Rule| rule.state() == RuleState::Removed;
-        if rules.len() < started.len()
-            || rules
-                .iter()
-                .any(|rule| is_removed(rule) || verification_of(rule).is_none())
-        {
-            return Err(Error::failed(
-                "another command has cancelled the verification, or has changed a rule",
+        rules.retain(|rule| rule.state() != RuleState::Removed);
+        let present: Vec<u64> = rules.iter().map(|rule| rule.number).collect();
+        if present.is_empty() || *numbers.get_or_insert_with(|| present.clone()) != present {
+            return Err(Error::failed(format!(
+                "the bucket {bucket} has no replication rule that is enabled, or its rules have just changed"
+            )));
+        }
+        let mut lines = Vec::new();
+        for rule in &rules {
+            let Some(text) = progress(rule)? else {
+                continue;
+            };
+            let waiting = rule
+                .last_error
+                .as_ref()
+                .map(|error| format!("; waiting: {error}"));
+            if waiting.is_none() {
+                worked_at = now();
+            }
+            lines.push(format!(
+                "{}: {text}{}",
+                name_of(rule),
+                waiting.unwrap_or_default()
             ));
         }
-        let mut running = Vec::new();
-        for rule in &rules {
-            running.extend(
-                verification_of(rule)
-                    .filter(|verification| !verification.is_done)
-                    .map(|verification| (rule, verification)),
-            );
-        }
-        let Some((first, _)) = running.first() else {
+        let Some(first) = lines.first() else {
             return Ok(rules);
         };
-        if running.iter().any(|(rule, _)| rule.last_error.is_none()) {
-            worked_at = now();
-        } else if worked_at.elapsed() > STUCK_TIMEOUT {
-            let cause = first.last_error.as_deref().unwrap_or_default();
+        if worked_at.elapsed() > STUCK_TIMEOUT {
             return Err(Error::failed(format!(
-                "the verification is stuck, and will continue when it can. Cause: {cause}"
+                "replication is stuck, and will continue when it can. {first}"
             )));
         }
         if shown_at.elapsed() >= LINE_INTERVAL {
             shown_at = now();
-            for (rule, verification) in running {
-                remote.say(
-                    out,
-                    &format!(
-                        "{}: {} compared",
-                        name_of(rule),
-                        counted(verification.compared, "version")
-                    ),
-                )?;
-            }
+            remote.say(out, &lines.join("\n"))?;
         }
+        park_timeout(POLL_INTERVAL);
     }
+}
+
+fn wait_for_verification(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<Vec<Rule>> {
+    poll(remote, bucket, out, |rule| {
+        let verification = verification_of(rule)
+            .ok_or_else(|| Error::failed("another command has cancelled the verification"))?;
+        Ok((!verification.is_done)
+            .then(|| format!("{} compared", counted(verification.compared, "version"))))
+    })
+}
+
+fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
+    let began = now();
+    let mut failing_since = BTreeMap::new();
+    let rules = poll(remote, bucket, out, |rule| {
+        let lag = rule.lag_ms.map(Duration::from_millis);
+        let is_listing = matches!(
+            rule.state(),
+            RuleState::Scanning | RuleState::Resynchronising
+        );
+        let has_earlier_changes =
+            lag.is_some_and(|lag| is_listing || lag + CLOCK_MARGIN > began.elapsed());
+        // A replica that does not respond may have lost what it had.
+        if !has_earlier_changes && rule.last_error.is_none() {
+            return Ok(None);
+        }
+        let failed = rule
+            .replication
+            .as_ref()
+            .map_or(0, |replication| replication.failed);
+        if failed > 0
+            && failing_since
+                .entry(rule.number)
+                .or_insert_with(now)
+                .elapsed()
+                > LINE_INTERVAL
+        {
+            return Err(Error::failed(format!(
+                "{} cannot be copied: see `hamster replication status {bucket}`",
+                counted(failed, "version")
+            )));
+        }
+        Ok(Some(format!(
+            "{}, with a backlog of {}",
+            json_name(rule.state()),
+            counted(rule.backlog, "change")
+        )))
+    })?;
+    remote.print(
+        out,
+        &serde_json::json!({"rules": rules}),
+        "The replicas have all changes that were made before this command.",
+    )
 }
 
 fn conclude(

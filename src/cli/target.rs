@@ -129,7 +129,7 @@ struct Settings {
     /// Region of that server [default: us-east-1]
     #[arg(long, value_name = "NAME", help_heading = "S3")]
     region: Option<String>,
-    /// Bytes per second that the cluster sends there at most, such as 10MiB, or none [default: none]
+    /// Bytes per second that the cluster sends there at most, from 256KiB up, or none [default: none]
     #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth, help_heading = "S3")]
     bandwidth: Option<u64>,
 }

@@ -418,6 +418,8 @@ def test_failover_and_failback_work_as_the_guide_says(lab, remote, tmp_path, sit
             node.kill()
     with Writers(remote, BOX).running() as at_second:
         at_second.progress()
+        changed = {"Bucket": BOX, "Key": "key 0", "VersionId": "null"}
+        second.s3(6).put_object_tagging(**changed, Tagging={"TagSet": [{"Key": "set at", "Value": "B"}]})
         drain, key, reverse, finish, restore = blocks(GUIDE, "Fail back to site A")
         if site_a == "returns":
             start_together(lab.nodes)
@@ -435,7 +437,7 @@ def test_failover_and_failback_work_as_the_guide_says(lab, remote, tmp_path, sit
         operator.run("\n".join(setup[1].splitlines()[:2]))
     operator.run(restore)
     restored = contents(first.s3(6))
-    assert restored == contents(second.s3(6)) and ("key 0", "null") in restored
+    assert restored == contents(second.s3(6)) and restored["key 0", "null"]["Tags"] == [{"Key": "set at", "Value": "B"}]
     assert set(at_second.acknowledged + (at_first.acknowledged if site_a == "returns" else [])) <= set(restored)
     first.s3(6).put_object(Bucket=BOX, Key="home again")
     operator.run(*blocks(GUIDE, "Fail over to site B"))

@@ -64,8 +64,9 @@ shows the flags of an action.",
   missed   changes that a full change log has dropped, if the rule replicates deletions
 
 `verify` looks up each version at the replica, with its tags and its lock, and copies what is
-missing. It deletes nothing. After Ctrl-C it continues in the background. It exits with 1 if a
-version could not be repaired, or if a current object is not current at the replica.",
+missing. It deletes nothing, but overwrites the tags of copies: after a failover, use `wait`.
+After Ctrl-C it continues in the background. It exits with 1 if a version could not be repaired,
+or if a current object is not current at the replica.",
         examples: &[
             "hamster replication status --data-dir /var/lib/hamster",
             "hamster replication verify photos",
