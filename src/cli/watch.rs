@@ -38,7 +38,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         bucket: flags.bucket,
         cursor: flags.cursor,
     };
-    let mut page = flags.connection.call::<ReadChanges>(&request)?;
+    let mut page = match flags.connection.call::<ReadChanges>(&request) {
+        Err(Error::Usage(cause)) => return Err(Error::Failed(cause)),
+        result => result?,
+    };
     if request.cursor.is_none() {
         note(format_args!(
             "watching {} from the cursor {}",

@@ -315,6 +315,7 @@ def test_watch_prints_each_change_once_and_resumes_at_another_node_after_all_wer
     assert code == 0 and sorted((change["key"], change["version_id"]) for change in changes) == sorted(stored)
     assert [change["cursor"] for change in changes] == sorted({change["cursor"] for change in changes})
 
+    assert f"not a cursor of {BUCKET}" in nodes[0].refuses("watch", BUCKET, "--cursor", changes[-1]["cursor"])
     nodes[0].does("tune", "--change-log-limit", "1000")
     overflow(nodes[0].s3(), "box")
     assert "are not known" in nodes[0].refuses("watch", "box", "--cursor", changes[-1]["cursor"])

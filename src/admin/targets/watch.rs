@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use engine::io::{timeout, unix_ms};
+use md5::{Digest, Md5};
 use raft::metadata::EventPage;
 use raft::state::command::{CommandKind, Outcome, WatchBucket};
 use raft::state::key;
@@ -49,7 +50,7 @@ pub struct ChangePage {
 /// One committed change of a version. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct ObjectChange {
-    /// The cursor after this change. It equals the `sequencer` of the change's notifications.
+    /// The cursor after this change. It begins with the `sequencer` of the change's notifications.
     #[prost(string, tag = "1")]
     pub cursor: String,
     /// The time of the change, ISO 8601.
@@ -75,11 +76,16 @@ pub struct ObjectChange {
     pub principal: Option<String>,
 }
 
+/// Returns the end of a bucket's cursors. The logs of different buckets use the same sequence numbers.
+fn cursor_suffix(bucket: &str) -> String {
+    format!("-{}", hex::encode(&Md5::digest(bucket)[..4]))
+}
+
 impl ObjectChange {
-    fn new(position: Sequencer, event: EventRecord) -> ObjectChange {
+    fn new(cursor: String, event: EventRecord) -> ObjectChange {
         let object = Some(event.version).filter(|version| !version.is_delete_marker);
         ObjectChange {
-            cursor: position.to_string(),
+            cursor,
             time: iso8601_string(event.at_ms),
             event: s3::events::name(event.kind()).to_owned(),
             key: event.key,
@@ -100,6 +106,7 @@ pub(in crate::admin) async fn read(
     }
     admin.wait_for_start().await?;
     let metadata = &admin.metadata;
+    let suffix = cursor_suffix(&bucket);
     let Some(cursor) = cursor else {
         renew_lease(admin, &bucket).await?;
         metadata.read_barrier().await?;
@@ -110,15 +117,19 @@ pub(in crate::admin) async fn read(
                 epoch: page.epoch,
                 sequence,
             },
+            &suffix,
             Vec::new(),
         ));
     };
-    let position = Sequencer::parse(&cursor).ok_or_else(|| {
-        invalid(format!(
-            "{} is not a cursor: give one that `hamster watch` has printed",
-            quoted(&cursor)
-        ))
-    })?;
+    let position = cursor
+        .strip_suffix(&suffix)
+        .and_then(Sequencer::parse)
+        .ok_or_else(|| {
+            invalid(format!(
+                "{} is not a cursor of {bucket}: give one that `hamster watch` has printed",
+                quoted(&cursor)
+            ))
+        })?;
     let mut signal = metadata.log_signal(&bucket);
     // Another node may have issued the cursor.
     metadata.read_barrier().await?;
@@ -134,20 +145,24 @@ pub(in crate::admin) async fn read(
     if page.events.is_empty() && timeout(WAIT, signal.changed()).await.is_ok() {
         page = read_page(admin, &bucket, position).await?;
     }
-    Ok(page_after(position, page.events))
+    Ok(page_after(position, &suffix, page.events))
 }
 
-fn page_after(mut position: Sequencer, events: Vec<(u64, EventRecord)>) -> ChangePage {
+fn page_after(
+    mut position: Sequencer,
+    suffix: &str,
+    events: Vec<(u64, EventRecord)>,
+) -> ChangePage {
     let mut changes = Vec::new();
     for (sequence, event) in events {
         position.sequence = sequence;
         if event.kind() != EventKind::Blank {
-            changes.push(ObjectChange::new(position, event));
+            changes.push(ObjectChange::new(format!("{position}{suffix}"), event));
         }
     }
     ChangePage {
         changes,
-        cursor: position.to_string(),
+        cursor: format!("{position}{suffix}"),
     }
 }
 
@@ -161,14 +176,12 @@ async fn read_page(admin: &Admin, bucket: &str, position: Sequencer) -> RpcResul
     }
     let cause = if page.epoch == position.epoch {
         let window = duration(RESUME_WINDOW);
-        format!(
-            "it is older than {window} or than the full change log, the bucket was deleted, or it is another bucket's"
-        )
+        format!("it is older than {window} or than the full change log, or the bucket was deleted")
     } else {
         "the cluster was recovered since".to_owned()
     };
     Err(ErrorCode::FailedPrecondition.with(format!(
-        "the changes of {bucket} after the cursor {position} are not known, because {cause}: watch without a cursor, and then \
+        "the changes of {bucket} after that cursor are not known, because {cause}: watch without a cursor, and then \
          list the bucket"
     )))
 }

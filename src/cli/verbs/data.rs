@@ -88,7 +88,7 @@ command continues after that change, at any node and up to 24 hours later. If it
 leave out a change, it fails instead. The cluster logs the bucket's changes for those 24 hours.",
         examples: &[
             "hamster watch photos --data-dir /var/lib/hamster",
-            "hamster watch photos --prefix 2026/ --cursor 00000000000000000000002A",
+            "hamster watch photos --prefix 2026/ --cursor 00000000000000000000002A-d68f0b43",
         ],
         flags: watch::Flags::augment_args,
         run: |matches, out| watch::run(flags(matches)?, out),

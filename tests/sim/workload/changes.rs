@@ -53,6 +53,10 @@ fn replication(deletes_versions: bool) -> String {
     )
 }
 
+fn sequencer_in(cursor: &str) -> String {
+    cursor[..24].to_owned()
+}
+
 fn webhook(batch: u32) -> TargetRequest {
     TargetRequest {
         name: "hook".to_owned(),
@@ -174,13 +178,19 @@ impl Tenants {
                 Ok(page) => {
                     self.record(|ledger| {
                         if request.cursor.is_none() {
-                            ledger
-                                .watched
-                                .push((page.cursor.clone(), String::new(), Vec::new()));
+                            ledger.watched.push((
+                                sequencer_in(&page.cursor),
+                                String::new(),
+                                Vec::new(),
+                            ));
                         }
                         let (_, last, seen) = ledger.watched.last_mut().expect("a watch has begun");
-                        last.clone_from(&page.cursor);
-                        seen.extend(page.changes.into_iter().map(|change| change.cursor));
+                        *last = sequencer_in(&page.cursor);
+                        seen.extend(
+                            page.changes
+                                .iter()
+                                .map(|change| sequencer_in(&change.cursor)),
+                        );
                     });
                     request.cursor = Some(page.cursor);
                 }
