@@ -82,7 +82,7 @@ impl ConsumerState {
     /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.
     pub fn missed(&self) -> u64 {
         let rule = self.record.rule.as_ref();
-        if rule.is_some_and(|rule| !rule.deletes_versions) {
+        if rule.is_some_and(|rule| !rule.follows_removals()) {
             return self.record.progress.missed;
         }
         self.record.progress.missed + self.overrun

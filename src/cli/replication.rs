@@ -320,14 +320,14 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
         );
         let has_earlier_changes =
             lag.is_some_and(|lag| is_listing || lag + CLOCK_MARGIN > began.elapsed());
-        // A replica that does not respond may have lost what it had.
-        if !has_earlier_changes && rule.last_error.is_none() {
-            return Ok(None);
-        }
         let failed = rule
             .replication
             .as_ref()
             .map_or(0, |replication| replication.failed);
+        // A replica that does not respond may have lost what it had.
+        if !has_earlier_changes && failed == 0 && rule.last_error.is_none() {
+            return Ok(None);
+        }
         if failed > 0
             && failing_since
                 .entry(rule.number)
@@ -346,6 +346,13 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             counted(rule.backlog, "change")
         )))
     })?;
+    if let Some(rule) = rules.iter().find(|rule| rule.missed > 0) {
+        return Err(Error::failed(format!(
+            "{} has caught up, but has missed {} that may have been deletions: see `hamster status`",
+            name_of(rule),
+            counted(rule.missed, "change")
+        )));
+    }
     remote.print(
         out,
         &serde_json::json!({"rules": rules}),

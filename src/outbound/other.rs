@@ -162,9 +162,8 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
         let is_foreign_and_newer =
             last.original.is_none() && last.version.modified_ms > task.version.modified_ms;
         let is_hidden_wrongly = task.is_restored && marker.is_some();
-        if (original.is_delete_marker && (is_late || is_foreign_and_newer))
-            || (is_late && !replica.is_versioned)
-        {
+        let is_superseded = is_late || (is_foreign_and_newer && task.record.newer.is_some());
+        if (original.is_delete_marker && is_superseded) || (is_late && !replica.is_versioned) {
             return Ok(false);
         }
         let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
@@ -176,6 +175,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
         }
         if (is_late || is_foreign_and_newer)
             && replica.is_versioned
+            && !original.is_delete_marker
             && let Some(copy) = key.search(&original)?
         {
             return update(task, &copy);

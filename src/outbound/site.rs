@@ -22,7 +22,7 @@ use crate::copier::copy::{Copier, Original, Placement};
 use crate::copier::listing::{Lister, Version};
 use crate::copier::remote::RemoteBucket;
 use crate::jobs::consumers::destination::{
-    Action, Replica, ReplicaKind, Site, SiteError, Step, Target,
+    Action, KeyPage, Replica, ReplicaKind, Site, SiteError, Step, Target,
 };
 use crate::limits::LARGE_COPY_BYTES;
 use crate::net::http::Signer;
@@ -128,7 +128,7 @@ impl Site for S3Site {
         bucket: String,
         prefix: String,
         after: String,
-    ) -> BoxedLocal<Result<Vec<String>, SiteError>> {
+    ) -> BoxedLocal<Result<KeyPage, SiteError>> {
         self.call(&self.small_copies, move |server, _| {
             let lister = Lister::new(server.remote()?, &bucket, false)
                 .under(&prefix)
@@ -145,7 +145,8 @@ impl Site for S3Site {
                 }
                 keys.push(history.key);
             }
-            Ok(keys)
+            let is_last = keys.len() < LISTED_MAX;
+            Ok(KeyPage { keys, is_last })
         })
     }
 

@@ -16,6 +16,7 @@ import pytest
 
 from support.access import caller, key_verb, outcome
 from support.changes import Writers, blocks, caught_up, history, overflow, root, versioned
+from support.generator import relay
 from support.lab import KIB, MIB, Lab, start_together, until
 from support.minio import mc, needs_mc, start_minio
 from support.server import binary, temp_dir
@@ -295,6 +296,7 @@ def test_an_outage_beyond_the_logs_bound_ends_with_a_listing(lab, remote):
     caught_up(node, 180)
     copied = history(replica, BOX)
     assert copied.pop(("doomed", doomed)) and copied == history(source, BOX)
+    assert "has missed" in node.refuses("replication", "wait", BOX)
     assert "deletions among them" in node.checks()["changes_missed"] and verify(node)["surplus_keys"] == ["doomed"]
 
 
@@ -483,7 +485,8 @@ def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_ro
     markers = {key: source.delete_object(Bucket=BOX, Key=key)["VersionId"] for key in ("restored", "purged")}
     newer = source.put_object(Bucket=BOX, Key="rolled back", Body=b"2")["VersionId"]
     caught_up(node)
-    for key, version in [("purged", versions["purged"]), *markers.items(), ("rolled back", newer)]:
+    again = source.delete_object(Bucket=BOX, Key="purged")["VersionId"]
+    for key, version in [("purged", versions["purged"]), *markers.items(), ("purged", again), ("rolled back", newer)]:
         source.delete_object(Bucket=BOX, Key=key, VersionId=version)
     caught_up(node)
     assert current_keys(replica) == ["restored", "rolled back"]
@@ -585,3 +588,20 @@ def test_minio_fails_visibly_for_a_key_that_it_would_confuse_and_while_its_versi
     source.put_object(Bucket=BOX, Key="later")
     until(lambda: "suspended" in node.checks().get("target_failing", ""))
     assert status_of(source, "later") != "COMPLETED"
+
+
+def test_verify_ends_although_new_keys_keep_arriving(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, _ = connect(node, site)
+    node.does("target", "update", "b", "--s3", f"http://{site.host}:{relay(site.host, site.s3_port, 100)}", *key_flags(site))
+    replicate(node)
+    verification = None
+    for number in range(3000):
+        source.put_object(Bucket=BOX, Key=f"log/{number:04}")
+        if number == 30:
+            verification = subprocess.Popen([binary(), "replication", "verify", BOX, "--data-dir", node.data_dir])
+        if verification and verification.poll() is not None:
+            break
+        time.sleep(0.02)
+    verification.kill()
+    assert verification.wait() == 0

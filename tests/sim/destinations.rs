@@ -10,7 +10,7 @@ use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 use futures_lite::future::BoxedLocal;
 use hamster::destination::{
-    Action, Connector, Message, Replica, ReplicaKind, Sink, Site, SiteError, Step, Target,
+    Action, Connector, KeyPage, Message, Replica, ReplicaKind, Sink, Site, SiteError, Step, Target,
 };
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
@@ -203,12 +203,7 @@ impl Site for Model {
         })
     }
 
-    fn list(
-        &self,
-        _: String,
-        _: String,
-        after: String,
-    ) -> BoxedLocal<Result<Vec<String>, SiteError>> {
+    fn list(&self, _: String, _: String, after: String) -> BoxedLocal<Result<KeyPage, SiteError>> {
         call(|destinations| {
             let later = destinations.copies.iter().filter(|(key, _)| **key > after);
             let current = later.filter(|(_, copies)| {
@@ -216,7 +211,9 @@ impl Site for Model {
                     .last()
                     .is_some_and(|copy| !copy.version.is_delete_marker)
             });
-            Ok(current.map(|(key, _)| key.clone()).take(2).collect())
+            let keys: Vec<String> = current.map(|(key, _)| key.clone()).take(2).collect();
+            let is_last = keys.len() < 2;
+            Ok(KeyPage { keys, is_last })
         })
     }
 

@@ -169,7 +169,7 @@ pub struct Verification {
     /// When it began.
     #[prost(uint64, tag = "3")]
     pub started_ms: u64,
-    /// The end of the log when it was last asked for. Later changes are left to replication.
+    /// The end of the log when it was last asked for, or when its first phase ended. Later changes are left to replication.
     #[prost(uint64, tag = "4")]
     pub until: u64,
     /// The versions that were compared.

@@ -114,6 +114,11 @@ impl ReplicationRule {
             && (self.copies_markers || !version.is_delete_marker())
     }
 
+    /// Whether the replica follows the removal of versions or of delete markers, which no listing can make up for.
+    pub fn follows_removals(&self) -> bool {
+        self.deletes_versions || self.copies_markers
+    }
+
     /// Whether the replica must follow an event. The deletes of lifecycle rules never reach it, as at AWS.
     fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
         let is_followed = match kind {

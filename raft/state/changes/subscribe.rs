@@ -89,7 +89,7 @@ impl<R: Reader> Session<'_, R> {
         for old in unmatched {
             let consumer = self.consumer_of_log(old.consumer)?;
             let mut count = consumer.progress.missed;
-            if old.deletes_versions {
+            if old.follows_removals() {
                 let backlog = self
                     .change_log(&bucket.name)?
                     .last

@@ -61,7 +61,7 @@ shows the flags of an action.",
   lag      age of the oldest change that the replica lacks
   backlog  changes of the bucket that the rule has yet to handle
   failed   versions that cannot be copied, and are retried
-  missed   changes that a full change log has dropped, if the rule replicates deletions
+  missed   changes that a full change log has dropped, if the rule copies markers or deletions
 
 `verify` looks up each version at the replica, with its tags and its lock, and copies what is
 missing. It deletes nothing, but overwrites the tags of copies: after a failover, use `wait`.

@@ -51,7 +51,7 @@ fn check_progress(findings: &mut Findings, target: &TargetLoad) {
 fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
     let name = &target.name;
     let remedy = if target.is_s3 {
-        "find the objects that only the replica has with `hamster replication verify`"
+        "find the objects that differ at the replica with `hamster replication verify`"
     } else {
         "have the receiver compare its state with a listing of the buckets"
     };
@@ -60,7 +60,7 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
         let count = counted(target.missed, "change");
         let message = if target.is_s3 {
             format!(
-                "a full change log or a changed rule has dropped {count} for the target {name}: deletions among them are not replicated"
+                "a full change log or a changed rule has dropped {count} for the target {name}: deletions among them, of versions or of delete markers, are not replicated"
             )
         } else {
             format!(

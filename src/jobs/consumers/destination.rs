@@ -120,13 +120,13 @@ pub trait Site {
     /// Brings one version up to date. It is safe to repeat. Returns whether the replica was changed.
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>>;
 
-    /// Returns the keys of some of a bucket's current objects under a prefix that follow a key, in order; none after the last.
+    /// Returns the keys of some of a bucket's current objects under a prefix that follow a key.
     fn list(
         &self,
         bucket: String,
         prefix: String,
         after: String,
-    ) -> BoxedLocal<Result<Vec<String>, SiteError>>;
+    ) -> BoxedLocal<Result<KeyPage, SiteError>>;
 
     /// Whether the current object of a key is the copy of this version.
     fn shows(
@@ -246,4 +246,12 @@ pub enum Action {
     },
     /// Deletes the copy of a version, if the replica has one.
     Delete(VersionSummary),
+}
+
+/// Some keys of a replica.
+pub struct KeyPage {
+    /// The keys, in order.
+    pub keys: Vec<String>,
+    /// Whether no key followed them at the time.
+    pub is_last: bool,
 }

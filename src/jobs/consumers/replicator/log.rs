@@ -45,7 +45,7 @@ impl Replicator {
             if trimmed > self.position.get() {
                 self.skip_to(
                     trimmed,
-                    consumer.rule.is_some_and(|rule| rule.deletes_versions),
+                    consumer.rule.is_some_and(|rule| rule.follows_removals()),
                 );
             }
             if page.events.is_empty() {
@@ -63,7 +63,7 @@ impl Replicator {
     }
 
     /// Leaves the events that the log has lost to a scan. It cannot find deleted versions, so those count as missed.
-    fn skip_to(&self, sequence: u64, deletes_versions: bool) {
+    fn skip_to(&self, sequence: u64, follows_removals: bool) {
         engine::reach!("replication-resynchronises");
         let from = self.position.replace(sequence);
         let count = sequence - from;
@@ -73,7 +73,7 @@ impl Replicator {
             "replication lists the bucket, because the change log was full"
         );
         self.rescan(Some(from), sequence);
-        if deletes_versions {
+        if follows_removals {
             self.worker.update(|progress| progress.missed += count);
         }
     }

@@ -263,7 +263,7 @@ impl Replicator {
     }
 
     /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless
-    /// the key's versions are gone too: their copies would reappear.
+    /// the key's objects are gone too: their copies would reappear.
     async fn follows_deletion(
         &self,
         record: &DeferredRecord,
@@ -276,8 +276,8 @@ impl Replicator {
         if kind != ReplicaKind::Hamster || !record.version.is_delete_marker {
             return Ok(false);
         }
-        let (_, newest) = self.read_version(&record.key, None).await?;
-        Ok(newest.is_some())
+        let history = self.history(&record.key).await?;
+        Ok(history.iter().any(|(version, _)| !version.is_delete_marker))
     }
 
     /// Returns the rule and a version as they are now. The read barrier keeps a node that has lost its claim from acting.

@@ -103,7 +103,7 @@ impl Replicator {
         Ok(entries)
     }
 
-    async fn history(&self, key: &str) -> Result<History, Stop> {
+    pub(super) async fn history(&self, key: &str) -> Result<History, Stop> {
         let worker = &self.worker;
         persist(async || worker.metadata().history(&worker.bucket, key).await).await
     }

@@ -10,6 +10,7 @@ use raft::state::record::{
 
 use super::deferred::read_chunk;
 use super::{ATTEMPTS, Effect, Entry, Replicator};
+use crate::jobs::consumers::destination::KeyPage;
 use crate::jobs::consumers::worker::{Stop, persist};
 
 /// The maximum number of keys of each kind that a verification names.
@@ -58,14 +59,16 @@ impl Replicator {
     ) -> Result<(), Stop> {
         match verification.phase() {
             VerificationPhase::Source => {
-                // A version that has changed since the start may have existed then.
                 let range = Scan {
                     after_key: verification.after_key,
                     from: None,
-                    until: u64::MAX,
+                    until: verification.until,
                     since_ms: verification.started_ms,
                 };
                 if self.walk(range, true, places).await? {
+                    // The walk has left out the versions that have changed since the start, which may have existed then.
+                    let until = self.end_of_log().await?;
+                    self.update_verification(|verification| verification.until = until);
                     self.begin_phase(VerificationPhase::Replica);
                 }
             }
@@ -142,10 +145,14 @@ impl Replicator {
         Ok(newest.is_some_and(|newest| newest.version_id == version.version_id))
     }
 
+    async fn end_of_log(&self) -> Result<u64, Stop> {
+        let (_, page) = self.worker.read(0, 0).await?;
+        Ok(page.log.ok_or(Stop::Released)?.last)
+    }
+
     /// Waits until the cursor has passed the present end of the log.
     async fn wait_for_log(&self) -> Result<(), Stop> {
-        let (_, page) = self.worker.read(0, 0).await?;
-        let last = page.log.ok_or(Stop::Released)?.last;
+        let last = self.end_of_log().await?;
         while self.worker.progress(|progress| progress.cursor) < last {
             sleep(CURSOR_POLL_INTERVAL).await;
         }
@@ -161,8 +168,8 @@ impl Replicator {
             self.rule.prefix.clone(),
             verification.after_key.clone(),
         );
-        let keys = match listing.await {
-            Ok(keys) => keys,
+        let KeyPage { keys, is_last } = match listing.await {
+            Ok(page) => page,
             Err(error) => {
                 // The next successful probe ends this outage, and the next failed listing begins another.
                 if self.is_replica_working(&error).await {
@@ -174,9 +181,6 @@ impl Replicator {
                 return Ok(());
             }
         };
-        if keys.is_empty() {
-            self.begin_phase(VerificationPhase::Backlog);
-        }
         let metadata = worker.metadata();
         let originals = persist(async || {
             metadata
@@ -199,6 +203,9 @@ impl Replicator {
                 verification.after_key = key;
             }
         });
+        if is_last {
+            self.begin_phase(VerificationPhase::Backlog);
+        }
         Ok(())
     }
 
