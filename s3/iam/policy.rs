@@ -540,7 +540,7 @@ fn parse_actions(
     const PATTERN_BYTES_MAX: usize = 64;
     let mut named_actions = ActionSet::default();
     let mut names_sts = false;
-    let mut names_replication = false;
+    let mut named_replication = ActionSet::default();
     let mut first_unknown = None;
     let may_ignore = allows != is_negated;
     for pattern in json.texts("Action")? {
@@ -560,8 +560,9 @@ fn parse_actions(
         }
         named_actions = named_actions | matching;
         names_sts |= !is_negated && pattern.to_ascii_lowercase().starts_with("sts:");
-        names_replication |=
-            !is_negated && pattern.to_ascii_lowercase().starts_with("s3:replicate");
+        if !is_negated && pattern.to_ascii_lowercase().starts_with("s3:replicate") {
+            named_replication = named_replication | matching;
+        }
     }
     let mut actions = if is_negated {
         !named_actions
@@ -569,10 +570,11 @@ fn parse_actions(
         named_actions
     };
     // These actions can write history, so a policy that was written for `s3:*` does not grant them.
-    if allows && !names_replication {
+    if allows {
         actions = actions
             .without(Action::REPLICATE_OBJECT)
-            .without(Action::REPLICATE_DELETE);
+            .without(Action::REPLICATE_DELETE)
+            | named_replication;
     }
     if allows && !names_sts {
         return Ok((actions.without(Action::ASSUME_ROLE), first_unknown));

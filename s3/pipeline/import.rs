@@ -16,10 +16,12 @@ use raft::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use raft::state::record::Bytes16;
 
 use super::Exchange;
+use super::authorise::Check;
 use super::lookup::parse_version_id;
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::time::LAST_SECOND;
 use crate::http::uri::Query;
+use crate::iam::access::{Object, Reason};
 use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::operation::Operation;
@@ -138,6 +140,15 @@ pub(crate) fn removes_marker(ex: &Exchange<'_, '_>) -> bool {
 pub(crate) async fn check_marker(ex: &Exchange<'_, '_>, selector: &Selector) -> S3Result<()> {
     fields(ex)?;
     ex.read_barrier().await?;
+    // The caller needs no Allow for this action, but a Deny holds.
+    ex.with_own_check(Object::Missing, |check| {
+        let action = Action::DELETE_OBJECT_VERSION;
+        let check = Check { action, ..check };
+        if matches!(ex.decide(&check).reason, Reason::Statement(..)) {
+            return ex.require(&check);
+        }
+        Ok(())
+    })?;
     let version = ex
         .service
         .metadata

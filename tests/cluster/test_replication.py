@@ -14,7 +14,7 @@ import time
 
 import pytest
 
-from support.access import caller, key_verb, outcome
+from support.access import caller, key_verb, new_key, outcome, policy, statement
 from support.changes import Writers, blocks, caught_up, history, overflow, root, versioned
 from support.generator import relay
 from support.lab import KIB, MIB, Lab, start_together, until
@@ -460,6 +460,11 @@ def test_only_a_key_that_is_named_a_replicator_writes_history_and_never_that_of_
     assert [delete(node.user, 0), delete(replicator, 3600), delete(replicator, 0)] == ["AccessDenied", "InvalidArgument", "ok"]
     [(_, marker)] = history(root(node), BOX)
     version = root(node).put_object(Bucket=BOX, Key="key")["VersionId"]
+    deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObjectVersion", "Resource": f"arn:aws:s3:::{BOX}/*"}
+    root(node).put_bucket_policy(Bucket=BOX, Policy=policy(deny))
+    assert delete(replicator, VersionId=marker) == "AccessDenied"
+    root(node).delete_bucket_policy(Bucket=BOX)
+    assert delete(new_key(node, statement("* ReplicateObject", f"{BOX}/*")), 0) == "AccessDenied"
     assert [delete(replicator, VersionId=name) for name in (version, "null", marker)] == ["AccessDenied", "AccessDenied", "ok"]
     assert list(history(root(node), BOX)) == [("key", version)]
 
