@@ -446,6 +446,16 @@ fn xml_setting(draft: &mut Draft<'_>) -> Request {
             "WebsiteConfiguration",
             "<RoutingRules/>",
         ),
+        (
+            "/scratch?notification",
+            "NotificationConfiguration",
+            "<QueueConfiguration/>",
+        ),
+        (
+            "/scratch?replication",
+            "ReplicationConfiguration",
+            "<Rule/>",
+        ),
         ("/scratch?tagging", "Tagging", "<TagSet/>"),
         ("/scratch?acl", "AccessControlPolicy", "<Owner/>"),
         (

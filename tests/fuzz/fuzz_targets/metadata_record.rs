@@ -7,9 +7,9 @@ use libfuzzer_sys::fuzz_target;
 use raft::fuzz::AppliedState;
 use raft::state::key::{self, RowKey};
 use raft::state::record::{
-    BlobRecord, BucketRecord, CensusRecord, IndexRecord, KeyRecord, MemberRecord, PartRecord,
-    ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord, UsageRecord, VersionKind,
-    VersionRecord,
+    BlobRecord, BucketRecord, CensusRecord, ChangeLog, ConsumerRecord, DeferredRecord, EventRecord,
+    IndexRecord, KeyRecord, MemberRecord, PartRecord, ReclaimRecord, Record, ScrubRecord,
+    SettingsRecord, TargetRecord, UploadRecord, UsageRecord, VersionKind, VersionRecord,
 };
 
 fn record<T: Record + PartialEq>(row: &[u8]) -> Option<T> {
@@ -96,7 +96,7 @@ fuzz_target!(|data: &[u8]| {
     let Some((choice, row)) = data.split_first() else {
         return;
     };
-    match choice % 15 {
+    match choice % 20 {
         0 => version(row),
         1 => drop(record::<BlobRecord>(row).map(|blob| (blob.group(), blob.shards().count()))),
         2 => drop(record::<BucketRecord>(row)),
@@ -111,6 +111,11 @@ fuzz_target!(|data: &[u8]| {
         11 => drop(record::<SettingsRecord>(row)),
         12 => drop(record::<ScrubRecord>(row)),
         13 => drop(record::<KeyRecord>(row)),
-        _ => drop(record::<UsageRecord>(row)),
+        14 => drop(record::<UsageRecord>(row)),
+        15 => drop(record::<TargetRecord>(row)),
+        16 => drop(record::<ChangeLog>(row)),
+        17 => drop(record::<EventRecord>(row)),
+        18 => drop(record::<ConsumerRecord>(row)),
+        _ => drop(record::<DeferredRecord>(row)),
     }
 });
