@@ -223,7 +223,7 @@ impl Topology {
     }
 
     /// Checks that new blobs tolerate no fewer failures of drives than they did `before`, unless an operator has agreed to that by
-    /// giving up a drive or by changing the profile. The drives of a node that is `replaced` are not given up.
+    /// giving up a drive, by confirming an undrain or by changing the profile. The drives of a node that is `replaced` are not given up.
     ///
     /// # Errors
     /// They do.
@@ -238,7 +238,15 @@ impl Topology {
         // `profile auto` ends a kept profile.
         let has_changed_profile =
             self.pinned != before.pinned || (before.kept.is_some() && self.kept.is_none());
-        if before.is_legacy() || has_changed_profile || before.staying().iter().any(is_given_up) {
+        let has_undrained = before
+            .sites
+            .iter()
+            .any(|site| site.is_draining && staying.contains(&site.id));
+        if before.is_legacy()
+            || has_changed_profile
+            || has_undrained
+            || before.staying().iter().any(is_given_up)
+        {
             return Ok(());
         }
         let old = before.profile();
