@@ -173,7 +173,7 @@ impl<R: Reader> Session<'_, R> {
         self.clear_delete_fence(bucket, changes)?;
         version.sequence = 0;
         version.arrived_ms = None;
-        if let Some(replica) = state.replica {
+        if let Some(replica) = state.replica.take() {
             version.version_id = replica.id;
             version.null_version = replica.is_null;
             version.arrived_ms = Some(self.now_ms);
