@@ -14,14 +14,14 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use s3::http::time::iso8601_string;
 use s3::limits::OBJECT_PUT_BYTES_MAX;
-use s3::{IMPORT_HEADER, REPLICA_HEADER};
 use serde::Deserialize;
 use ureq::Body;
 use ureq::http::{HeaderMap, Response};
 
 use super::attributes::{Attributes, HOLD, MODE, UNTIL};
 use super::client::{Call, Failure, Outcome, header, parse};
-use super::listing::{NULL, Version};
+use super::listing::Version;
+use super::placement::{ORIGINAL_ID_HEADER, Placement, version_id_of};
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
 
@@ -55,8 +55,6 @@ const EXPECT_BYTES: u64 = 256 << 10;
 
 /// A transfer reads at most this many bytes at a time, so that each of many transfers keeps moving under a limit on bandwidth.
 const PIECE_BYTES: usize = 64 << 10;
-/// The metadata in which a [`Placement::Plain`] copy has its original's id.
-pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
 
 const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is no digest of its bytes: either the source computes none, as \
                            MinIO with --no-compat, or the object is damaged there";
@@ -182,21 +180,6 @@ pub struct Original<'a> {
     pub parts: Option<&'a [PartDigest]>,
 }
 
-/// How a copy enters its key's history.
-#[derive(Clone, Copy)]
-pub enum Placement<'a> {
-    /// In a Hamster, with the original's time, after the version with this id.
-    Import { follows: Option<&'a str> },
-    /// In a Hamster, with the original's time and with this id, which decides its place. The id of the original's successor
-    /// shortens the search for that place.
-    Replica {
-        id: &'a str,
-        successor: Option<&'a str>,
-    },
-    /// In any server, as the key's current object. It gets only what all servers accept.
-    Plain { original_id: &'a str },
-}
-
 /// A copy that was committed.
 pub struct Copied {
     /// Its version id.
@@ -205,76 +188,6 @@ pub struct Copied {
     pub notes: Vec<String>,
     /// Whether the original is encrypted, and the copy is not.
     pub has_lost_encryption: bool,
-}
-
-impl Placement<'_> {
-    /// Returns the header of the request that commits a copy.
-    fn commit_header(self, version: &Version) -> Option<(&'static str, String)> {
-        let null = if version.id == NULL { "&null" } else { "" };
-        let common = format!("modified={}{null}", version.modified_ms);
-        match self {
-            Placement::Import { follows: None } => Some((IMPORT_HEADER, common)),
-            Placement::Import { follows: Some(id) } => {
-                Some((IMPORT_HEADER, format!("{common}&follows={id}")))
-            }
-            Placement::Replica { id, successor } => {
-                let hint = successor
-                    .map(|id| format!("&follows={id}"))
-                    .unwrap_or_default();
-                Some((REPLICA_HEADER, format!("{common}&id={id}{hint}")))
-            }
-            Placement::Plain { .. } => None,
-        }
-    }
-
-    /// Returns the header that marks an upload; `None` if the server cannot mark uploads, so that none can be resumed.
-    fn mark_header(self) -> Option<&'static str> {
-        match self {
-            Placement::Import { .. } => Some(IMPORT_HEADER),
-            Placement::Replica { .. } => Some(REPLICA_HEADER),
-            Placement::Plain { .. } => None,
-        }
-    }
-
-    /// Whether a later attempt may resume an upload after this failure. An import aborts the others at its end.
-    fn keeps_upload(self, failure: &Failure) -> bool {
-        match self {
-            Placement::Import { .. } => true,
-            Placement::Replica { .. } => failure.is_transient(),
-            Placement::Plain { .. } => false,
-        }
-    }
-
-    /// Fails unless the response to a commit is that of the intended server. A proxy's maintenance page has the status 200 too.
-    fn check_response(
-        self,
-        target: RemoteBucket<'_>,
-        version: &Version,
-        headers: &HeaderMap,
-    ) -> Outcome<()> {
-        let is_confirmed = match self {
-            Placement::Import { .. } => true,
-            Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
-            // Its versioning may have been suspended since the last probe.
-            Placement::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
-            Placement::Plain { .. } => {
-                !version.is_marker
-                    || headers
-                        .keys()
-                        .any(|name| name.as_str().starts_with("x-amz-"))
-            }
-        };
-        if !is_confirmed {
-            return Err(Failure::Transport(
-                "the target's response does not confirm the copy".to_owned(),
-            ));
-        }
-        Ok(())
-    }
-
-    fn is_plain(self) -> bool {
-        matches!(self, Placement::Plain { .. })
-    }
 }
 
 /// The job of copying one version.
@@ -770,10 +683,6 @@ impl VersionCopy<'_> {
 fn length_of(headers: &HeaderMap) -> Outcome<u64> {
     let length = header(headers, "content-length").and_then(|length| length.parse().ok());
     length.ok_or_else(|| Failure::Invalid("the source's response has no Content-Length".to_owned()))
-}
-
-fn version_id_of(headers: &HeaderMap) -> &str {
-    header(headers, "x-amz-version-id").unwrap_or(NULL)
 }
 
 fn etag_of(headers: &HeaderMap) -> &str {

@@ -4,4 +4,5 @@ pub mod attributes;
 pub mod client;
 pub mod copy;
 pub mod listing;
+pub mod placement;
 pub mod remote;

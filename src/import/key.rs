@@ -6,8 +6,9 @@ use super::compare::{Comparison, compare, may_differ_in_content};
 use super::{Bucket, Event, Severity, Side, total_bytes};
 use crate::copier::attributes::{BYPASS, Governance};
 use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header, retry};
-use crate::copier::copy::{Copier, Original, Placement};
+use crate::copier::copy::{Copier, Original};
 use crate::copier::listing::{NULL, Version};
+use crate::copier::placement::Placement;
 
 /// The result of comparing a version with its copy.
 enum Update {

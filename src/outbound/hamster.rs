@@ -6,8 +6,8 @@ use s3::http::time::parse_http_date;
 
 use super::site::{CopyTask, version_of};
 use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
-use crate::copier::copy::Placement;
 use crate::copier::listing::{NULL, Version};
+use crate::copier::placement::Placement;
 use crate::copier::remote::RemoteBucket;
 use crate::limits::LARGE_COPY_BYTES;
 

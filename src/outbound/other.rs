@@ -10,8 +10,8 @@ use ureq::http::HeaderMap;
 
 use super::site::{CopyTask, PAGES_MAX};
 use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
-use crate::copier::copy::{ORIGINAL_ID_HEADER, Placement};
 use crate::copier::listing::{Lister, NULL, Version};
+use crate::copier::placement::{ORIGINAL_ID_HEADER, Placement};
 use crate::copier::remote::RemoteBucket;
 
 /// An object of the replica.

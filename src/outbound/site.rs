@@ -18,8 +18,9 @@ use super::{client_config, hamster, local, other};
 use crate::config::credentials::Credentials;
 use crate::copier::attributes::{Attributes, Governance, Tag};
 use crate::copier::client::{Client, DELETE_MARKER, Failure, Outcome, Patience, header};
-use crate::copier::copy::{Copier, Original, Placement};
+use crate::copier::copy::{Copier, Original};
 use crate::copier::listing::{Lister, Version};
+use crate::copier::placement::Placement;
 use crate::copier::remote::RemoteBucket;
 use crate::jobs::consumers::destination::{
     Action, KeyPage, Replica, ReplicaKind, Site, SiteError, Step, Target,

@@ -1,0 +1,100 @@
+//! The ways in which a copy enters its key's history, and the headers and responses of each.
+
+use s3::{IMPORT_HEADER, REPLICA_HEADER};
+use ureq::http::HeaderMap;
+
+use super::client::{Failure, Outcome, header};
+use super::listing::{NULL, Version};
+use super::remote::RemoteBucket;
+
+/// The metadata in which a [`Placement::Plain`] copy has its original's id.
+pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
+
+/// How a copy enters its key's history.
+#[derive(Clone, Copy)]
+pub enum Placement<'a> {
+    /// In a Hamster, with the original's time, after the version with this id.
+    Import { follows: Option<&'a str> },
+    /// In a Hamster, with the original's time and with this id, which decides its place. The id of the original's successor
+    /// shortens the search for that place.
+    Replica {
+        id: &'a str,
+        successor: Option<&'a str>,
+    },
+    /// In any server, as the key's current object. It gets only what all servers accept.
+    Plain { original_id: &'a str },
+}
+
+impl Placement<'_> {
+    /// Returns the header of the request that commits a copy.
+    pub(super) fn commit_header(self, version: &Version) -> Option<(&'static str, String)> {
+        let null = if version.id == NULL { "&null" } else { "" };
+        let common = format!("modified={}{null}", version.modified_ms);
+        match self {
+            Placement::Import { follows: None } => Some((IMPORT_HEADER, common)),
+            Placement::Import { follows: Some(id) } => {
+                Some((IMPORT_HEADER, format!("{common}&follows={id}")))
+            }
+            Placement::Replica { id, successor } => {
+                let hint = successor
+                    .map(|id| format!("&follows={id}"))
+                    .unwrap_or_default();
+                Some((REPLICA_HEADER, format!("{common}&id={id}{hint}")))
+            }
+            Placement::Plain { .. } => None,
+        }
+    }
+
+    /// Returns the header that marks an upload; `None` if the server cannot mark uploads, so that none can be resumed.
+    pub(super) fn mark_header(self) -> Option<&'static str> {
+        match self {
+            Placement::Import { .. } => Some(IMPORT_HEADER),
+            Placement::Replica { .. } => Some(REPLICA_HEADER),
+            Placement::Plain { .. } => None,
+        }
+    }
+
+    /// Whether a later attempt may resume an upload after this failure. An import aborts the others at its end.
+    pub(super) fn keeps_upload(self, failure: &Failure) -> bool {
+        match self {
+            Placement::Import { .. } => true,
+            Placement::Replica { .. } => failure.is_transient(),
+            Placement::Plain { .. } => false,
+        }
+    }
+
+    /// Fails unless the response to a commit is that of the intended server. A proxy's maintenance page has the status 200 too.
+    pub(super) fn check_response(
+        self,
+        target: RemoteBucket<'_>,
+        version: &Version,
+        headers: &HeaderMap,
+    ) -> Outcome<()> {
+        let is_confirmed = match self {
+            Placement::Import { .. } => true,
+            Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
+            // Its versioning may have been suspended since the last probe.
+            Placement::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
+            Placement::Plain { .. } => {
+                !version.is_marker
+                    || headers
+                        .keys()
+                        .any(|name| name.as_str().starts_with("x-amz-"))
+            }
+        };
+        if !is_confirmed {
+            return Err(Failure::Transport(
+                "the target's response does not confirm the copy".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_plain(self) -> bool {
+        matches!(self, Placement::Plain { .. })
+    }
+}
+
+pub(super) fn version_id_of(headers: &HeaderMap) -> &str {
+    header(headers, "x-amz-version-id").unwrap_or(NULL)
+}
