@@ -16,7 +16,8 @@ ROW = re.compile(r'^ +(\w+) (Service|Bucket|Object|Any) (\w+) \[(.*?)\] "(.+?)" 
 TABLE = (ROOT / "s3/operation.rs").read_text()
 # Listed by hand, so that a wrong action in the table shows.
 READS = {"GetBucketLocation", "GetBucketVersioning", "GetObjectLockConfiguration", "HeadBucket", "ListObjects", "ListObjectsV2",
-         "ListObjectVersions", "GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetPart", "SelectObjectContent"}
+         "ListObjectVersions", "GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetPart", "SelectObjectContent",
+         "ListenBucketNotification"}
 DENIED = "AccessDenied"
 
 
