@@ -57,8 +57,11 @@ fn versions(kv: &MemoryKv) -> Result<Versions, String> {
     Ok(versions)
 }
 
-/// Returns the delivered changes by sequencer. Checks that the changes of each key first arrived in that order.
-fn delivered(destinations: &Destinations) -> Result<BTreeMap<String, Change>, String> {
+/// Returns the delivered changes by sequencer. Also returns those that first arrived after a later change of their key.
+fn delivered(
+    destinations: &Destinations,
+) -> Result<(BTreeMap<String, Change>, Vec<Change>), String> {
+    let mut late = Vec::new();
     let mut changes = BTreeMap::new();
     let mut last_of_key = BTreeMap::new();
     for message in &destinations.messages {
@@ -88,15 +91,14 @@ fn delivered(destinations: &Destinations) -> Result<BTreeMap<String, Change>, St
             Some(earlier) if earlier != change => {
                 return Err(format!("{earlier:?} and {change:?} have one sequencer"));
             }
-            None if last_of_key.insert(change.0.clone(), sequencer) > Some(sequencer) => {
-                return Err(format!(
-                    "{change:?} has arrived after a later change of its key"
-                ));
+            None if last_of_key.get(&change.0) > Some(&sequencer) => late.push(change),
+            None => {
+                last_of_key.insert(change.0, sequencer);
             }
-            _ => {}
+            Some(_) => {}
         }
     }
-    Ok(changes)
+    Ok((changes, late))
 }
 
 /// Checks the notifications, of which the cluster has reported `missed` as dropped.
@@ -110,7 +112,7 @@ pub fn check_notifications(
     missed: u64,
 ) -> Result<(), String> {
     let stored = versions(kv)?;
-    let delivered = delivered(destinations)?;
+    let (delivered, late) = delivered(destinations)?;
     let mut known: BTreeSet<(String, Bytes16)> = stored.keys().cloned().collect();
     known.extend(
         ledger
@@ -157,6 +159,12 @@ pub fn check_notifications(
     if lacking.len() as u64 > missed {
         return Err(format!(
             "the webhook lacks {lacking:?}, and {missed} changes are reported as missed"
+        ));
+    }
+    // A node that was paused may still send a change that its successor has reported as missed.
+    if (lacking.len() + late.len()) as u64 > missed {
+        return Err(format!(
+            "{late:?} arrived after later changes of their keys, and {missed} changes are reported as missed"
         ));
     }
     let mut in_order = delivered.values();
