@@ -71,7 +71,11 @@ def test_every_route_refuses_a_caller_without_the_right(node):
 
 
 # For each level above observe, requests that need it. Every other request with no fields needs only observe.
-OPERATE = [("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tune", {"node": "absent", "capacity_bytes": 1}),
+OPERATE = [
+    *((name, {}) for name in ("add-target", "update-target", "remove-target", "test-target", "acknowledge-gaps", "discard-notifications",
+                              "verify-replicas", "read-changes")),
+    ("tune", {"change_log_limit": 2000}),
+    ("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tune", {"node": "absent", "capacity_bytes": 1}),
            ("drain", {}), ("undrain", {}), ("optimize", {"action": "start"}), ("scrub", {"action": "cancel"}), ("rotate-ca", {"action": "start"}),
            ("create-key", {}), ("update-key", {}), ("rotate-access-key", {}), ("revoke-key", {}), ("change-quota", {"bucket": BUCKET, "bytes": 0})]
 LOCAL = [("remove", {}), ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
