@@ -451,6 +451,7 @@ def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     s3.put_bucket_acl(Bucket=BUCKET, ACL="authenticated-read")
     assert "make its ACL private" in run_import(source, target, code=1)[1][0]["reason"]
     s3.put_bucket_acl(Bucket=BUCKET, ACL="public-read")
+    ours.delete_bucket_policy(Bucket=BUCKET)
     s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("PutObject", f"{BUCKET}/closed/*", effect="Deny", Principal="*")))
     assert "not the source's policy" in run_import(source, target, code=1)[1][0]["reason"]
     source.kill()
