@@ -1,6 +1,9 @@
 """Checks that memory, descriptors, threads and disk use stay flat while the live data does."""
 
+import collections
+import contextlib
 import dataclasses
+import pathlib
 import statistics
 
 from support.disk import MIB
@@ -14,6 +17,7 @@ class Sample:
 
     memory_mib: float
     descriptors: float
+    # Without those of the pools, which come and go with the load, and are checked against their limits instead.
     threads: float
     # The Raft log and the metadata store.
     system_disk_mib: float
@@ -27,13 +31,38 @@ class Sample:
 ALLOWED_GROWTH = Sample(memory_mib=48, descriptors=24, threads=4, system_disk_mib=96, surplus_shard_mib=32, drive_mib=96)
 LEAST_SAMPLES = 6
 
+# The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and src/outbound/site.rs.
+THREADS_OF_A_DISK = {"file-read": 16, "file-commit": 32, "file-write": 16, "file-change": 4}
+THREADS_OF_A_TARGET = {"replicate": 48, "replicate-large": 8, "replicate-probe": 4}
+# The kernel starts and ends these for io_uring.
+KERNEL_WORKER = "iou-wrk-"
+
+
+def thread_names(node):
+    names = collections.Counter()
+    for path in pathlib.Path(f"/proc/{node.pid}/task").glob("*/comm"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            names[path.read_text().strip()] += 1
+    return names
+
+
+def threads_outside_pools(names, drives):
+    """Counts them. Raises Violation if a pool is over its limit."""
+    # The Raft log has threads of its own, and so has the rest of the data directory.
+    disks = drives + 2
+    limits = {name: limit * disks for name, limit in THREADS_OF_A_DISK.items()} | THREADS_OF_A_TARGET
+    for name, limit in limits.items():
+        if names[name] > limit:
+            raise Violation(f"{names[name]} threads are named {name}, whose pools allow {limit}")
+    return sum(count for name, count in names.items() if name not in limits and not name.startswith(KERNEL_WORKER))
+
 
 def take_sample(cluster, witness, needed_bytes):
     disks = [disk for node in cluster.nodes for disk in node.disks]
     return Sample(
         memory_mib=witness.memory_bytes("RssAnon") / MIB,
         descriptors=witness.descriptors(),
-        threads=witness.threads(),
+        threads=threads_outside_pools(thread_names(witness), len(witness.disks)),
         system_disk_mib=witness.system_disk.used_bytes() / MIB,
         surplus_shard_mib=(witness.status()["data"]["used_bytes"] - needed_bytes) / MIB,
         drive_mib=statistics.mean(disk.used_bytes() for disk in disks) / MIB,

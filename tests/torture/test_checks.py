@@ -1,5 +1,6 @@
 """Shows that the torture test's instruments work: the checker, the disks and the check of the resources."""
 
+import collections
 import dataclasses
 import mmap
 import os
@@ -80,3 +81,10 @@ def test_steady_growth_is_a_leak_and_one_peak_is_not(name):
     resources.check_flat([level] * 8 + [dataclasses.replace(level, **{name: 10_000})])
     with pytest.raises(Violation, match=name):
         resources.check_flat([dataclasses.replace(level, **{name: 100 + step * number}) for number in range(9)])
+
+
+def test_a_pool_may_fill_up_but_not_overflow():
+    names = collections.Counter({"core-0": 1, "leaked": 5, "file-commit": 128, "iou-wrk-7": 3})
+    assert resources.threads_outside_pools(names, drives=2) == 6
+    with pytest.raises(Violation, match="file-commit"):
+        resources.threads_outside_pools(names, drives=1)
