@@ -658,11 +658,15 @@ def test_a_deletion_follows_a_release_that_came_too_late_and_spares_the_replicas
     replicate(node, name="all+delete-versions")
     released = source.put_object(Bucket=BOX, Key="released", Body=b"1", ObjectLockLegalHoldStatus="ON")["VersionId"]
     evidence = source.put_object(Bucket=BOX, Key="evidence", Body=b"2")["VersionId"]
+    # Only for a version that has a lock do an update and a verification look at the copy's hold.
+    source.put_object(Bucket=BOX, Key="retained", Body=b"4", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=in_days(2))
     caught_up(node)
-    replica.put_object_legal_hold(Bucket=BOX, Key="evidence", LegalHold={"Status": "ON"})
-    source.put_object_tagging(Bucket=BOX, Key="evidence", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    for key in ("evidence", "retained"):
+        replica.put_object_legal_hold(Bucket=BOX, Key=key, LegalHold={"Status": "ON"})
+    source.put_object_tagging(Bucket=BOX, Key="retained", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
     caught_up(node)
     verify(node)
+    assert replica.get_object_legal_hold(Bucket=BOX, Key="retained")["LegalHold"] == {"Status": "ON"}
 
     site.process.send_signal(signal.SIGSTOP)
     # The copy of this version keeps the key's further changes waiting.
