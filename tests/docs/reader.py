@@ -11,16 +11,10 @@ import pytest
 from support.network import own_network
 from support.server import ACCESS_KEY, REGION, SECRET_KEY, temp_dir
 from support.terminal import Terminal
+from support.tools import require
 
 ENDPOINT = "http://127.0.0.1:9000"
 READY = "Ctrl-C stops it"
-
-
-def require(*tools):
-    """Skips the test unless the tools are installed."""
-    for tool in tools:
-        if not shutil.which(tool):
-            pytest.skip(f"no {tool}")
 
 
 def client(access_key=ACCESS_KEY, secret_key=SECRET_KEY, token=None):

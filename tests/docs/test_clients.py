@@ -5,13 +5,14 @@ import venv
 
 import pytest
 
-from reader import client, desk, require  # noqa: F401
+from reader import client, desk  # noqa: F401
 from support import sdk
 from support.access import outcome
 from support.book import Page
 from support.lab import until
 from support.server import target_dir
 from support.terminal import field
+from support.tools import require
 
 DJANGO_PROGRAM = """
 import urllib.request

@@ -15,10 +15,11 @@ from support.lab import until
 from support.machine import TOOLS
 from support.network import own_network
 from support.server import binary
+from support.tools import require
 from through_proxy import check_proxy
 
 # servers.py makes this module importable.
-from programs import PACKAGING, attempt, require, run  # isort: skip
+from programs import PACKAGING, attempt, run  # isort: skip
 
 AWS = "aws --profile hamster "
 FULL_TOLERANCE = "tolerates the loss of 2 drives, 1 node, 1 host"

@@ -6,12 +6,13 @@ import pytest
 import urllib3
 from botocore.exceptions import ClientError
 
-from reader import ENDPOINT, client, desk, require, variables  # noqa: F401
+from reader import ENDPOINT, client, desk, variables  # noqa: F401
 from support import sdk
 from support.access import fetch, outcome
 from support.book import Page
 from support.lab import until
 from support.terminal import field
+from support.tools import require
 
 
 def client_for(output):

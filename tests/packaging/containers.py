@@ -24,10 +24,11 @@ import threading
 import boto3
 from botocore.config import Config
 
-from programs import PACKAGING, attempt, require, run
+from programs import PACKAGING, attempt, run
 from support.book import Page
 from support.lab import flaws, until
 from support.server import ACCESS_KEY, REGION, ROOT, SECRET_KEY, binary
+from support.tools import require
 
 SECCOMP = PACKAGING / "container" / "seccomp.json"
 CLUSTER_SECRET = "0123456789abcdef" * 2

@@ -1,6 +1,5 @@
 """Finds and runs the programs that the tests of the packages need."""
 
-import os
 import pathlib
 import shutil
 import subprocess
@@ -10,15 +9,6 @@ import pytest
 from support.server import ROOT, clean_env
 
 PACKAGING = ROOT / "packaging"
-
-
-def require(*tools, root=False):
-    """Skips the test unless the tools are installed."""
-    if root and os.geteuid() != 0:
-        pytest.skip("needs root")
-    for tool in tools:
-        if not shutil.which(tool):
-            pytest.skip(f"no {tool}")
 
 
 def attempt(*command, env=(), **settings):

@@ -8,8 +8,9 @@ import shlex
 import pytest
 from awscrt import checksums
 
-from programs import build_deb, require, run
+from programs import build_deb, run
 from support.lab import BUCKET, Lab
+from support.tools import require
 
 CHECKSUMS = {
     "CRC32": lambda body: checksums.crc32(body).to_bytes(4, "big"),

@@ -5,10 +5,11 @@ import json
 
 import pytest
 
-from programs import PACKAGING, attempt, build_deb, require, run
+from programs import PACKAGING, attempt, build_deb, run
 from support.book import Page
 from support.machine import TOOLS, Machine
 from support.server import binary, temp_dir
+from support.tools import require
 
 PACKAGE = "~/hamster_*.deb"
 CURL = ('curl --silent --show-error --fail --noproxy "*" --aws-sigv4 aws:amz:us-east-1:s3 '

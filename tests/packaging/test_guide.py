@@ -9,11 +9,12 @@ import pytest
 import yaml
 
 from containers import documented_example
-from programs import parse_compose, require, run
+from programs import parse_compose, run
 from support.book import Page
 from support.network import own_network
 from support.server import ROOT, temp_dir
 from support.terminal import Terminal
+from support.tools import require
 
 RECORDER = """import json, os, sys
 print(json.dumps({"words": sys.argv[1:], "env": dict(os.environ)}))

@@ -2,8 +2,9 @@
 
 import re
 
-from programs import build_deb, require, run, unpacked_archive
+from programs import build_deb, run, unpacked_archive
 from support.server import ROOT, binary
+from support.tools import require
 
 
 def crates_in_the_binary():

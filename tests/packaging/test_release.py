@@ -7,8 +7,9 @@ import tarfile
 
 import pytest
 
-from programs import PACKAGING, require, run
+from programs import PACKAGING, run
 from support.server import binary
+from support.tools import require
 from test_licences import crates_in_the_binary
 
 
