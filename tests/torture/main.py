@@ -33,7 +33,7 @@ from support.lab import MIB, until  # noqa: E402
 from support.network import own_network  # noqa: E402
 from support.server import target_dir  # noqa: E402
 from support.traffic import DataSet, needed_bytes  # noqa: E402
-from torture import commands, faults, losses, resources  # noqa: E402
+from torture import commands, disks, faults, losses, resources  # noqa: E402
 from torture.client import Connections, Load, Violation  # noqa: E402
 from torture.cluster import EXPIRING, PLAIN, VAULT, Cluster  # noqa: E402
 from torture.ledger import PlainLedger, VaultLedger  # noqa: E402
@@ -276,6 +276,7 @@ def main():
     evidence = target_dir() / "torture" / f"{options.nodes}-nodes-seed-{options.seed}"
     shutil.rmtree(evidence, ignore_errors=True)
     evidence.mkdir(parents=True)
+    disks.enter_mount_namespace()
     with own_network():
         torture(Cluster(evidence, options.cores, options.drives, options.disks_ignore_flushes), checker, options)
 
