@@ -1,6 +1,7 @@
 """The cluster under torture: nodes with their own network, clock and disks, and a second site that holds a replica."""
 
 import glob
+import math
 import os
 import signal
 import subprocess
@@ -59,7 +60,8 @@ class Node(NetworkMember):
                          zone=ZONES[(number - 1) % len(ZONES)], extra_env=fake_clock)
         self.drives = [disk.point for disk in self.disks]
         self.log_path = cluster.evidence / f"{self.name}.log"
-        # When its last fault has ended, on the monotonic clock.
+        # When its last fault began and ended, on the monotonic clock.
+        self.faulty_since = 0
         self.faulty_until = 0
         self.trusted_certificate = str(cluster.folder / "cert.pem")
 
@@ -72,6 +74,9 @@ class Node(NetworkMember):
 
     def wait_ready(self, timeout=START_SECONDS):
         super().wait_ready(timeout)
+
+    def has_fault(self):
+        return self.faulty_until == math.inf
 
     def all_disks(self):
         return [self.system_disk, *self.disks]

@@ -81,13 +81,16 @@ def rows(reply, name):
 
 
 class Ledger:
-    """One client, which owns the keys under `prefix`. Subclasses say what it does."""
+    """One client, which owns the keys under `prefix`. Subclasses say what it does.
+
+    One that `is_balanced` avoids the nodes with a fault, as behind a load balancer. The others soon all wait for a node that hangs."""
 
     bucket = None
     steps = {}
 
-    def __init__(self, cluster, number):
+    def __init__(self, cluster, number, is_balanced):
         self.cluster = cluster
+        self.is_balanced = is_balanced
         self.prefix = f"client-{number}/"
         self.connections = Connections(cluster.keys[self.bucket])
         self.seeds = itertools.count(number * 10**9)
@@ -112,8 +115,11 @@ class Ledger:
     def path(self, key):
         return f"/{self.bucket}/{key}"
 
+    def choose_node(self):
+        return random.choice([node for node in self.cluster.nodes if not (self.is_balanced and node.has_fault())])
+
     def send(self, method, key, query=(), body=b"", headers=None):
-        return self.connections.send(random.choice(self.cluster.nodes), method, self.path(key), query, body, headers)
+        return self.connections.send(self.choose_node(), method, self.path(key), query, body, headers)
 
     def new_piece(self, size=None):
         size = size or random.randrange(*random.choices(list(SIZES), list(SIZES.values()))[0])
@@ -185,7 +191,7 @@ class Ledger:
             self.compare(entry, reply, wanted)
 
     def trespass(self):
-        outcome, reply = self.connections.send(random.choice(self.cluster.nodes), "PUT", f"/{REGISTERS}/trespass")
+        outcome, reply = self.connections.send(self.choose_node(), "PUT", f"/{REGISTERS}/trespass")
         if outcome is Outcome.DONE and reply.code != "AccessDenied":
             raise Violation(f"a write to a bucket that the key may not use got {reply}")
 
@@ -322,7 +328,7 @@ class VaultLedger(Ledger):
             self.remove(entry)
             return
         entry.is_held = False
-        outcome, reply = self.connections.send(random.choice(self.cluster.nodes), "PUT", *self.legal_hold_request(entry, "OFF"))
+        outcome, reply = self.connections.send(self.choose_node(), "PUT", *self.legal_hold_request(entry, "OFF"))
         if outcome is Outcome.DONE:
             if reply.status != 200:
                 raise Violation(f"the release of the hold of {entry} got {reply}")

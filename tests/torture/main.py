@@ -17,6 +17,7 @@ import argparse
 import collections
 import concurrent.futures
 import contextlib
+import itertools
 import math
 import os
 import pathlib
@@ -66,9 +67,10 @@ class Torture:
         self.began = time.monotonic()
         self.seconds = options.minutes * 60
         self.witness = cluster.nodes[0]
-        self.ledgers = [kind(cluster, number) for number, kind in enumerate([PlainLedger, VaultLedger] * 2, 1)]
+        kinds = itertools.product([PlainLedger, VaultLedger], [False, True])
+        self.ledgers = [kind(cluster, number, is_balanced) for number, (kind, is_balanced) in enumerate(kinds, 1)]
         self.registers = Registers(cluster, checker)
-        self.load = Load([*self.ledgers, *self.registers.clients], CLIENT_PAUSE_SECONDS)
+        self.load = Load([*self.ledgers, *self.registers.clients, *self.registers.late_readers], CLIENT_PAUSE_SECONDS)
         self.data_set = DataSet(self.witness)
         self.faults = Deck(options.faults or [*faults.RESTARTING * 2, *faults.OTHERS], self.rng)
         self.commands = Deck(commands.DURING_FAULTS, self.rng)
@@ -135,6 +137,7 @@ class Torture:
         ends = time.monotonic() + self.rng.choice([4, 10, 15, 40])
         with contextlib.ExitStack() as active:
             for node, each in victims.items():
+                node.faulty_since = time.monotonic()
                 node.faulty_until = math.inf
                 active.enter_context(each(self.cluster, node))
                 self.counts[each.__name__] += 1

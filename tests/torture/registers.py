@@ -22,6 +22,8 @@ BUCKETS = (REGISTERS, VERSIONED_REGISTERS)
 KEYS_PER_BUCKET = 2
 # Copies of a small object, and shards of a large one.
 SIZES = (40, 40, 3000, 200_000)
+# The times after the start of a fault at which a further read is sent to its node.
+LATE_READ_SECONDS = (1.5, 3.5, 9, 14, 35)
 
 
 @dataclasses.dataclass
@@ -71,6 +73,7 @@ class Registers:
         self.keys = self._new_keys()
         # Each client stays at one node, so that a node that is cut off goes on being asked.
         self.clients = [RegisterClient(self, number, node) for number, node in enumerate(cluster.nodes)]
+        self.late_readers = [LateReader(self, number, delay) for number, delay in enumerate(LATE_READ_SECONDS, len(self.clients))]
 
     def _new_keys(self):
         """Returns paths in the form BUCKET/KEY."""
@@ -149,3 +152,31 @@ class RegisterClient:
                 raise Violation(f"{self.node.name} answered a {method} of {key} with {reply}")
             outcome = Outcome.CONDITION_FAILED
         self.registers.history.append(Request(self.number, key, True, number, expected, outcome, began, ended))
+
+
+class LateReader(RegisterClient):
+    """Reads once at a node that has had its fault for `delay` seconds.
+
+    The node's own client may be waiting since the fault began, so an old value is a legal answer for it. This read begins after the
+    other nodes have accepted newer writes. It waits in an open connection, and is among the first that a thawed node answers."""
+
+    def __init__(self, registers, number, delay):
+        super().__init__(registers, number, node=None)
+        self.delay = delay
+        self.last_read = 0
+
+    def step(self):
+        nodes = self.registers.cluster.nodes
+        victims = [node for node in nodes if node.has_fault()]
+        now = time.monotonic()
+        if victims:
+            self._read_at([node for node in victims if self.last_read < node.faulty_since + self.delay <= now])
+        elif now > self.last_read + 1:
+            # This keeps the connections open.
+            self._read_at(nodes)
+
+    def _read_at(self, nodes):
+        for node in nodes:
+            self.node = node
+            self.last_read = time.monotonic()
+            self.read(random.choice(self.registers.keys))
