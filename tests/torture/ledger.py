@@ -60,6 +60,12 @@ class Entry:
     is_held: bool = False
     # A request without a response can take effect at any time, so its entry stays doubtful until it is seen.
     may_appear: bool = False
+    # A deletion without a response may arrive after the lock has ended.
+    may_go_with_its_lock: bool = False
+
+    def is_locked(self):
+        """Returns whether the lock outlasts any request that is sent now."""
+        return self.is_held or self.retained_until > time.time() + RETENTION_MARGIN_SECONDS
 
     def body(self):
         return b"".join(value(seed, size) for seed, size in self.pieces)
@@ -106,7 +112,13 @@ class Ledger:
             name = "delete"
         getattr(self, name)()
 
+    def note_ended_locks(self):
+        for entry in self.entries:
+            if entry.state is State.PRESENT and entry.may_go_with_its_lock and not entry.is_locked():
+                entry.state = State.DOUBTFUL
+
     def present(self):
+        self.note_ended_locks()
         return [entry for entry in self.entries if entry.state is State.PRESENT]
 
     def readable(self):
@@ -218,6 +230,7 @@ class Ledger:
     def audit(self, nodes):
         """Compares the listing with the ledger, deletes what is doubtful, and aborts open uploads."""
         listed = self.listed_entries(nodes)
+        self.note_ended_locks()
         for entry in self.entries:
             if entry.state is State.PRESENT and entry not in listed:
                 raise Violation(f"{entry} was acknowledged, but is not listed")
@@ -335,7 +348,7 @@ class VaultLedger(Ledger):
             entry.may_be_held = False
 
     def attack_lock(self):
-        locked = [entry for entry in self.present() if entry.is_held or entry.retained_until > time.time() + RETENTION_MARGIN_SECONDS]
+        locked = [entry for entry in self.present() if entry.is_locked()]
         if not locked:
             return
         entry = random.choice(locked)
@@ -343,8 +356,7 @@ class VaultLedger(Ledger):
         if outcome is Outcome.DONE and reply.code != "AccessDenied":
             raise Violation(f"the deletion of the locked {entry} got {reply}")
         if outcome is Outcome.UNANSWERED:
-            # It may arrive after the lock has ended.
-            entry.state = State.DOUBTFUL
+            entry.may_go_with_its_lock = True
 
     def listed_entries(self, nodes):
         reply = self.connections.insist(nodes, "GET", f"/{self.bucket}", [("versions", ""), ("prefix", self.prefix)])
