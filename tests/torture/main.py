@@ -34,6 +34,7 @@ from support.lab import MIB, until  # noqa: E402
 from support.network import own_network  # noqa: E402
 from support.server import target_dir  # noqa: E402
 from support.traffic import DataSet, needed_bytes  # noqa: E402
+from support.values import value  # noqa: E402
 from torture import commands, disks, faults, losses, resources  # noqa: E402
 from torture.client import Connections, Load, Violation  # noqa: E402
 from torture.cluster import EXPIRING, PLAIN, VAULT, Cluster  # noqa: E402
@@ -44,6 +45,8 @@ from torture.registers import Registers, build_checker  # noqa: E402
 WARM_UP = 0.35
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
+# For a write, its read and its deletion, with all retries. One write that is caught by an election can take 35 seconds.
+SERVE_SECONDS = 45
 
 
 class Deck:
@@ -76,6 +79,8 @@ class Torture:
         self.commands = Deck(commands.DURING_FAULTS, self.rng)
         self.samples = []
         self.counts = collections.Counter()
+        self.probe_numbers = itertools.count(1)
+        self.slowest_probe_seconds = 0
 
     def say(self, text):
         print(f"{time.strftime('%H:%M:%S', time.gmtime())} {time.monotonic() - self.began:5.0f} s  {text}", flush=True)
@@ -141,7 +146,10 @@ class Torture:
                 node.faulty_until = math.inf
                 active.enter_context(each(self.cluster, node))
                 self.counts[each.__name__] += 1
-            finish_command = command(self.cluster, self.rng.choice(sound))
+            with concurrent.futures.ThreadPoolExecutor(1) as pool:
+                first_probe = pool.submit(self.check_serves, sound)
+                finish_command = command(self.cluster, self.rng.choice(sound))
+                first_probe.result()
             self.check_serves(sound)
             time.sleep(max(0, ends - time.monotonic()))
         for node in victims:
@@ -153,13 +161,25 @@ class Torture:
         """A small and a large object must be written and read, with retries, at these nodes."""
         connections = Connections(self.cluster.keys[PLAIN])
         for size in (100, MIB):
-            path = f"/{PLAIN}/probe-{size}"
-            body = bytes(size)
+            began = time.monotonic()
+            number = next(self.probe_numbers)
+            path = f"/{PLAIN}/probe-{number}"
+            body = value(number, size)
             written = connections.insist(nodes, "PUT", path, body=body)
             read = connections.insist(nodes, "GET", path)
             if written.status != 200 or read.body != body:
                 raise Violation(f"a write got {written}, and its read {read}")
+            connections.insist(nodes, "DELETE", path)
+            self.note_probe(size, time.monotonic() - began)
         connections.close()
+
+    def note_probe(self, size, seconds):
+        self.slowest_probe_seconds = max(self.slowest_probe_seconds, seconds)
+        report = f"writing, reading and deleting {size} bytes took {seconds:.0f} s"
+        if seconds > SERVE_SECONDS:
+            raise Violation(f"{report} at nodes without a fault")
+        if seconds > SERVE_SECONDS / 5:
+            self.say(f"  {report}")
 
     def check_processes(self):
         for node in [*self.cluster.nodes, self.cluster.replica]:
@@ -226,6 +246,7 @@ class Torture:
         print("requests:  " + ", ".join(f"{count} {outcome}" for outcome, count in requests.most_common()))
         print(f"bytes:     {acknowledged // MIB} MiB acknowledged, {verified // MIB} MiB read back and compared")
         print(f"history:   {self.registers.checked} requests are strictly linearizable")
+        print(f"service:   a write, its read and its deletion took at most {self.slowest_probe_seconds:.1f} s")
         print(f"resources: {flatness}")
         print(f"torture: {len(self.cluster.nodes)} nodes passed after {(time.monotonic() - self.began) / 60:.0f} minutes")
 
