@@ -316,7 +316,7 @@ Each node serves its metrics at `/metrics` on the admin port, and on the `--metr
 can still fail:
 
 ```promql
-min(hamster_tolerated_failures{domain=\"nodes\"})
+min(hamster_tolerated_failures{domain=\"node\"})
 ```
 
 Counters start at zero with the process. Times are in seconds, and sizes are in bytes.
