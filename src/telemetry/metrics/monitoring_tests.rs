@@ -286,6 +286,20 @@ fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
     }
 }
 
+/// A tile with a range query would go on showing the last value of a node that has died.
+#[test]
+fn every_tile_shows_the_present() {
+    let dashboard = dashboard();
+    let tiles = panels(&dashboard)
+        .iter()
+        .filter(|panel| panel["type"] == "stat");
+    for tile in tiles {
+        for target in tile["targets"].as_array().expect("targets") {
+            assert_eq!(target["instant"], true, "{}", tile["title"]);
+        }
+    }
+}
+
 #[test]
 fn every_metric_is_shown_or_listed_as_not_shown() {
     let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
