@@ -50,8 +50,8 @@ class Node(NetworkMember):
 
     def __init__(self, number, first, cluster):
         self.cluster = cluster
-        self.system_disk = Disk(SYSTEM_DISK_MIB, cluster.ignores_flushes)
-        self.disks = [Disk(DRIVE_MIB, cluster.ignores_flushes) for _ in range(cluster.drives)]
+        self.system_disk = Disk(SYSTEM_DISK_MIB)
+        self.disks = [Disk(DRIVE_MIB, cluster.drives_ignore_flushes) for _ in range(cluster.drives)]
         self.clock = cluster.folder / f"clock{number}"
         self.set_clock("+0")
         fake_clock = {"LD_PRELOAD": glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")[0], "FAKETIME_TIMESTAMP_FILE": str(self.clock),
@@ -114,12 +114,12 @@ def power_on(nodes):
 class Cluster(NetworkLab):
     """Logs and histories go to the directory `evidence`. `keys` has the caller that may use each bucket."""
 
-    def __init__(self, evidence, cores, drives, ignores_flushes):
+    def __init__(self, evidence, cores, drives, drives_ignore_flushes=False):
         super().__init__()
         self.evidence = evidence
         self.cores = cores
         self.drives = drives
-        self.ignores_flushes = ignores_flushes
+        self.drives_ignore_flushes = drives_ignore_flushes
         self.folder = temp_dir("torture")
         self.master_key = self.create_master_key()
         self.key_flags = ["--master-key-file", self.master_key]

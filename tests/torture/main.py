@@ -266,7 +266,6 @@ def parse_options():
     parser.add_argument("--minutes", type=float, default=30)
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--fault", dest="faults", action="append", type=fault_by_name, help="draw only this fault; repeatable")
-    parser.add_argument("--disks-ignore-flushes", action="store_true", help="tests the test: it must then fail")
     return parser.parse_args()
 
 
@@ -302,7 +301,7 @@ def main():
     evidence.mkdir(parents=True)
     disks.enter_mount_namespace()
     with own_network():
-        torture(Cluster(evidence, options.cores, options.drives, options.disks_ignore_flushes), checker, options)
+        torture(Cluster(evidence, options.cores, options.drives), checker, options)
 
 
 if __name__ == "__main__":

@@ -1,15 +1,19 @@
-"""Shows that the torture test's instruments work: the checker, the disks and the check of the resources."""
+"""Shows that the torture test's instruments work: the checker, the disks, the ledger and the check of the resources."""
 
 import collections
+import contextlib
 import dataclasses
 import mmap
 import os
 
 import pytest
 
-from torture import registers, resources
+from support.network import own_network
+from torture import client, registers, resources
 from torture.client import Outcome, Violation
+from torture.cluster import Cluster, cut_power, power_on
 from torture.disks import Disk
+from torture.ledger import PlainLedger
 from torture.registers import ABSENT, Request
 
 PAGE = 4096
@@ -72,6 +76,23 @@ def test_a_power_cut_loses_even_a_direct_write_that_was_not_flushed():
     disk.cut_power()
     disk.reconnect()
     assert (disk.point / "file").read_bytes() == b"1" * PAGE
+
+
+@needs_root
+def test_the_ledger_notices_drives_that_ignore_flushes(tmp_path, monkeypatch):
+    with own_network(), contextlib.closing(Cluster(tmp_path, cores=1, drives=2, drives_ignore_flushes=True)) as cluster:
+        cluster.set_up(3)
+        # The drives keep their identities, so the nodes start again.
+        os.sync()
+        ledger = PlainLedger(cluster, 1, is_balanced=False)
+        for _ in range(30):
+            ledger.put()
+        ledger.verify(cluster.nodes)
+        cut_power(cluster.nodes)
+        power_on(cluster.nodes)
+        monkeypatch.setattr(client, "PATIENCE_SECONDS", 10)
+        with pytest.raises(Violation, match=ledger.prefix):
+            ledger.verify(cluster.nodes)
 
 
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(resources.Sample)])
