@@ -13,7 +13,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use super::backup::{BackupChunk, BackupRequest, Confirmed};
+pub use super::backup::{BackupChunk, BackupRequest, ConfirmRequest, Confirmed};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
 pub use super::drives::{AddDriveRequest, AddedDrive};
@@ -257,7 +257,7 @@ operations! {
     ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
     // Orphan collection deletes the shards that a better copy of the metadata would still need.
-    ConfirmRecovery = 41: Empty => Confirmed, TIMEOUT, backup::confirm_recovery, Local;
+    ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, backup::confirm_recovery, Local;
     /// Creates an access key or a role, or imports a pair.
     CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
     /// Changes a key's permissions, expiry or trust.

@@ -13,8 +13,7 @@ use raft::state::command::ChangeSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
-use super::api::Empty;
+use super::{Admin, needs_consent};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::jobs::backup::describe;
 
@@ -51,6 +50,15 @@ pub struct BackupChunk {
     /// The backup ends with these bytes, and the node has discarded its copy.
     #[prost(bool, tag = "3")]
     pub is_last: bool,
+}
+
+/// The request of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConfirmRequest {
+    /// The operator has agreed to go on although some members were neither readmitted nor removed.
+    #[prost(bool, tag = "1")]
+    pub confirmed: bool,
 }
 
 /// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
@@ -155,10 +163,26 @@ pub(super) async fn read(
     Ok(BackupChunk { id, bytes, is_last })
 }
 
-pub(super) async fn confirm_recovery(admin: &Admin, _: Empty) -> RpcResult<Confirmed> {
+pub(super) async fn confirm_recovery(
+    admin: &Admin,
+    request: ConfirmRequest,
+) -> RpcResult<Confirmed> {
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
     let was_recovering = admin.metadata.settings().is_recovering;
+    let members = admin.metadata.members();
+    let detached: Vec<String> = members
+        .iter()
+        .filter(|member| member.record.is_detached && member.record.is_counted())
+        .map(|member| member.record.name.clone())
+        .collect();
+    if was_recovering && !detached.is_empty() && !request.confirmed {
+        return Err(needs_consent(&format!(
+            "first readmit or remove {}: a node that is left out may know of later writes, whose \
+             shards the confirmation deletes",
+            detached.join(", ")
+        )));
+    }
     if was_recovering {
         admin
             .change_settings(ChangeSettings {
@@ -167,13 +191,8 @@ pub(super) async fn confirm_recovery(admin: &Admin, _: Empty) -> RpcResult<Confi
             })
             .await?;
     }
-    let detached = admin
-        .peers
-        .members()
-        .into_iter()
-        .filter(|member| member.record.is_detached);
     Ok(Confirmed {
         was_recovering,
-        detached: detached.map(|member| member.record.name).collect(),
+        detached,
     })
 }

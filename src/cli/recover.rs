@@ -6,7 +6,7 @@ use raft::state::command::CommandKind;
 
 use super::remote::Connection;
 use super::{Out, print_line};
-use crate::admin::api::{ConfirmRecovery, Empty};
+use crate::admin::api::{ConfirmRecovery, ConfirmRequest};
 use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, user};
 use crate::error::{Error, Result};
@@ -34,6 +34,9 @@ pub struct Flags {
     /// At a running node: accept the result, and let the cluster delete shards again
     #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
     confirm: bool,
+    /// Confirm although some members were neither readmitted nor removed
+    #[arg(long, requires = "confirm")]
+    yes: bool,
 }
 
 /// Explains the recovery, and carries it out with `--force`.
@@ -286,9 +289,12 @@ fn join_paths(paths: &[PathBuf]) -> String {
 }
 
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
-    let confirmed = flags.connection.call::<ConfirmRecovery>(&Empty {})?;
+    let request = ConfirmRequest {
+        confirmed: flags.yes,
+    };
+    let confirmed = flags.connection.call::<ConfirmRecovery>(&request)?;
     let result = if confirmed.was_recovering {
-        "the recovery is confirmed: garbage collection, repair and automatic backups resume"
+        "the recovery is confirmed: garbage collection and automatic backups resume"
     } else {
         "no recovery is waiting for confirmation"
     };

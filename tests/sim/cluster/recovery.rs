@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
-use hamster::admin::api::{ConfirmRecovery, Empty};
+use hamster::admin::api::{ConfirmRecovery, ConfirmRequest};
 use raft::offline;
 use raft::state::command::Join;
 use raft::state::kv::Kv;
@@ -63,7 +63,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
         readmit(cluster, &survivor, node).await?;
         cluster.check_data_ids()?;
     }
-    cluster.demand::<ConfirmRecovery>(&Empty {}).await?;
+    let request = ConfirmRequest { confirmed: true };
+    cluster.demand::<ConfirmRecovery>(&request).await?;
     cluster
         .availability
         .set_servers(cluster.nodes().iter().map(|node| node.address()).collect());
