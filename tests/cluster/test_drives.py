@@ -434,7 +434,8 @@ def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
     node.refuses("scrub")
     node.check(objects)
     assert not [line for line in node.verb("damaged")[1].splitlines() if line.startswith("lost")]
-    assert "and lose " in node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
+    warning = node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
+    assert "and lose " in warning and "for good" in warning, warning
 
 
 def new_directory(node):

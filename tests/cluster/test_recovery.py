@@ -86,8 +86,8 @@ def test_three_of_five_nodes_are_lost(lab):
     other.shows(lambda status: all(drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]))
     unreadable = damaged(other)
     assert {"large0", "large1", "large2"} <= set(unreadable) < set(alone)
-    for node in lost:
-        other.does("remove", "--node", node.name, "--force", "--yes")
+    warnings = [other.does("remove", "--node", node.name, "--force", "--yes") for node in lost]
+    assert f"unless drives of {lost[1].name}, {lost[2].name} return" in warnings[0], warnings
     assert damaged(other) == dict.fromkeys(unreadable, "lost")
     other.does("recover", "--confirm")
     for key in unreadable:
