@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use super::{Out, print_line};
+use super::{Out, how_to_start, print_line};
 use crate::config::{self, parse_address, parse_bytes};
 use crate::data_dir::{DataDir, user};
 use crate::error::Result;
@@ -107,9 +107,6 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     )?;
     print_line(
         out,
-        format_args!(
-            "next    hamster serve --data-dir {}",
-            flags.data_dir.display()
-        ),
+        format_args!("next    {}", how_to_start(&flags.data_dir)),
     )
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use super::init::Labels;
-use super::{Out, print_line};
+use super::{Out, how_to_start, print_line};
 use crate::cluster::join_client::{self, Replaces};
 use crate::config::{self, parse_address};
 use crate::data_dir::files::{self, Secrecy};
@@ -170,10 +170,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     )?;
     print_line(
         out,
-        format_args!(
-            "next    hamster serve --data-dir {}",
-            flags.data_dir.display()
-        ),
+        format_args!("next    {}", how_to_start(&flags.data_dir)),
     )
 }
 

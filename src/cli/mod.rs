@@ -98,6 +98,14 @@ pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
     }
 }
 
+/// Tells the operator how to start a node. A packaged node has its settings only in its service.
+fn how_to_start(data_dir: &std::path::Path) -> String {
+    format!(
+        "start the node's service, or run `hamster serve --data-dir {}`",
+        data_dir.display()
+    )
+}
+
 /// Writes a line of output.
 pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     match writeln!(out, "{text}") {

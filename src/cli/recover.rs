@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use raft::state::command::CommandKind;
 
 use super::remote::Connection;
-use super::{Out, print_line};
+use super::{Out, how_to_start, print_line};
 use crate::admin::api::{ConfirmRecovery, ConfirmRequest};
 use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, user};
@@ -81,28 +81,18 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         ));
     }
     let result = recovery.run()?;
-    let directory = flags.connection.data_dir.display();
-    print_line(
-        out,
-        format_args!("\nrecovered {}. Next:", describe_contents(&result)),
-    )?;
-    print_line(
-        out,
-        format_args!("  1. hamster serve --data-dir {directory}"),
-    )?;
+    let contents = describe_contents(&result);
+    let start = how_to_start(&flags.connection.data_dir);
     print_line(
         out,
         format_args!(
-            "  2. on each other survivor: hamster join --readmit --token TOKEN, then hamster serve"
+            "\nrecovered {contents}. Next:
+  1. {start}
+  2. for each other survivor, run `hamster token` here, and `hamster join --readmit --token TOKEN`
+     there. If its data directory is lost, add its --listen address and each --drive. Then start it
+  3. for each lost member, run `hamster remove --node NAME --force`
+  4. check `hamster damaged`, and then run `hamster recover --confirm`"
         ),
-    )?;
-    print_line(
-        out,
-        format_args!("  3. for each lost member: hamster remove --node NAME --force"),
-    )?;
-    print_line(
-        out,
-        format_args!("  4. hamster damaged, and then hamster recover --confirm"),
     )
 }
 

@@ -108,8 +108,9 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
             refuse_orphaned_data(data_dir)?;
             return Err(Error::refused(format!(
                 "no node in {}: run `hamster init --data-dir {0}` for a new cluster, or `hamster \
-                 join` for an existing one. If the node was started with --peer, its log says what \
-                 it is waiting for",
+                 join` for an existing one. If a node has lost this directory, do neither: run \
+                 `hamster join --readmit`, or see `hamster help recover`. If the node was started \
+                 with --peer, its log says what it is waiting for",
                 data_dir.display()
             )));
         }
