@@ -301,7 +301,10 @@ async fn planner_progress(
     let error = jobs
         .iter()
         .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
-    let obstacle = if !is_readable {
+    let obstacle = if status.awaits_readmission() {
+        "no shard moves until the nodes that the recovery left out are readmitted or removed"
+            .to_owned()
+    } else if !is_readable {
         "the remaining blobs cannot be read: bring back the nodes or drives that are down, or see \
          `hamster damaged`"
             .to_owned()

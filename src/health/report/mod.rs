@@ -469,6 +469,12 @@ impl Status {
         self.members.iter().filter(|member| member.is_counted())
     }
 
+    /// Whether a recovered cluster waits for a member to be readmitted or removed. No shard is
+    /// rebuilt or moved until then.
+    pub fn awaits_readmission(&self) -> bool {
+        self.counted_members().any(|member| member.detached)
+    }
+
     /// Returns the reporting node's drive with this number.
     pub fn own_drive(&self, number: u32) -> Option<&Drive> {
         let drives = &self.member(self.number)?.drives;

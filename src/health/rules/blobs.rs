@@ -15,6 +15,9 @@ pub struct Obstacle {
     pub next_step: &'static str,
 }
 
+const REPAIR_AWAITS_READMISSION: &str =
+    "readmit or remove the nodes that the recovery left out, because repair waits for that";
+
 pub(super) fn check(findings: &mut Findings, status: &Status) {
     let data = &status.data;
     if data.lost.blobs > 0 {
@@ -25,7 +28,9 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
     }
     let repair_can_help = data.pending.repair.blobs > 0 || data.awaiting_out_delay.blobs > 0;
     if data.critical.blobs > 0 {
-        let next_step = if repair_can_help {
+        let next_step = if status.awaits_readmission() {
+            REPAIR_AWAITS_READMISSION
+        } else if repair_can_help {
             "do not stop another node. Wait for repair (`hamster tune --repair-rate`); if a node or \
              drive is down, bring it back"
         } else {
@@ -36,7 +41,9 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
         findings.add(CheckKind::Critical, message, next_step);
     }
     if data.degraded.blobs > 0 {
-        let next_step = if repair_can_help {
+        let next_step = if status.awaits_readmission() {
+            REPAIR_AWAITS_READMISSION
+        } else if repair_can_help {
             "wait for repair; if a node or drive is down, bring it back"
         } else {
             "repair cannot help while nodes or drives are unreachable or full. If this lasts, bring \
@@ -117,7 +124,7 @@ pub fn why_stuck(status: &Status) -> Obstacle {
             }
         }
     }
-    if status.counted_members().any(|member| member.detached) {
+    if status.awaits_readmission() {
         Obstacle {
             cause: "their shards are on nodes that the recovery left out".to_owned(),
             next_step: "readmit or remove those nodes",

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::{Findings, RECENT_ERROR};
 use crate::health::CheckKind;
-use crate::health::report::{Data, Member, MemberState, Status};
+use crate::health::report::{Member, MemberState, Status};
 
 pub(super) fn check_service(findings: &mut Findings, status: &Status) {
     if !status.data.is_current {
@@ -48,7 +48,7 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
     if !status.is_recovering {
         return;
     }
-    let paused = if status.members.iter().any(|member| member.detached) {
+    let paused = if status.awaits_readmission() {
         "repair, garbage collection and automatic backups"
     } else {
         "garbage collection and automatic backups"
@@ -142,7 +142,12 @@ pub(super) fn check_size(findings: &mut Findings, status: &Status) {
 }
 
 /// Notes an unexpected profile, and blobs that may still be re-encoded or moved.
-pub(super) fn check_profile(findings: &mut Findings, data: &Data) {
+pub(super) fn check_profile(findings: &mut Findings, status: &Status) {
+    // The profile is only that of the nodes that are back.
+    if status.awaits_readmission() {
+        return;
+    }
+    let data = &status.data;
     let profile = &data.profile;
     if let Some(pinned) = &data.pinned_profile
         && pinned != profile

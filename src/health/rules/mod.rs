@@ -29,7 +29,7 @@ pub fn verdict(status: &Status) -> Health {
     nodes::check_links(&mut findings, status);
     blobs::check(&mut findings, status);
     for member in &status.members {
-        nodes::check_state(&mut findings, member);
+        nodes::check_state(&mut findings, status, member);
         let is_serving = member.reachable && member.is_counted();
         if is_serving {
             nodes::check_contact(&mut findings, status, member);
@@ -51,7 +51,7 @@ pub fn verdict(status: &Status) -> Health {
     cluster::check_upgrade(&mut findings, status);
     cluster::check_ca(&mut findings, status);
     cluster::check_size(&mut findings, status);
-    cluster::check_profile(&mut findings, &status.data);
+    cluster::check_profile(&mut findings, status);
     Health::from_checks(findings.checks)
 }
 

@@ -9,7 +9,7 @@ use crate::health::{Check, CheckKind};
 use crate::text::{counted, duration};
 
 /// Reports a member that is not both up and active.
-pub(super) fn check_state(findings: &mut Findings, member: &Member) {
+pub(super) fn check_state(findings: &mut Findings, status: &Status, member: &Member) {
     let name = &member.name;
     let remove = format!("`hamster remove --node {name}`");
     match member.state() {
@@ -37,6 +37,11 @@ pub(super) fn check_state(findings: &mut Findings, member: &Member) {
                 "if it has survived, run `hamster join --readmit` on it; otherwise run \
                  `hamster remove --node {name} --force`"
             ),
+        ),
+        _ if !member.reachable && !status.data.is_current => findings.add(
+            CheckKind::NodeDown,
+            describe_outage(member),
+            "start it; without a quorum, it can be neither replaced nor removed",
         ),
         _ if !member.reachable => findings.add(
             CheckKind::NodeDown,

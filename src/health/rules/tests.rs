@@ -194,6 +194,36 @@ fn the_cause_comes_first_and_old_errors_do_not_count() {
     assert_eq!(names, ["node_down", "writes_impossible", "other_profile"]);
 }
 
+fn next_steps(status: &Status) -> String {
+    let checks = verdict(status).checks;
+    checks.into_iter().map(|check| check.next_step).collect()
+}
+
+#[test]
+fn during_a_recovery_nobody_is_told_to_optimize_or_to_wait_for_repair() {
+    let mut status = cluster(3);
+    status.data.other_profile = SOME;
+    status.data.critical = SOME;
+    status.data.degraded = SOME;
+    status.data.pending.repair = SOME;
+    kill(&mut status, 1);
+    for advice in ["hamster optimize", "ait for repair"] {
+        status.members[1].detached = false;
+        assert!(next_steps(&status).contains(advice));
+        status.members[1].detached = true;
+        assert!(!next_steps(&status).contains(advice));
+    }
+}
+
+#[test]
+fn without_a_quorum_nobody_is_told_to_remove_a_node() {
+    let mut status = cluster(3);
+    kill(&mut status, 1);
+    assert!(next_steps(&status).contains("hamster remove"));
+    status.data.is_current = false;
+    assert!(!next_steps(&status).contains("hamster remove"));
+}
+
 #[test]
 fn a_single_node_is_healthy_and_says_what_it_depends_on() {
     let mut status = cluster(1);
