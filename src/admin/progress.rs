@@ -1,6 +1,9 @@
 //! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and
 //! the scrub.
 
+use std::time::Duration;
+
+use engine::io::{now, sleep};
 use engine::placement::PARTITIONS;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
@@ -20,6 +23,10 @@ use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
 use crate::jobs::Job;
 use crate::jobs::scrub::Scrub;
 use crate::limits::REPAIR_BACKOFF_MAX;
+
+/// How long `optimize` waits for a new member to serve. It is well within the operation's time limit.
+const JOIN_WAIT: Duration = Duration::from_secs(8);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state of a long operation. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
@@ -226,8 +233,11 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
 
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
-    if request.action() == JobAction::Start && !request.confirmed {
-        check_optimize(admin).await?;
+    if request.action() == JobAction::Start {
+        wait_for_joining_members(admin).await;
+        if !request.confirmed {
+            check_optimize(admin).await?;
+        }
     }
     if request.is_change() {
         let change = ChangeSettings {
@@ -246,6 +256,17 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         progress.set_state(ProgressState::Cancelled);
     }
     Ok(progress)
+}
+
+/// Waits for members that were just admitted, because they may change the profile. It gives up on
+/// one that does not start.
+async fn wait_for_joining_members(admin: &Admin) {
+    let deadline = now() + JOIN_WAIT;
+    let is_joining =
+        |member: &raft::state::record::Member| member.record.state() == MemberState::Joining;
+    while admin.metadata.members().iter().any(is_joining) && now() < deadline {
+        sleep(JOIN_POLL_INTERVAL).await;
+    }
 }
 
 /// Refuses to optimize if some blobs would tolerate fewer failures afterwards.

@@ -5,6 +5,7 @@ import pty
 import re
 import signal
 import subprocess
+import threading
 
 import pytest
 from botocore.exceptions import ClientError
@@ -178,6 +179,18 @@ def test_a_pinned_profile_spreads_over_many_drives(lab):
     data = lab.healed()
     assert (data["profile"], data["other_profile"]["blobs"]) == ("4+2", 0)
     asked.check(objects)
+
+
+def test_optimize_waits_for_a_node_that_is_about_to_serve(lab):
+    first = lab.cluster(2)[0]
+    first.fill("k", 3, MIB)
+    third = lab.node()
+    third.init()
+    assert first.member(third)["state"] == "joining"
+    threading.Timer(1, third.spawn).start()
+    first.does("optimize")
+    data = first.status()["data"]
+    assert (data["profile"], data["other_profile"]["blobs"]) == ("4+2", 0)
 
 
 def test_copies_become_shards_only_by_optimize(lab):
