@@ -132,7 +132,7 @@ impl From<engine::Error> for S3Error {
             }
             engine::Error::Closed => Code::ServiceUnavailable.into(),
             engine::Error::Unreachable => {
-                Code::SlowDown.with("Too few nodes can be reached. Try again.")
+                Code::SlowDown.with("Too few nodes or drives can be reached. Try again, and if this lasts, see `hamster status`.")
             }
             other => Code::InternalError.with(other.to_string()),
         }
