@@ -59,6 +59,7 @@ def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_re
     second.check(objects)
     assert {"recovery_unconfirmed", "node_detached"} <= set(second.checks()) and "detached" in second.screen()
     assert f"first readmit or remove {first.name}" in second.refuses("recover", "--confirm")
+    assert "--readmit" in second.refuses("undrain", "--node", first.name)
 
     first.spawn()
     first.wait_logged("`hamster recover` has separated these two nodes")

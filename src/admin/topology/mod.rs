@@ -368,6 +368,12 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
+    if member.record.is_detached {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "{} was left out by a recovery: to use it again, run `hamster join --readmit` on it",
+            member.record.name
+        )));
+    }
     let mut drives = member.record.drives.iter();
     if drives.any(|drive| Some(drive.number) == command.drive && drive.is_retired) {
         return Err(ErrorCode::FailedPrecondition.with(format!(

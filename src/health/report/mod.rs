@@ -469,10 +469,10 @@ impl Status {
         self.members.iter().filter(|member| member.is_counted())
     }
 
-    /// Whether a recovered cluster waits for a member to be readmitted or removed. No shard is
-    /// rebuilt or moved until then.
+    /// Whether a cluster whose recovery is not confirmed waits for a member to be readmitted or
+    /// removed. No shard is rebuilt or moved until then.
     pub fn awaits_readmission(&self) -> bool {
-        self.counted_members().any(|member| member.detached)
+        self.is_recovering && self.counted_members().any(|member| member.detached)
     }
 
     /// Returns the reporting node's drive with this number.

@@ -15,10 +15,30 @@ pub struct Obstacle {
     pub next_step: &'static str,
 }
 
-const REPAIR_AWAITS_READMISSION: &str =
-    "readmit or remove the nodes that the recovery left out, because repair waits for that";
-
 pub(super) fn check(findings: &mut Findings, status: &Status) {
+    let first = findings.checks.len();
+    check_counts(findings, status);
+    if let Some(first_step) = step_before_repair(status) {
+        for check in &mut findings.checks[first..] {
+            first_step.clone_into(&mut check.next_step);
+        }
+    }
+}
+
+/// Returns what the operator must do before any other advice about blobs can work.
+fn step_before_repair(status: &Status) -> Option<&'static str> {
+    if !status.data.is_current {
+        Some(
+            "do not stop another node, and first restore the quorum: nothing is repaired without it",
+        )
+    } else if status.awaits_readmission() {
+        Some("first readmit or remove the nodes that the recovery left out: repair waits for that")
+    } else {
+        None
+    }
+}
+
+fn check_counts(findings: &mut Findings, status: &Status) {
     let data = &status.data;
     if data.lost.blobs > 0 {
         check_lost(findings, status);
@@ -28,9 +48,7 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
     }
     let repair_can_help = data.pending.repair.blobs > 0 || data.awaiting_out_delay.blobs > 0;
     if data.critical.blobs > 0 {
-        let next_step = if status.awaits_readmission() {
-            REPAIR_AWAITS_READMISSION
-        } else if repair_can_help {
+        let next_step = if repair_can_help {
             "do not stop another node. Wait for repair (`hamster tune --repair-rate`); if a node or \
              drive is down, bring it back"
         } else {
@@ -41,9 +59,7 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
         findings.add(CheckKind::Critical, message, next_step);
     }
     if data.degraded.blobs > 0 {
-        let next_step = if status.awaits_readmission() {
-            REPAIR_AWAITS_READMISSION
-        } else if repair_can_help {
+        let next_step = if repair_can_help {
             "wait for repair; if a node or drive is down, bring it back"
         } else {
             "repair cannot help while nodes or drives are unreachable or full. If this lasts, bring \
@@ -124,9 +140,10 @@ pub fn why_stuck(status: &Status) -> Obstacle {
             }
         }
     }
-    if status.awaits_readmission() {
+    if status.counted_members().any(|member| member.detached) {
         Obstacle {
-            cause: "their shards are on nodes that the recovery left out".to_owned(),
+            cause: "nodes that the recovery left out have their shards, or would have to take them"
+                .to_owned(),
             next_step: "readmit or remove those nodes",
         }
     } else if any_down {

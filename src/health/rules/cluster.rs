@@ -56,8 +56,8 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
     findings.add(
         CheckKind::RecoveryUnconfirmed,
         format!("the cluster was recovered: {paused} are off"),
-        "readmit the surviving nodes, check `hamster damaged`, then run `hamster recover \
-         --confirm`",
+        "readmit the surviving nodes, remove the lost ones, check `hamster damaged`, then run \
+         `hamster recover --confirm`",
     );
 }
 

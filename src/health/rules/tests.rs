@@ -207,21 +207,27 @@ fn during_a_recovery_nobody_is_told_to_optimize_or_to_wait_for_repair() {
     status.data.degraded = SOME;
     status.data.pending.repair = SOME;
     kill(&mut status, 1);
+    status.members[1].detached = true;
     for advice in ["hamster optimize", "ait for repair"] {
-        status.members[1].detached = false;
+        status.is_recovering = false;
         assert!(next_steps(&status).contains(advice));
-        status.members[1].detached = true;
+        status.is_recovering = true;
         assert!(!next_steps(&status).contains(advice));
     }
 }
 
 #[test]
-fn without_a_quorum_nobody_is_told_to_remove_a_node() {
+fn without_a_quorum_nobody_is_told_to_remove_a_node_or_to_wait_for_repair() {
     let mut status = cluster(3);
+    status.data.degraded = SOME;
+    status.data.pending.repair = SOME;
     kill(&mut status, 1);
-    assert!(next_steps(&status).contains("hamster remove"));
-    status.data.is_current = false;
-    assert!(!next_steps(&status).contains("hamster remove"));
+    for advice in ["hamster remove", "wait for repair"] {
+        status.data.is_current = true;
+        assert!(next_steps(&status).contains(advice));
+        status.data.is_current = false;
+        assert!(!next_steps(&status).contains(advice));
+    }
 }
 
 #[test]
