@@ -38,6 +38,8 @@ pub struct Dependents {
     pub at_risk: BlobCount,
     /// Some of the affected objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
+    /// The members whose drives stay, have shards of these blobs, and are not available.
+    pub absent_holders: BTreeSet<u16>,
 }
 
 impl fmt::Display for Dependents {
@@ -123,6 +125,10 @@ pub async fn find(
             return;
         }
         dependents.at_risk += blobs;
+        let drives = group.drives.iter().copied();
+        let absent =
+            drives.filter(|drive| !leaving(*drive) && exists(*drive) && !available(*drive));
+        dependents.absent_holders.extend(absent.map(DriveId::node));
         if group.damaged != 0 || groups.len() < MAX_EXAMPLES {
             groups.push((group, blobs));
         }
@@ -178,6 +184,24 @@ pub async fn find(
 }
 
 impl Dependents {
+    /// Describes the blobs as lost with their drives, and says which drives could still save them.
+    pub fn describe_loss(&self, admin: &Admin) -> String {
+        let members = admin.metadata.members();
+        let names: Vec<&str> = members
+            .iter()
+            .filter(|member| self.absent_holders.contains(&member.number))
+            .map(|member| member.record.name.as_str())
+            .collect();
+        if names.is_empty() {
+            return format!("{self}. Only its own shards can still save them");
+        }
+        format!(
+            "{self}, unless drives of {} return. Those are down or left out, or have not reported \
+             their shards yet, which takes a while after a start",
+            names.join(", ")
+        )
+    }
+
     fn add_example(&mut self, row: &[u8]) {
         if self.examples.len() < MAX_EXAMPLES
             && let Some(name) = object_name(row)

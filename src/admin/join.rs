@@ -77,8 +77,9 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
             join.unavailable_drives = unavailable_drives;
             if lost_blobs.count.blobs > 0 {
                 loss = Some(format!(
-                    "replacing {} loses {lost_blobs}",
-                    replaced.record.name
+                    "replacing {} loses {}",
+                    replaced.record.name,
+                    lost_blobs.describe_loss(admin)
                 ));
             }
         }

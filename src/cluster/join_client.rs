@@ -102,7 +102,8 @@ pub fn join(
                 call.force = true;
             }
             (Some(ErrorCode::DataLoss), _) => {
-                let advice = "start the nodes that are down and wait for repair, or accept the loss with --force";
+                let advice =
+                    "start or readmit the nodes that are down, or accept the loss with --force";
                 return Err(refused(&token, &format_args!("{error}: {advice}")));
             }
             _ => return Err(refused(&token, &error)),

@@ -435,7 +435,7 @@ def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
     node.check(objects)
     assert not [line for line in node.verb("damaged")[1].splitlines() if line.startswith("lost")]
     warning = node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
-    assert "and lose " in warning and "for good" in warning, warning
+    assert "and lose " in warning and "Only its own shards" in warning, warning
 
 
 def new_directory(node):

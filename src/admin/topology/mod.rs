@@ -456,9 +456,9 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
                 Count::from(held)
             ),
             _ => format!(
-                "removing {} loses {lost}{}",
+                "removing {} loses {}",
                 report.name,
-                hope_of_rescue(admin, topology, is_leaving)
+                lost.describe_loss(admin)
             ),
         });
     }
@@ -469,34 +469,6 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report.question = format!("Remove {}?", report.name);
     }
     Ok(proposal)
-}
-
-/// Returns the end of a sentence about lost blobs, which says whether any other drive could still
-/// save them.
-fn hope_of_rescue(
-    admin: &Admin,
-    topology: &Topology,
-    is_leaving: impl Fn(DriveId) -> bool,
-) -> String {
-    let drives = topology.layout.drives().iter().map(|drive| drive.id);
-    let nodes: Vec<u16> = drives
-        .filter(|id| !is_leaving(*id) && !dependents::is_dependable(topology, *id))
-        .map(DriveId::node)
-        .collect();
-    let members = admin.metadata.members();
-    let names: Vec<&str> = members
-        .iter()
-        .filter(|member| nodes.contains(&member.number))
-        .map(|member| member.record.name.as_str())
-        .collect();
-    if names.is_empty() {
-        return ", for good: no other drive has enough of their shards".to_owned();
-    }
-    format!(
-        ", unless drives of {} return. Those are down, or have not reported their shards yet, which \
-         takes a while after a start",
-        names.join(", ")
-    )
 }
 
 /// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
