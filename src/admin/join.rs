@@ -176,19 +176,25 @@ async fn check_readmission(
         index: settings.recovered_index,
     };
     let (lack, cluster_recovery_point) = position.compare_with_cluster(fork, &recoveries);
+    let price = if settings.is_recovering {
+        "That gives up all writes since the recovery"
+    } else {
+        "That gives up all writes since the recovery, and may bring back only the names of the \
+         objects, because the recovery is confirmed and their shards are being deleted"
+    };
     let message = match lack {
         Lack::Nothing => return Ok(()),
         Lack::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
              was recovered from {cluster_recovery_point}. To keep them, stop the cluster and run \
-             `hamster recover` on this node. To discard them, pass --force",
+             `hamster recover` on this node. {price}. To discard them instead, pass --force",
             position.end
         ),
         Lack::BetterRecovery(node_recovery_point) => format!(
             "readmitting this node would lose writes: it was recovered from \
              {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
-             To keep them, stop the cluster, start this node and readmit the others through it. To \
-             discard them, pass --force"
+             To keep them, stop the cluster, start this node and readmit the others through it. \
+             {price}. To discard them instead, pass --force"
         ),
         Lack::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \

@@ -117,7 +117,8 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     assert "own metadata is newer" in recover(first, "--from", file)
     assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
-    assert "would lose writes" in second.refuses("join", "--readmit", "--token", token)
+    said = second.refuses("join", "--readmit", "--token", token)
+    assert "would lose writes" in said and "gives up all writes since the recovery" in said, said
     second.readmit(first, "--force")
     first.does("remove", "--node", lost.name, "--force", "--yes")
     # Both repair and the delete release shards.
