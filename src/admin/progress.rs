@@ -234,8 +234,14 @@ pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress
 pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
     admin.wait_for_start().await?;
     if request.action() == JobAction::Start {
-        wait_for_joining_members(admin).await;
+        let joining = wait_for_joining_members(admin).await;
         if !request.confirmed {
+            if let Some(name) = joining {
+                return Err(needs_consent(&format!(
+                    "{name} has joined but does not serve yet, and may change the profile: repeat \
+                     this when `hamster status` shows it as active"
+                )));
+            }
             check_optimize(admin).await?;
         }
     }
@@ -258,13 +264,18 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
     Ok(progress)
 }
 
-/// Waits for members that were just admitted, because they may change the profile. It gives up on
-/// one that does not start.
-async fn wait_for_joining_members(admin: &Admin) {
+/// Waits for members that were just admitted, because they may change the profile. Returns the name
+/// of one that does not serve in time.
+async fn wait_for_joining_members(admin: &Admin) -> Option<String> {
     let deadline = now() + JOIN_WAIT;
-    let is_joining =
-        |member: &raft::state::record::Member| member.record.state() == MemberState::Joining;
-    while admin.metadata.members().iter().any(is_joining) && now() < deadline {
+    loop {
+        let members = admin.metadata.members();
+        let joining = members
+            .iter()
+            .find(|member| member.record.state() == MemberState::Joining)?;
+        if now() >= deadline {
+            return Some(joining.record.name.clone());
+        }
         sleep(JOIN_POLL_INTERVAL).await;
     }
 }

@@ -185,8 +185,8 @@ def test_optimize_waits_for_a_node_that_is_about_to_serve(lab):
     first = lab.cluster(2)[0]
     first.fill("k", 3, MIB)
     third = lab.node()
-    third.init()
-    assert first.member(third)["state"] == "joining"
+    third.does("join", "--token", first.cli("token", "--data-dir", first.data_dir).split()[-1], "--listen", f"{third.host}:{third.cluster_port}", *third.labels())
+    assert f"{third.name} has joined but does not serve yet" in first.refuses("optimize")
     threading.Timer(1, third.spawn).start()
     first.does("optimize")
     data = first.status()["data"]
