@@ -76,6 +76,7 @@ struct Logged {
     problems: Problems,
     leader: Option<u64>,
     voters: Vec<u64>,
+    generation: u32,
     peers: BTreeMap<u16, PeerCondition>,
     /// The wall clock in milliseconds since 1970, and the monotonic clock at the same moment.
     clock: Option<(u64, Instant)>,
@@ -292,6 +293,11 @@ impl NodeMonitor {
             self.logged.voters.clone_from(&stats.voters);
             let names: Vec<String> = stats.voters.iter().map(|voter| self.name(*voter)).collect();
             tracing::info!("voters: {}", names.join(", "));
+        }
+        let generation = self.metadata.generation();
+        if self.logged.generation != generation {
+            self.logged.generation = generation;
+            tracing::info!("the cluster has reached generation {generation}");
         }
     }
 

@@ -278,3 +278,17 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
     second.binary = new
     second.start()
     kept.check(second)
+
+
+def test_removing_the_last_old_node_asks_before_it_ends_the_rollback(lab):
+    old = lab.node()
+    old.binary = previous_release.build()
+    old.cli_binary = old.binary
+    old.start()
+    new = [lab.add() for _ in range(3)][0]
+    lab.settle()
+    generation = new.status()["generation"]
+    new.does("drain", "--node", old.name, "--yes")
+    assert "cannot be rolled back" in new.refuses("remove", "--node", old.name)
+    new.does("remove", "--node", old.name, "--yes")
+    new.wait_logged(f"the cluster has reached generation {generation + 1}")

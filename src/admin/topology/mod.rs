@@ -23,7 +23,7 @@ use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
 };
 use raft::state::generation::SAFEGUARD_GENERATION;
-use raft::state::record::{DriveRecord, DriveState, Member};
+use raft::state::record::{DriveRecord, DriveState, Member, MemberState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -462,13 +462,31 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             ),
         });
     }
+    let ends_rollback = command.drive.is_none() && holds_back_generation(admin, command.node);
+    if ends_rollback {
+        report.facts.push(format!(
+            "{} is the last node of an earlier version: without it, the upgrade is complete and \
+             cannot be rolled back",
+            report.name
+        ));
+    }
     if report.lost.blobs > 0 {
         report.question = format!("Remove {} and lose {}?", report.name, report.lost);
-    } else if lowers_protection || held.blobs > 0 {
+    } else if lowers_protection || ends_rollback || held.blobs > 0 {
         // Until repair has rebuilt the shards, their blobs tolerate fewer failures.
         report.question = format!("Remove {}?", report.name);
     }
     Ok(proposal)
+}
+
+/// Whether all other members support a later generation than the cluster's.
+fn holds_back_generation(admin: &Admin, node: u32) -> bool {
+    let members = admin.metadata.members();
+    let others = members.iter().filter(|member| {
+        u32::from(member.number) != node && member.record.state() != MemberState::Removed
+    });
+    let lowest = others.map(|member| member.record.generation).min();
+    lowest.is_some_and(|generation| generation > admin.metadata.generation())
 }
 
 /// Refuses to remove a node if the voters after that would have no quorum of ready nodes.
