@@ -5,6 +5,7 @@ import math
 import os
 import signal
 import subprocess
+import time
 
 from support.access import new_key, statement
 from support.changes import root, versioned
@@ -74,6 +75,14 @@ class Node(NetworkMember):
 
     def wait_ready(self, timeout=START_SECONDS):
         super().wait_ready(timeout)
+
+    def begin_fault(self):
+        self.faulty_since = time.monotonic()
+        self.faulty_until = math.inf
+
+    def end_fault(self):
+        if self.has_fault():
+            self.faulty_until = time.monotonic()
 
     def has_fault(self):
         return self.faulty_until == math.inf

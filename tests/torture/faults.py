@@ -86,8 +86,10 @@ def partition(cluster, node):
 
 @fault
 def one_broken_link(cluster, node):
-    with dropping(node, [random.choice(peers(cluster, node))]):
-        yield
+    """Yields the other end, which has the fault too. An end that cannot reach the leader is not ready, and refuses requests."""
+    other_end = random.choice(peers(cluster, node))
+    with dropping(node, [other_end]):
+        yield other_end
 
 
 @fault

@@ -18,7 +18,6 @@ import collections
 import concurrent.futures
 import contextlib
 import itertools
-import math
 import os
 import pathlib
 import random
@@ -134,7 +133,6 @@ class Torture:
         if may_have_two and self.rng.random() < 0.5 and (second := self.faults.draw()) not in (fault, faults.rotting_drive):
             victims[self.choose_victim(second, spared, victims)] = second
             command = commands.scrub
-        sound = [node for node in self.cluster.nodes if node not in victims]
         leader = self.cluster.leader()
         names = [f"{each.__name__} at {node.name}{' (the leader)' * (node is leader)}" for node, each in victims.items()]
         self.say(f"{' and '.join(names)}, with {command.__name__}")
@@ -142,18 +140,19 @@ class Torture:
         ends = time.monotonic() + self.rng.choice([4, 10, 15, 40])
         with contextlib.ExitStack() as active:
             for node, each in victims.items():
-                node.faulty_since = time.monotonic()
-                node.faulty_until = math.inf
-                active.enter_context(each(self.cluster, node))
+                node.begin_fault()
+                if other_end := active.enter_context(each(self.cluster, node)):
+                    other_end.begin_fault()
                 self.counts[each.__name__] += 1
+            sound = [node for node in self.cluster.nodes if not node.has_fault()]
             with concurrent.futures.ThreadPoolExecutor(1) as pool:
                 first_probe = pool.submit(self.check_serves, sound)
                 finish_command = command(self.cluster, self.rng.choice(sound))
                 first_probe.result()
             self.check_serves(sound)
             time.sleep(max(0, ends - time.monotonic()))
-        for node in victims:
-            node.faulty_until = time.monotonic()
+        for node in self.cluster.nodes:
+            node.end_fault()
         self.check_processes()
         finish_command()
 
