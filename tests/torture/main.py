@@ -46,6 +46,8 @@ CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
 # For a write, its read and its deletion, with all retries. One write that is caught by an election can take 35 seconds.
 SERVE_SECONDS = 45
+# Within this time a node has noticed that it cannot reach the leader.
+LINK_NOTICE_SECONDS = 8
 
 
 class Deck:
@@ -139,10 +141,12 @@ class Torture:
         # The longer faults outlast the out delay.
         ends = time.monotonic() + self.rng.choice([4, 10, 15, 40])
         with contextlib.ExitStack() as active:
+            link_ends = []
             for node, each in victims.items():
                 node.begin_fault()
                 if other_end := active.enter_context(each(self.cluster, node)):
                     other_end.begin_fault()
+                    link_ends = [node, other_end]
                 self.counts[each.__name__] += 1
             sound = [node for node in self.cluster.nodes if not node.has_fault()]
             with concurrent.futures.ThreadPoolExecutor(1) as pool:
@@ -150,6 +154,8 @@ class Torture:
                 finish_command = command(self.cluster, self.rng.choice(sound))
                 first_probe.result()
             self.check_serves(sound)
+            if link_ends and len(victims) == 1:
+                self.check_ends_of_link(link_ends)
             time.sleep(max(0, ends - time.monotonic()))
         for node in self.cluster.nodes:
             node.end_fault()
@@ -171,6 +177,12 @@ class Torture:
             connections.insist(nodes, "DELETE", path)
             self.note_probe(size, time.monotonic() - began)
         connections.close()
+
+    def check_ends_of_link(self, nodes):
+        """At most one end of a broken link is cut off from the leader. Each end that says that it is ready must serve."""
+        time.sleep(LINK_NOTICE_SECONDS)
+        for node in until(lambda: [node for node in nodes if node.is_ready()], SERVE_SECONDS, "one end of the link to be ready"):
+            self.check_serves([node])
 
     def note_probe(self, size, seconds):
         self.slowest_probe_seconds = max(self.slowest_probe_seconds, seconds)

@@ -12,7 +12,7 @@ from support.network import own_network
 from torture import client, registers, resources
 from torture.client import Outcome, Violation
 from torture.cluster import Cluster, cut_power, power_on
-from torture.disks import Disk
+from torture.disks import Disk, enter_mount_namespace
 from torture.ledger import PlainLedger
 from torture.registers import ABSENT, Request
 
@@ -80,16 +80,22 @@ def test_a_power_cut_loses_even_a_direct_write_that_was_not_flushed():
 
 @needs_root
 def test_the_ledger_notices_drives_that_ignore_flushes(tmp_path, monkeypatch):
+    enter_mount_namespace()
     with own_network(), contextlib.closing(Cluster(tmp_path, cores=1, drives=2, drives_ignore_flushes=True)) as cluster:
         cluster.set_up(3)
-        # The drives keep their identities, so the nodes start again.
-        os.sync()
-        ledger = PlainLedger(cluster, 1, is_balanced=False)
+        control = PlainLedger(cluster, 1, is_balanced=False)
+        for _ in range(10):
+            control.put()
+        # The drives keep these objects, and their identities, so that the nodes start again.
+        for _ in ("the drives", "their hardware"):
+            os.sync()
+        ledger = PlainLedger(cluster, 2, is_balanced=False)
         for _ in range(30):
             ledger.put()
         ledger.verify(cluster.nodes)
         cut_power(cluster.nodes)
         power_on(cluster.nodes)
+        control.verify(cluster.nodes)
         monkeypatch.setattr(client, "PATIENCE_SECONDS", 10)
         with pytest.raises(Violation, match=ledger.prefix):
             ledger.verify(cluster.nodes)
