@@ -38,7 +38,7 @@ pub struct Dependents {
     pub at_risk: BlobCount,
     /// Some of the affected objects, as `bucket/key`.
     pub examples: BTreeSet<String>,
-    /// The members whose drives stay, have shards of these blobs, and are not available.
+    /// The members whose drives stay, are not available, and could make some of these blobs readable.
     pub absent_holders: BTreeSet<u16>,
 }
 
@@ -125,10 +125,12 @@ pub async fn find(
             return;
         }
         dependents.at_risk += blobs;
-        let drives = group.drives.iter().copied();
-        let absent =
-            drives.filter(|drive| !leaving(*drive) && exists(*drive) && !available(*drive));
-        dependents.absent_holders.extend(absent.map(DriveId::node));
+        let stays = |drive| !leaving(drive) && exists(drive);
+        if group.margin(stays) >= 0 {
+            let drives = group.drives.iter().copied();
+            let absent = drives.filter(|drive| stays(*drive) && !available(*drive));
+            dependents.absent_holders.extend(absent.map(DriveId::node));
+        }
         if group.damaged != 0 || groups.len() < MAX_EXAMPLES {
             groups.push((group, blobs));
         }

@@ -187,14 +187,16 @@ async fn check_readmission(
         Lack::LaterWrites => format!(
             "readmitting this node would lose writes: its metadata reaches {}, but the cluster \
              was recovered from {cluster_recovery_point}. To keep them, stop the cluster and run \
-             `hamster recover` on this node. {price}. To discard them instead, pass --force",
+             `hamster recover` on this node. {price}. To discard this node's writes \
+             instead, pass --force",
             position.end
         ),
         Lack::BetterRecovery(node_recovery_point) => format!(
             "readmitting this node would lose writes: it was recovered from \
              {node_recovery_point}, but the cluster was recovered from {cluster_recovery_point}. \
              To keep them, stop the cluster, start this node and readmit the others through it. \
-             {price}. To discard them instead, pass --force"
+             {price}. To discard this node's writes \
+             instead, pass --force"
         ),
         Lack::WritesSinceRecovery(node_recovery_point) => format!(
             "readmitting this node may lose what clients wrote to it after its own recovery from \

@@ -236,13 +236,7 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
     if request.action() == JobAction::Start {
         let joining = wait_for_joining_members(admin).await;
         if !request.confirmed {
-            if let Some(name) = joining {
-                return Err(needs_consent(&format!(
-                    "{name} has joined but does not serve yet, and may change the profile: repeat \
-                     this when `hamster status` shows it as active"
-                )));
-            }
-            check_optimize(admin).await?;
+            check_optimize(admin, joining).await?;
         }
     }
     if request.is_change() {
@@ -280,8 +274,9 @@ async fn wait_for_joining_members(admin: &Admin) -> Option<String> {
     }
 }
 
-/// Refuses to optimize if some blobs would tolerate fewer failures afterwards.
-async fn check_optimize(admin: &Admin) -> RpcResult<()> {
+/// Refuses to optimize while a member is `joining`, or if some blobs would tolerate fewer failures
+/// afterwards. It gives all reasons, because one consent covers them all.
+async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()> {
     let layout = admin.current_topology().await?.layout;
     let mut weakened = BlobCount::default();
     let visit = |group: Group, count| {
@@ -293,14 +288,24 @@ async fn check_optimize(admin: &Admin) -> RpcResult<()> {
         }
     };
     admin.metadata.census().for_each(|_| true, visit).await;
-    if weakened.blobs > 0 {
-        let weakened = Count::from(weakened);
-        return Err(needs_consent(&format!(
-            "{weakened} would tolerate fewer failures with the profile {}",
-            layout.profile()
-        )));
+    let mut reasons = Vec::new();
+    if let Some(name) = joining {
+        reasons.push(format!(
+            "{name} has joined but does not serve yet, and may change the profile: repeat this \
+             when `hamster status` shows it as active"
+        ));
     }
-    Ok(())
+    if weakened.blobs > 0 {
+        reasons.push(format!(
+            "{} would tolerate fewer failures with the profile {}",
+            Count::from(weakened),
+            layout.profile()
+        ));
+    }
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(needs_consent(&reasons.join("; ")))
 }
 
 /// Reports the planner's progress with the groups that `is_pending` selects.

@@ -76,7 +76,7 @@ struct Logged {
     problems: Problems,
     leader: Option<u64>,
     voters: Vec<u64>,
-    generation: u32,
+    generation: Option<u32>,
     peers: BTreeMap<u16, PeerCondition>,
     /// The wall clock in milliseconds since 1970, and the monotonic clock at the same moment.
     clock: Option<(u64, Instant)>,
@@ -295,8 +295,8 @@ impl NodeMonitor {
             tracing::info!("voters: {}", names.join(", "));
         }
         let generation = self.metadata.generation();
-        if self.logged.generation != generation {
-            self.logged.generation = generation;
+        let earlier = self.logged.generation.replace(generation);
+        if earlier.is_some_and(|earlier| earlier < generation) {
             tracing::info!("the cluster has reached generation {generation}");
         }
     }

@@ -368,7 +368,8 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         report,
         ..
     } = &mut proposal;
-    if member.record.is_detached {
+    // A removal of such a member can still be undone.
+    if member.record.is_detached && member.record.state() != MemberState::Leaving {
         return Err(ErrorCode::FailedPrecondition.with(format!(
             "{} was left out by a recovery: to use it again, run `hamster join --readmit` on it",
             member.record.name

@@ -32,7 +32,10 @@ fn step_before_repair(status: &Status) -> Option<&'static str> {
             "do not stop another node, and first restore the quorum: nothing is repaired without it",
         )
     } else if status.awaits_readmission() {
-        Some("first readmit or remove the nodes that the recovery left out: repair waits for that")
+        Some(
+            "do not stop another node. Readmit each node that the recovery left out, and remove only \
+             those that are lost: repair waits for that. `hamster damaged` lists unreadable objects",
+        )
     } else {
         None
     }
