@@ -19,7 +19,7 @@ class Sample:
     descriptors: float
     # Without those of the pools, which come and go with the load, and are checked against their limits instead.
     threads: float
-    # The Raft log and the metadata store.
+    # Without the Raft log, which takes an hour to reach its limit, and is checked against that instead.
     system_disk_mib: float
     # The space of shards that no object needs.
     surplus_shard_mib: float
@@ -36,6 +36,8 @@ THREADS_OF_A_DISK = {"file-read": 16, "file-commit": 32, "file-write": 16, "file
 THREADS_OF_A_TARGET = {"replicate": 48, "replicate-large": 8, "replicate-probe": 4}
 # The kernel starts and ends these for io_uring.
 KERNEL_WORKER = "iou-wrk-"
+# A node purges its log when more than four segments of 64 MiB are in use (raft/consensus/compaction.rs). It also has spare ones.
+RAFT_LOG_MAX_BYTES = 8 * 64 * MIB
 
 
 def thread_names(node):
@@ -57,13 +59,24 @@ def threads_outside_pools(names, drives):
     return sum(count for name, count in names.items() if name not in limits and not name.startswith(KERNEL_WORKER))
 
 
+def raft_log_bytes(data_dir):
+    """Raises Violation if the log is over its limit."""
+    total = 0
+    for path in data_dir.glob("raft/*.wal"):
+        with contextlib.suppress(FileNotFoundError):
+            total += path.stat().st_blocks * 512
+    if total > RAFT_LOG_MAX_BYTES + MIB:
+        raise Violation(f"the Raft log takes {total // MIB} MiB")
+    return total
+
+
 def take_sample(cluster, witness, needed_bytes):
     disks = [disk for node in cluster.nodes for disk in node.disks]
     return Sample(
         memory_mib=witness.memory_bytes("RssAnon") / MIB,
         descriptors=witness.descriptors(),
         threads=threads_outside_pools(thread_names(witness), len(witness.disks)),
-        system_disk_mib=witness.system_disk.used_bytes() / MIB,
+        system_disk_mib=(witness.system_disk.used_bytes() - raft_log_bytes(witness.data_dir)) / MIB,
         surplus_shard_mib=(witness.status()["data"]["used_bytes"] - needed_bytes) / MIB,
         drive_mib=statistics.mean(disk.used_bytes() for disk in disks) / MIB,
     )
