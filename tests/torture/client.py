@@ -16,6 +16,9 @@ TIMEOUT_SECONDS = 45
 # How long a request is repeated that must succeed.
 PATIENCE_SECONDS = 120
 CONNECTION_ERRORS = (OSError, Closed)
+RETENTION_IS_PAST = b"must be in the future"
+# A node's clock is corrected this long after its fault has ended, because libfaketime caches the offset.
+CLOCK_LAG_SECONDS = 2
 
 
 class Violation(Exception):
@@ -73,6 +76,9 @@ class Connections:
             if isinstance(error, TimeoutError) and began > node.faulty_until:
                 raise Violation(f"{node.name} has no fault, but has left {request[:3]} unanswered for {TIMEOUT_SECONDS} s") from None
             return Outcome.UNANSWERED, None
+        # To a node whose clock is ahead, a short retention has ended already.
+        if reply.status == 400 and RETENTION_IS_PAST in reply.body and began < node.faulty_until + CLOCK_LAG_SECONDS:
+            return Outcome.REFUSED, reply
         return outcome_of(reply), reply
 
     def insist(self, nodes, method, path, query=(), body=b"", headers=None):
