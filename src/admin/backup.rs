@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{Admin, needs_consent};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::jobs::backup::describe;
+use crate::jobs::repair::is_awaited;
 
 /// The size of a chunk, bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -173,7 +174,7 @@ pub(super) async fn confirm_recovery(
     let members = admin.metadata.members();
     let detached: Vec<String> = members
         .iter()
-        .filter(|member| member.record.is_detached && member.record.is_counted())
+        .filter(|member| is_awaited(member))
         .map(|member| member.record.name.clone())
         .collect();
     if was_recovering && !detached.is_empty() && !request.confirmed {

@@ -337,7 +337,7 @@ fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
 }
 
 /// Whether a recovered cluster still waits for this member to rejoin.
-fn is_awaited(member: &Member) -> bool {
+pub fn is_awaited(member: &Member) -> bool {
     member.record.is_detached && member.record.is_counted()
 }
 
