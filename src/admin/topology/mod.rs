@@ -383,11 +383,15 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
             report.name
         )));
     }
-    if after
+    let is_still_draining = after
         .drives()
         .iter()
-        .any(|drive| command.concerns(drive.id) && drive.role == Role::Draining)
-    {
+        .any(|drive| command.concerns(drive.id) && drive.role == Role::Draining);
+    if member.record.is_detached {
+        report.facts.push(
+            "it is still left out by the recovery: run `hamster join --readmit` on it".to_owned(),
+        );
+    } else if is_still_draining {
         report.facts.push(match command.drive {
             Some(_) => "its node is still draining: undrain the node too".to_owned(),
             None => {
