@@ -20,6 +20,7 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
+use crate::jobs::repair::awaits_readmission;
 use crate::limits::CHANGE_LOG_LIMIT_MIN;
 use crate::text::quoted;
 
@@ -418,7 +419,12 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);
     if reencoded_now.blobs > 0 {
-        facts.push(format!("re-encoded now: {}", Count::from(reencoded_now)));
+        let when = if awaits_readmission(&admin.metadata) {
+            "once the nodes that the recovery left out are readmitted or removed"
+        } else {
+            "now"
+        };
+        facts.push(format!("re-encoded {when}: {}", Count::from(reencoded_now)));
     }
     if reencoded_by_optimize.blobs > 0 {
         facts.push(format!(

@@ -82,6 +82,7 @@ def test_three_of_five_nodes_are_lost(lab):
         node.delete()
     recover(kept)
     alone = damaged(kept)
+    assert "re-encoded once the nodes that the recovery left out" in kept.does("profile")
     other.readmit(kept, "--force")
     lab.settle()
     other.shows(lambda status: all(drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]))

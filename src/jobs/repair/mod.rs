@@ -22,6 +22,7 @@ use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::home_core;
 use engine::placement::plan::{Action, Reason, Step, Topology};
+use raft::Metadata;
 use raft::state::cluster::index::ReferencedBlob;
 use raft::state::key;
 use raft::state::record::{Bytes16, Member};
@@ -284,7 +285,7 @@ impl Job for Repair {
             metadata, cluster, ..
         } = self.repairer.context.clone();
         // The profile is too small until the surviving members are back, and re-encoding to it would lose redundancy.
-        if metadata.settings().is_recovering && metadata.members().iter().any(is_awaited) {
+        if awaits_readmission(&metadata) {
             return Ok(Next::Idle);
         }
         let topology = cluster.topology();
@@ -334,6 +335,11 @@ fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
     steps
         .binary_search_by(|(planned, _)| planned.cmp(group))
         .is_ok()
+}
+
+/// Whether repair is paused, because an unconfirmed recovery waits for a member to be readmitted or removed.
+pub fn awaits_readmission(metadata: &Metadata) -> bool {
+    metadata.settings().is_recovering && metadata.members().iter().any(is_awaited)
 }
 
 /// Whether a recovered cluster still waits for this member to rejoin.
