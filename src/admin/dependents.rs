@@ -126,9 +126,10 @@ pub async fn find(
         }
         dependents.at_risk += blobs;
         let stays = |drive| !leaving(drive) && exists(drive);
-        if group.margin(stays) >= 0 {
-            let drives = group.drives.iter().copied();
-            let absent = drives.filter(|drive| stays(*drive) && !available(*drive));
+        // Damaged shards count too, because their intact stripes are sources.
+        let holders = group.drives.iter().copied().filter(|drive| stays(*drive));
+        if holders.clone().count() >= group.profile.k.into() {
+            let absent = holders.filter(|drive| !available(*drive));
             dependents.absent_holders.extend(absent.map(DriveId::node));
         }
         if group.damaged != 0 || groups.len() < MAX_EXAMPLES {
@@ -198,8 +199,8 @@ impl Dependents {
             return format!("{self}. Only its own shards can still save them");
         }
         format!(
-            "{self}, unless drives of {} return. Those are down or left out, or have not reported \
-             their shards yet, which takes a while after a start",
+            "{self}. Some or all of them may be saved if drives of {} return. Those drives are down \
+             or left out, or have not reported their shards yet, which takes a while after a start",
             names.join(", ")
         )
     }

@@ -438,6 +438,21 @@ def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
     assert "and lose " in warning and "Only its own shards" in warning, warning
 
 
+def test_a_forced_removal_names_a_missing_drive_that_could_save_blobs_with_damaged_shards(lab):
+    node, block = lab.add(drives=5, cores=1), 64 << 10
+    node.fill("k", 5, 15 * 65504)
+    assert lab.healed()["profile"] == "3+2"
+    node.does("tune", "--repair-rate", "16KiB")
+    node.stop()
+    shutil.rmtree(node.drives[4])
+    for drive, stripe in zip(node.drives[1:], (0, 3)):
+        disk.rot(next(drive.glob("*/extent-*.seg")), [(5 * shard + stripe) * block + 9000 for shard in range(5)])
+    node.start()
+    node.refuses("scrub")
+    warning = node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
+    assert f"saved if drives of {node.name} return" in warning, warning
+
+
 def new_directory(node):
     """Returns an empty directory that no flag of the node names."""
     path = node.add_drive()

@@ -89,7 +89,7 @@ def test_three_of_five_nodes_are_lost(lab):
     unreadable = damaged(other)
     assert {"large0", "large1", "large2"} <= set(unreadable) < set(alone)
     warnings = [other.does("remove", "--node", node.name, "--force", "--yes") for node in lost]
-    assert re.search(f"unless drives of ({lost[1].name}|{lost[2].name})", warnings[0]), warnings
+    assert re.search(f"saved if drives of ({lost[1].name}|{lost[2].name})", warnings[0]), warnings
     assert damaged(other) == dict.fromkeys(unreadable, "lost")
     other.does("recover", "--confirm")
     for key in unreadable:
