@@ -197,12 +197,7 @@ fn outage_obstacle(data: &Data) -> Obstacle {
             cause: format!(
                 "a node or drive is down, and its shards are rebuilt elsewhere only after {delay}"
             ),
-            // A drain needs a quorum.
-            next_step: if data.is_current {
-                "bring it back, or run `hamster drain` on it to rebuild them now"
-            } else {
-                "bring it back"
-            },
+            next_step: "bring it back, or run `hamster drain` on it to rebuild them now",
         }
     }
 }
