@@ -77,7 +77,7 @@ class Connections:
                 raise Violation(f"{node.name} has no fault, but has left {request[:3]} unanswered for {TIMEOUT_SECONDS} s") from None
             return Outcome.UNANSWERED, None
         # To a node whose clock is ahead, a short retention has ended already.
-        if reply.status == 400 and RETENTION_IS_PAST in reply.body and began < node.faulty_until + CLOCK_LAG_SECONDS:
+        if reply.status == 400 and RETENTION_IS_PAST in reply.body and began < node.clock_ahead_until + CLOCK_LAG_SECONDS:
             return Outcome.REFUSED, reply
         return outcome_of(reply), reply
 

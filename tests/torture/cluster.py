@@ -54,6 +54,8 @@ class Node(NetworkMember):
         self.system_disk = Disk(SYSTEM_DISK_MIB)
         self.disks = [Disk(DRIVE_MIB, cluster.drives_ignore_flushes) for _ in range(cluster.drives)]
         self.clock = cluster.folder / f"clock{number}"
+        # Until when its wall clock was ahead, on the monotonic clock.
+        self.clock_ahead_until = 0
         self.set_clock("+0")
         fake_clock = {"LD_PRELOAD": glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")[0], "FAKETIME_TIMESTAMP_FILE": str(self.clock),
                       "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
@@ -180,6 +182,7 @@ class Cluster(NetworkLab):
         self.replica = Member(name="replica", host=SECOND_SITE, cores=1, drives=0, serve_args=[*self.tls_flags(), "--memory", MEMORY])
         self.replica.trusted_certificate = node.trusted_certificate
         self.replica.faulty_until = 0
+        self.replica.clock_ahead_until = 0
         self.replica.log_path = self.evidence / "replica.log"
         self.replica.start(START_SECONDS)
         versioned(root(self.replica), VAULT, ObjectLockEnabledForBucket=True)

@@ -3,7 +3,9 @@
 A cluster of three nodes must keep serving through any one of them, except for `power_cut_of_all`."""
 
 import contextlib
+import math
 import random
+import time
 
 from support import disk
 from support.network import RULES
@@ -57,9 +59,13 @@ def freeze(cluster, node):
 
 @fault
 def wrong_clock(cluster, node):
-    node.set_clock(random.choice(["+5", "-40", "+10m", "-10m", "+45d", "-45d", "+3650d"]))
+    offset = random.choice(["+5", "-40", "+10m", "-10m", "+45d", "-45d", "+3650d"])
+    if offset.startswith("+"):
+        node.clock_ahead_until = math.inf
+    node.set_clock(offset)
     yield
     node.set_clock("+0")
+    node.clock_ahead_until = min(node.clock_ahead_until, time.monotonic())
 
 
 def peers(cluster, node):
