@@ -10,7 +10,7 @@ import subprocess
 
 from .server import ROOT, target_dir
 
-SOURCES = ["Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
+SOURCES = [".cargo", "Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
 EXECUTED = "the command of the next generation was executed"
 COMMAND = """
 /// New.
