@@ -366,16 +366,20 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
     token = lost.cli("token", "--data-dir", nodes[1].data_dir).split()[-1]
     copy = ["--data-dir", lost.data_dir.with_name("second"), *lost.drive_flags(), "--token", token]
     assert "still up" in subprocess.run([binary(), "join", "--readmit", *copy], capture_output=True, text=True).stderr
+    # A write does not wait for a node that stalls, and leaves its shard to repair.
+    lab.healed()
     away.kill()
     lost.kill()
     shutil.rmtree(lost.data_dir)
     nodes[1].wait_down(lost)
+    nodes[1].wait_down(away)
     lab.leader()
+    repaired_before = nodes[1].job("repair")["done_blobs"]
     lost.readmit(nodes[1], *lost.drive_flags())
     start_together([away])
     lab.settle()
     lab.healed()
-    assert lost.job("repair")["done_blobs"] == 0
+    assert lost.job("repair")["done_blobs"] == repaired_before
     with lab.without(*nodes[1:3]):
         lost.check(objects)
 
