@@ -3,12 +3,13 @@
 Each disk is an ext4 file system on a loop device. Its image lies on a second file system, which stands for the hardware: the page cache
 of that one is the disk's volatile write cache, and only a flush of the disk writes it back."""
 
+import contextlib
 import ctypes
 import os
 import subprocess
 
 from support.cleanup import at_exit
-from support.disk import MIB, shut_down
+from support.disk import MIB, fill, shut_down
 from support.lab import until
 from support.server import temp_dir
 
@@ -61,6 +62,14 @@ class Disk:
     def _mount_hardware(self):
         # The page cache of the real machine is the medium, which no fault touches. So it needs no flush.
         run("mount", "-o", "loop,discard,nobarrier", self.folder / "image", self.hardware)
+
+    @contextlib.contextmanager
+    def filled(self, left):
+        """Leaves only `left` bytes free. Afterwards the space stays free, even if the power fails at once."""
+        ballast = fill(self.point, left)
+        yield
+        ballast.unlink()
+        run("sync", self.point)
 
     def cut_power(self):
         """Loses all writes that were not flushed. No process may run on the disk, because its errors would be unlike a power cut."""

@@ -158,17 +158,15 @@ def slow_system_disk(cluster, node):
 
 @fault
 def full_drive(cluster, node):
-    ballast = disk.fill(random.choice(node.disks).point, 20 * disk.MIB)
-    yield
-    ballast.unlink()
+    with random.choice(node.disks).filled(20 * disk.MIB):
+        yield
 
 
 @fault
 def full_system_disk(cluster, node):
     """It leaves less than the node's reserve, but enough to go on."""
-    ballast = disk.fill(node.system_disk.point, 150 * disk.MIB)
-    yield
-    ballast.unlink()
+    with node.system_disk.filled(150 * disk.MIB):
+        yield
 
 
 @fault
