@@ -7,6 +7,11 @@
 //! Guarantees: a digest does not depend on how the bytes were split or on the other streams. A lone stream never waits.
 //! Comparing digests is up to the caller.
 
+#![cfg_attr(
+    not(target_arch = "x86_64"),
+    allow(unused, reason = "only x86-64 has vector kernels")
+)]
+
 mod autotune;
 mod blocks;
 mod crc32c;
