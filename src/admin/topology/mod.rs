@@ -387,7 +387,7 @@ async fn propose_undrain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         .drives()
         .iter()
         .any(|drive| command.concerns(drive.id) && drive.role == Role::Draining);
-    if member.record.is_detached {
+    if member.record.is_detached && command.drive.is_none() {
         report.facts.push(
             "it is still left out by the recovery: run `hamster join --readmit` on it".to_owned(),
         );
