@@ -9,6 +9,7 @@ use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
 use crate::health::report::{Member, MemberState, Status};
+use crate::jobs::repair::awaits_readmission;
 
 /// The request of [`super::api::CanStop`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
@@ -68,7 +69,9 @@ async fn data_objection(
     let dependent_blobs =
         dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
     if dependent_blobs.count.blobs > 0 {
-        let next_step = if topology.conditions.contains(&Condition::Skipped) {
+        let next_step = if awaits_readmission(&admin.metadata) {
+            "first readmit or remove the nodes that the recovery left out: repair waits for that"
+        } else if topology.conditions.contains(&Condition::Skipped) {
             "fix the failing link first"
         } else if topology.conditions.contains(&Condition::Corrupting) {
             "replace the drive that keeps corrupting shards first"

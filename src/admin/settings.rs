@@ -420,7 +420,8 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     let mut facts = profile_change(&before, &after);
     if reencoded_now.blobs > 0 {
         let when = if awaits_readmission(&admin.metadata) {
-            "once the nodes that the recovery left out are readmitted or removed"
+            "if the nodes that the recovery left out are removed (nothing moves until each is \
+             readmitted or removed)"
         } else {
             "now"
         };

@@ -82,14 +82,14 @@ pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>)
             &format!("optimize is cancelled, with {} left", initial_progress.left),
         );
     } else if flags.no_wait {
-        return remote.print(
-            out,
-            &initial_progress,
-            &format!(
-                "re-encoding {}: `hamster jobs` shows the progress",
-                initial_progress.left
-            ),
+        let mut text = format!(
+            "re-encoding {}: `hamster jobs` shows the progress",
+            initial_progress.left
         );
+        if !initial_progress.obstacle.is_empty() {
+            text.push_str(&format!("; waiting: {}", initial_progress.obstacle));
+        }
+        return remote.print(out, &initial_progress, &text);
     }
     remote.say(
         out,

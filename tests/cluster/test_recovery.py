@@ -82,7 +82,9 @@ def test_three_of_five_nodes_are_lost(lab):
         node.delete()
     recover(kept)
     alone = damaged(kept)
-    assert "re-encoded once the nodes that the recovery left out" in kept.does("profile")
+    assert "re-encoded if the nodes that the recovery left out are removed" in kept.does("profile")
+    assert "waiting: no shard moves" in kept.does("optimize", "--no-wait", "--yes")
+    kept.does("optimize", "--cancel")
     other.readmit(kept, "--force")
     lab.settle()
     other.shows(lambda status: all(drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]))
@@ -100,6 +102,18 @@ def test_three_of_five_nodes_are_lost(lab):
     lab.healed()
     with lab.without(kept):
         third.check(objects)
+
+
+def test_can_stop_does_not_advise_to_wait_for_a_repair_that_a_recovery_has_paused(lab):
+    first, *others = lab.cluster(5)
+    mixed(first)
+    lab.healed()
+    for node in (first, *others):
+        node.kill()
+    recover(first)
+    for node in others[:2]:
+        node.readmit(first, "--force")
+    until(lambda: "first readmit or remove the nodes" in first.verb("can-stop")[1], what="can-stop to name the left-out nodes")
 
 
 def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(lab):
