@@ -9,8 +9,8 @@ import shutil
 import subprocess
 
 from .server import ROOT, target_dir
+from .source_copy import copy_sources
 
-SOURCES = [".cargo", "Cargo.toml", "Cargo.lock", "benches", "engine", "raft", "s3", "src", "tests/sim"]
 EXECUTED = "the command of the next generation was executed"
 COMMAND = """
 /// New.
@@ -29,6 +29,9 @@ impl CommandSpec for Next {
 """
 # Each edit has a file, a pattern that must match once, and its replacement.
 EDITS = [
+    # Its own name keeps it from replacing the binary under test.
+    ("Cargo.toml", r'(\[\[bin\]\]\nname = "hamster)', r"\1-next"),
+    ("Cargo.toml", r'(default-run = "hamster)', r"\1-next"),
     ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
     ("raft/state/command.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
     ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(message, tag = "999")] Next(Next),'),
@@ -51,19 +54,8 @@ def edited():
 
 def build():
     """Returns the path of the binary. It shares the dependencies that are built already."""
-    copy, changed = target_dir() / "next-release", edited()
-    for source in (path for name in SOURCES for path in [ROOT / name, *(ROOT / name).rglob("*")] if path.is_file()):
-        name = str(source.relative_to(ROOT))
-        content, target = changed[name].encode() if name in changed else source.read_bytes(), copy / name
-        if name == "Cargo.toml":
-            # Its own name keeps it from replacing the binary under test.
-            content = content.replace(b'[[bin]]\nname = "hamster"', b'[[bin]]\nname = "hamster-next"').replace(b"default-run", b"# ")
-        if not target.exists() or target.read_bytes() != content:
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.write_bytes(content)
-    for earlier in list(copy.rglob("*.rs")):
-        if not (ROOT / earlier.relative_to(copy)).exists():
-            earlier.unlink()
+    copy = target_dir() / "next-release"
+    copy_sources(copy, edited())
     # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target_dir()), "RUSTC_WORKSPACE_WRAPPER": shutil.which("env")}
     subprocess.run(["cargo", "build", "--quiet"], cwd=copy, env=env, check=True)
