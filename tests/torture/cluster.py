@@ -54,7 +54,7 @@ class Node(NetworkMember):
         self.system_disk = Disk(SYSTEM_DISK_MIB)
         self.disks = [Disk(DRIVE_MIB, cluster.drives_ignore_flushes) for _ in range(cluster.drives)]
         self.clock = cluster.folder / f"clock{number}"
-        # Until when its wall clock was ahead, on the monotonic clock.
+        # Until when its wall clock was ahead by more than a retention lasts, on the monotonic clock.
         self.clock_ahead_until = 0
         self.set_clock("+0")
         fake_clock = {"LD_PRELOAD": glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")[0], "FAKETIME_TIMESTAMP_FILE": str(self.clock),

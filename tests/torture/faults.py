@@ -59,8 +59,9 @@ def freeze(cluster, node):
 
 @fault
 def wrong_clock(cluster, node):
-    offset = random.choice(["+5", "-40", "+10m", "-10m", "+45d", "-45d", "+3650d"])
-    if offset.startswith("+"):
+    beyond_retention = ["+10m", "+45d", "+3650d"]
+    offset = random.choice(["+5", "-40", "-10m", "-45d", *beyond_retention])
+    if offset in beyond_retention:
         node.clock_ahead_until = math.inf
     node.set_clock(offset)
     yield
