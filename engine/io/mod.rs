@@ -20,6 +20,7 @@ mod pacer;
 pub mod sim;
 mod sync;
 mod time;
+mod wait_queue;
 
 pub use fallback::{Fallback, HAS_EPOLL};
 #[cfg(all(not(sim), feature = "glommio"))]
@@ -44,6 +45,7 @@ pub use sync::{
     Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now,
 };
 pub use time::{Elapsed, Instant, timeout};
+pub use wait_queue::WaitQueue;
 
 /// Alignment of direct I/O, bytes: applies to the position, length and memory of every file access.
 pub const ALIGNMENT: usize = 4096;

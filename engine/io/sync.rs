@@ -9,6 +9,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use super::WaitQueue;
+
 /// Lets every other ready task run once.
 pub async fn yield_now() {
     let mut yielded = false;
@@ -84,7 +86,7 @@ impl<T> Future for OneshotReceiver<T> {
 #[derive(Default)]
 pub struct Event {
     set: Cell<bool>,
-    waiters: RefCell<Vec<Waker>>,
+    waiters: WaitQueue,
 }
 
 impl Event {
@@ -96,26 +98,15 @@ impl Event {
     /// Sets the event and wakes every waiter.
     pub fn notify(&self) {
         self.set.set(true);
-        let waiters = std::mem::take(&mut *self.waiters.borrow_mut());
-        for waker in waiters {
-            waker.wake();
-        }
+        self.waiters.wake_all();
     }
 
     /// Waits for a notification and consumes it. If there are several waiters, one consumes it and the others keep
     /// waiting.
     pub async fn wait(&self) {
-        std::future::poll_fn(|cx| {
-            if self.set.replace(false) {
-                return Poll::Ready(());
-            }
-            let mut waiters = self.waiters.borrow_mut();
-            if !waiters.iter().any(|waker| waker.will_wake(cx.waker())) {
-                waiters.push(cx.waker().clone());
-            }
-            Poll::Pending
-        })
-        .await;
+        self.waiters
+            .wait_for(|| self.set.replace(false).then_some(()))
+            .await;
     }
 }
 

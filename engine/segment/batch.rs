@@ -4,7 +4,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 
 use super::index::IndexSlot;
 use crate::buf::Buf;
@@ -14,7 +13,7 @@ use crate::format::{
     record_bytes,
 };
 use crate::hash::crc32c;
-use crate::io;
+use crate::io::{self, WaitQueue};
 use crate::limits::MAX_BATCH_BYTES;
 
 /// The location of a durable batch.
@@ -27,14 +26,14 @@ pub(super) struct BatchLocation {
 /// The outcome of a batch or a sync, for any number of waiters.
 pub(super) struct Outcome<T = BatchLocation> {
     result: RefCell<Option<Result<T>>>,
-    waiters: RefCell<Vec<Waker>>,
+    waiters: WaitQueue,
 }
 
 impl<T> Default for Outcome<T> {
     fn default() -> Outcome<T> {
         Outcome {
             result: RefCell::default(),
-            waiters: RefCell::default(),
+            waiters: WaitQueue::default(),
         }
     }
 }
@@ -42,20 +41,11 @@ impl<T> Default for Outcome<T> {
 impl<T: Clone> Outcome<T> {
     pub(super) fn set(&self, result: Result<T>) {
         *self.result.borrow_mut() = Some(result);
-        for waker in std::mem::take(&mut *self.waiters.borrow_mut()) {
-            waker.wake();
-        }
+        self.waiters.wake_all();
     }
 
     pub(super) async fn get(&self) -> Result<T> {
-        std::future::poll_fn(|cx| {
-            if let Some(result) = &*self.result.borrow() {
-                return Poll::Ready(result.clone());
-            }
-            self.waiters.borrow_mut().push(cx.waker().clone());
-            Poll::Pending
-        })
-        .await
+        self.waiters.wait_for(|| self.result.borrow().clone()).await
     }
 }
 

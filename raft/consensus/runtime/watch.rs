@@ -3,9 +3,9 @@
 //! reproduced.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
+
+use engine::io::WaitQueue;
 
 struct Channel<T> {
     value: RefCell<T>,
@@ -13,16 +13,7 @@ struct Channel<T> {
     version: Cell<u64>,
     senders: Cell<usize>,
     receivers: Cell<usize>,
-    waiting: RefCell<Vec<Waker>>,
-}
-
-impl<T> Channel<T> {
-    fn wake(&self) {
-        let waiting = std::mem::take(&mut *self.waiting.borrow_mut());
-        for waker in waiting {
-            waker.wake();
-        }
-    }
+    waiting: WaitQueue,
 }
 
 /// Sets the value.
@@ -41,7 +32,7 @@ pub fn channel<T>(initial: T) -> (Sender<T>, Receiver<T>) {
         version: Cell::new(0),
         senders: Cell::new(1),
         receivers: Cell::new(1),
-        waiting: RefCell::default(),
+        waiting: WaitQueue::default(),
     });
     (Sender(shared.clone()), Receiver { shared, seen: 0 })
 }
@@ -69,7 +60,7 @@ impl<T> Sender<T> {
 
     fn changed(&self) {
         self.0.version.set(self.0.version.get() + 1);
-        self.0.wake();
+        self.0.waiting.wake_all();
     }
 
     /// Borrows the value.
@@ -98,7 +89,7 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         self.0.senders.set(self.0.senders.get() - 1);
         if self.0.senders.get() == 0 {
-            self.0.wake();
+            self.0.waiting.wake_all();
         }
     }
 }
@@ -106,22 +97,20 @@ impl<T> Drop for Sender<T> {
 impl<T> Receiver<T> {
     /// Waits for an unseen value and marks it as seen; returns false once all senders are dropped.
     pub async fn changed(&mut self) -> bool {
-        poll_fn(|cx| {
-            let version = self.shared.version.get();
-            if version != self.seen {
-                self.seen = version;
-                return Poll::Ready(true);
-            }
-            if self.shared.senders.get() == 0 {
-                return Poll::Ready(false);
-            }
-            let mut waiting = self.shared.waiting.borrow_mut();
-            if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
-                waiting.push(cx.waker().clone());
-            }
-            Poll::Pending
-        })
-        .await
+        self.shared
+            .waiting
+            .wait_for(|| {
+                let version = self.shared.version.get();
+                if version != self.seen {
+                    self.seen = version;
+                    return Some(true);
+                }
+                if self.shared.senders.get() == 0 {
+                    return Some(false);
+                }
+                None
+            })
+            .await
     }
 
     /// Borrows the value.
