@@ -21,6 +21,7 @@ use crate::cluster::RpcResult;
 use crate::health;
 use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
 use crate::jobs::Job;
+use crate::jobs::repair::PAUSED_BY_RECOVERY;
 use crate::jobs::scrub::Scrub;
 use crate::limits::REPAIR_BACKOFF_MAX;
 
@@ -339,8 +340,7 @@ async fn planner_progress(
         .iter()
         .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
     let obstacle = if status.awaits_readmission() {
-        "no shard moves until the nodes that the recovery left out are readmitted or removed"
-            .to_owned()
+        PAUSED_BY_RECOVERY.to_owned()
     } else if !is_readable {
         "the remaining blobs cannot be read: bring back the nodes or drives that are down, or see \
          `hamster damaged`"

@@ -20,7 +20,7 @@ use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::Count;
 use crate::identity::check_label;
 use crate::jobs::lifecycle::clock;
-use crate::jobs::repair::awaits_readmission;
+use crate::jobs::repair::{PAUSED_BY_RECOVERY, awaits_readmission};
 use crate::limits::CHANGE_LOG_LIMIT_MIN;
 use crate::text::quoted;
 
@@ -419,13 +419,13 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);
     if reencoded_now.blobs > 0 {
-        let when = if awaits_readmission(&admin.metadata) {
-            "if the nodes that the recovery left out are removed (nothing moves until each is \
-             readmitted or removed)"
+        let count = Count::from(reencoded_now);
+        if awaits_readmission(&admin.metadata) {
+            facts.push(format!("to re-encode with the present nodes: {count}"));
+            facts.push(PAUSED_BY_RECOVERY.to_owned());
         } else {
-            "now"
-        };
-        facts.push(format!("re-encoded {when}: {}", Count::from(reencoded_now)));
+            facts.push(format!("re-encoded now: {count}"));
+        }
     }
     if reencoded_by_optimize.blobs > 0 {
         facts.push(format!(

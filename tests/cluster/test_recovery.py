@@ -82,7 +82,7 @@ def test_three_of_five_nodes_are_lost(lab):
         node.delete()
     recover(kept)
     alone = damaged(kept)
-    assert "re-encoded if the nodes that the recovery left out are removed" in kept.does("profile")
+    assert "no shard moves until" in kept.does("profile")
     assert "waiting: no shard moves" in kept.does("optimize", "--no-wait", "--yes")
     kept.does("optimize", "--cancel")
     other.readmit(kept, "--force")
@@ -104,7 +104,7 @@ def test_three_of_five_nodes_are_lost(lab):
         third.check(objects)
 
 
-def test_can_stop_does_not_advise_to_wait_for_a_repair_that_a_recovery_has_paused(lab):
+def test_can_stop_and_drain_say_that_a_recovery_has_paused_repair(lab):
     first, *others = lab.cluster(5)
     mixed(first)
     lab.healed()
@@ -114,6 +114,7 @@ def test_can_stop_does_not_advise_to_wait_for_a_repair_that_a_recovery_has_pause
     for node in others[:2]:
         node.readmit(first, "--force")
     until(lambda: "first readmit or remove the nodes" in first.verb("can-stop")[1], what="can-stop to name the left-out nodes")
+    assert "no shard moves until" in first.does("drain", "--node", others[0].name, "--no-wait", "--yes")
 
 
 def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(lab):

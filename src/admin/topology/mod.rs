@@ -31,6 +31,7 @@ use super::status;
 use super::{Admin, dependents, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Count, Status, Tolerates};
+use crate::jobs::repair::{PAUSED_BY_RECOVERY, awaits_readmission};
 use crate::text::{bytes, quoted};
 
 /// The maximum number of attempts at a change that keeps conflicting with concurrent changes.
@@ -333,6 +334,9 @@ async fn propose_drain(admin: &Admin, request: &ChangeRequest) -> RpcResult<Prop
         Count::from(forecast.moved),
         bytes(forecast.written_bytes)
     ));
+    if awaits_readmission(&admin.metadata) {
+        report.facts.push(PAUSED_BY_RECOVERY.to_owned());
+    }
     if forecast.without_room.blobs > 0 {
         let blobs_without_room = Count::from(forecast.without_room);
         report.facts.push(format!(

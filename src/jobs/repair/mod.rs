@@ -337,6 +337,10 @@ fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
         .is_ok()
 }
 
+/// What commands tell the operator while [`awaits_readmission`] holds.
+pub const PAUSED_BY_RECOVERY: &str =
+    "no shard moves until the nodes that the recovery left out are readmitted or removed";
+
 /// Whether repair is paused, because an unconfirmed recovery waits for a member to be readmitted or removed.
 pub fn awaits_readmission(metadata: &Metadata) -> bool {
     metadata.settings().is_recovering && metadata.members().iter().any(is_awaited)
