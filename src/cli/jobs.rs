@@ -40,7 +40,7 @@ impl Flags {
 pub struct OptimizeFlags {
     #[command(flatten)]
     job: Flags,
-    /// Also re-encode objects that would then tolerate fewer failures
+    /// Go ahead even if objects would tolerate fewer failures, or a node is still joining
     #[arg(long)]
     yes: bool,
 }

@@ -56,8 +56,8 @@ pub struct RemoveFlags {
     /// Remove the node or drive even if it still holds shards
     #[arg(long)]
     force: bool,
-    /// Do not ask for confirmation, even if objects are lost, the profile is lowered or fewer
-    /// failures are tolerated
+    /// Do not ask for confirmation, even if objects are lost, the profile is lowered, fewer
+    /// failures are tolerated or an upgrade can no longer be rolled back
     #[arg(long)]
     yes: bool,
 }
