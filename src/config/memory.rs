@@ -1,8 +1,8 @@
 //! Divides `--memory` among the buffers of the cores and the caches of the metadata.
 //!
 //! The budget does not cover the index of the node's shards (up to 48 bytes each), which grows with
-//! the data and cannot be evicted. Nor does it cover the state of connections, or messages from
-//! other nodes that wait for a slow disk.
+//! the data and cannot be evicted. Nor does it cover the state of connections, each core's caches of
+//! buckets, policies and identities, or messages from other nodes that wait for a slow disk.
 
 use std::fs::read_to_string;
 
