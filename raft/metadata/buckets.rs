@@ -4,6 +4,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
+use super::cache::PendingRead;
 use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::consensus::reader_pool::View;
@@ -66,21 +67,12 @@ impl Metadata {
         if crate::state::key::check_bucket(name).is_err() {
             return Ok(None);
         }
-        self.0.buckets.borrow_mut().begin_read(name.as_bytes());
+        let pending = PendingRead::begin(&self.0.buckets, name.as_bytes());
         let owned_name = name.to_owned();
-        let read_result = self
+        let (index, record) = self
             .read_local(move |view| read::bucket(view, &owned_name))
-            .await;
-        let mut buckets = self.0.buckets.borrow_mut();
-        match read_result {
-            Ok((index, record)) => {
-                Ok(buckets.end_read(name.as_bytes(), Some((index, record.map(Arc::new)))))
-            }
-            Err(error) => {
-                buckets.end_read(name.as_bytes(), None);
-                Err(error)
-            }
-        }
+            .await?;
+        Ok(pending.finish(index, record))
     }
 
     /// Returns a bucket's usage and quota, after a read barrier. If the bucket does not exist, the

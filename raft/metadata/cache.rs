@@ -5,6 +5,8 @@
 //! applied in one batch, and the last of them wins. While a store read is in flight, the latest update of its key is
 //! retained; when the read ends, the newer of the two values wins.
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::FixedState;
@@ -31,7 +33,7 @@ enum OnSameIndex {
 /// A size-bounded cache whose entries are versioned by log index.
 pub struct Cache<V> {
     entries: LruCache<CacheEntry<V>>,
-    in_flight: HashMap<Box<[u8]>, InFlightRead<V>, FixedState>,
+    in_flight: HashMap<Rc<[u8]>, InFlightRead<V>, FixedState>,
     weigh: fn(&V) -> usize,
     /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
     epoch: u64,
@@ -115,24 +117,21 @@ impl<V> Cache<V> {
             .remove_if(key, |(_, cached_index)| *cached_index <= index);
     }
 
-    /// Registers a store read of a key. Call it before the read is sent.
-    pub fn begin_read(&mut self, key: &[u8]) {
-        match self.in_flight.get_mut(key) {
-            Some(reading) => reading.readers += 1,
-            None => {
-                let reading = InFlightRead {
-                    readers: 1,
-                    update: None,
-                    invalid_before: 0,
-                };
-                self.in_flight.insert(key.into(), reading);
-            }
-        }
+    /// Registers a store read of a key, and returns the key for the end of the read.
+    fn begin_read(&mut self, key: &[u8]) -> Rc<[u8]> {
+        let key = Rc::<[u8]>::from(key);
+        let reading = self.in_flight.entry(key.clone()).or_insert(InFlightRead {
+            readers: 0,
+            update: None,
+            invalid_before: 0,
+        });
+        reading.readers += 1;
+        key
     }
 
     /// Ends a read and returns the key's current value. `read_result` is the log index of the state that was read and the
     /// value in it, or `None` if the read failed.
-    pub fn end_read(
+    fn end_read(
         &mut self,
         key: &[u8],
         read_result: Option<(u64, Option<Arc<V>>)>,
@@ -171,6 +170,40 @@ impl<V> Cache<V> {
         CacheStats {
             entries: self.entries.len(),
             ..self.stats
+        }
+    }
+}
+
+/// A store read whose result is to be cached. Dropping it ends the read without a result.
+pub struct PendingRead<'a, V> {
+    cache: &'a RefCell<Cache<V>>,
+    key: Rc<[u8]>,
+    is_finished: bool,
+}
+
+impl<'a, V> PendingRead<'a, V> {
+    /// Registers a read of a key. Call it before the read is sent.
+    pub fn begin(cache: &'a RefCell<Cache<V>>, key: &[u8]) -> Self {
+        let key = cache.borrow_mut().begin_read(key);
+        PendingRead {
+            cache,
+            key,
+            is_finished: false,
+        }
+    }
+
+    /// Takes the value that the store had at log index `index`, and returns the key's current value.
+    pub fn finish(mut self, index: u64, value: Option<V>) -> Option<Arc<V>> {
+        self.is_finished = true;
+        let read_result = Some((index, value.map(Arc::new)));
+        self.cache.borrow_mut().end_read(&self.key, read_result)
+    }
+}
+
+impl<V> Drop for PendingRead<'_, V> {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            self.cache.borrow_mut().end_read(&self.key, None);
         }
     }
 }
@@ -259,7 +292,9 @@ mod tests {
     #[test]
     fn a_read_that_an_invalidation_has_overtaken_is_not_cached() {
         let mut cache = cache();
-        (0..3).for_each(|_| cache.begin_read(b"a"));
+        for _ in 0..3 {
+            cache.begin_read(b"a");
+        }
         cache.invalidate(b"a", 7);
         assert_eq!(
             cache.end_read(b"a", Some((6, Some(Arc::new(1))))),
@@ -271,11 +306,25 @@ mod tests {
         assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
     }
 
+    /// Regression: a cancelled read stayed registered for ever, with the latest record of its key.
+    #[test]
+    fn a_key_is_registered_until_its_last_read_is_finished_or_cancelled() {
+        let cache = RefCell::new(cache());
+        let finished = PendingRead::begin(&cache, b"a");
+        let cancelled = PendingRead::begin(&cache, b"a");
+        assert_eq!(finished.finish(5, Some(1)), Some(Arc::new(1)));
+        assert_eq!(cache.borrow().in_flight.len(), 1);
+        drop(cancelled);
+        assert!(cache.borrow().in_flight.is_empty());
+    }
+
     /// Regression: while reads of a key overlapped, each returned the record from before its blob had moved.
     #[test]
     fn a_read_wins_over_an_update_that_was_invalidated_in_the_same_batch() {
         let mut cache = cache();
-        (0..2).for_each(|_| cache.begin_read(b"a"));
+        for _ in 0..2 {
+            cache.begin_read(b"a");
+        }
         cache.update(b"a", Some(Arc::new(1)), 7);
         cache.invalidate(b"a", 7);
         assert_eq!(

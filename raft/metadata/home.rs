@@ -8,6 +8,7 @@ use std::time::Duration;
 use engine::ids::Origin;
 use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
+use super::cache::PendingRead;
 use super::{CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::feed::{Applied, Feed};
 use crate::consensus::proposal::Proposal;
@@ -201,26 +202,15 @@ impl Metadata {
         {
             return Ok(cached_version);
         }
-        with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().begin_read(key));
+        let pending = with_cache_key(bucket, key, |key| PendingRead::begin(&self.0.rows, key));
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
-        let read_result = self
+        let (index, version) = self
             .0
             .readers
             .read(move |view| read::current(view, Name::new(&owned_bucket, &owned_key)?))
-            .await;
-        with_cache_key(bucket, key, |key| {
-            let mut rows = self.0.rows.borrow_mut();
-            match read_result {
-                Ok((index, version)) => {
-                    Ok(rows.end_read(key, Some((index, version.map(Arc::new)))))
-                }
-                Err(error) => {
-                    rows.end_read(key, None);
-                    Err(error)
-                }
-            }
-        })
+            .await?;
+        Ok(pending.finish(index, version))
     }
 
     /// Consumes the change feed until the node stops.
