@@ -17,7 +17,7 @@ pub struct WaitQueue {
 }
 
 impl WaitQueue {
-    /// Waits until `check` returns a value. It is called at the first poll, and again after each [`WaitQueue::wake_all`].
+    /// Waits until `check` returns a value. It is called at every poll, and so after each [`WaitQueue::wake_all`].
     pub fn wait_for<T>(&self, mut check: impl FnMut() -> Option<T>) -> impl Future<Output = T> {
         let mut registration = Registration {
             queue: self,

@@ -337,7 +337,7 @@ fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
         .is_ok()
 }
 
-/// What commands tell the operator while [`awaits_readmission`] holds.
+/// What the commands that start a move say while [`awaits_readmission`] holds.
 pub const PAUSED_BY_RECOVERY: &str =
     "no shard moves until the nodes that the recovery left out are readmitted or removed";
 
