@@ -60,12 +60,18 @@ macro_rules! id {
     };
 }
 
-id!(/// Identifies a blob: one stored run of bytes, the body of a PUT or one part.
-    DataId);
-id!(/// Identifies a cluster.
-    ClusterId);
-id!(/// Identifies a node.
-    NodeId);
+id!(
+    /// Identifies a blob: one stored run of bytes, the body of a PUT or one part.
+    DataId
+);
+id!(
+    /// Identifies a cluster.
+    ClusterId
+);
+id!(
+    /// Identifies a node.
+    NodeId
+);
 
 fn write_uuid(bytes: &[u8; 16], f: &mut fmt::Formatter<'_>) -> fmt::Result {
     for (index, byte) in bytes.iter().enumerate() {
