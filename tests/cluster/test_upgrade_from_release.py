@@ -7,6 +7,7 @@ import subprocess
 import time
 
 import pytest
+import urllib3
 from botocore.exceptions import ClientError
 
 from support import previous_release
@@ -61,6 +62,9 @@ class Features:
         s3.create_bucket(Bucket="full")
         node.does("quota", "full", "--objects", "1")
         s3.put_object(Bucket="full", Key="only")
+        s3.create_bucket(Bucket="small")
+        node.does("quota", "small", "--bytes", "1000")
+        self._put(s3, "small", "first", 600)
         s3.create_bucket(Bucket="retaining", ObjectLockEnabledForBucket=True)
         default = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 3}}}
         s3.put_object_lock_configuration(Bucket="retaining", ObjectLockConfiguration=default)
@@ -80,6 +84,9 @@ class Features:
             self._put(s3, "settings", algorithm, 200_000, ChecksumAlgorithm=algorithm)
         for size in (100, MIB):
             self._put(s3, "settings", f"sse-c-{size}", size, {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32})
+        form = s3.generate_presigned_post("settings", "by form")
+        assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("name", b"form")}).status == 204
+        self.objects.append(({"Bucket": "settings", "Key": "by form"}, b"form"))
         self._put(s3, "retaining", "by default", 100)
         versioned(s3, "suspended")
         self._put(s3, "suspended", "key", 300_000, Tagging="first=yes")
@@ -146,6 +153,7 @@ class Features:
         assert fetch(self.presigned) == 200
         assert outcome(node.s3(6).delete_object, Bucket="settings", Key="public/by policy") == "AccessDenied"
         assert outcome(s3.put_object, Bucket="full", Key="second") == "QuotaExceeded"
+        assert outcome(s3.put_object, Bucket="small", Key="second", Body=bytes(600)) == "QuotaExceeded"
         for user in (self.reader, self.temporary, self.web_identity, self._assume_role(node)):
             client = root(at(node, user))
             assert outcome(client.get_object, Bucket="settings", Key="private") == "ok"
@@ -189,12 +197,12 @@ def restart_with(node, program, serve_args=None):
 
 
 def form_cluster(lab, program):
-    """Returns a data set, of which parts were written before encryption, and before a change of the master key."""
+    """Returns a data set, of which parts were written before the founder left, before encryption, and before a change of the master key."""
     first_key = temp_dir("keys") / "first"
     second_key = first_key.with_name("second")
     for path in (first_key, second_key):
         path.write_bytes(os.urandom(32))
-    for zone in "abc":
+    for zone in "aabc":
         node = lab.node(zone=zone, serve_args=["--sse-c-without-tls", "--master-key-file", first_key, "--new-master-key-file", second_key])
         node.binary = program
         node.cli_binary = program
@@ -203,6 +211,10 @@ def form_cluster(lab, program):
     lab.settle()
     kept = DataSetInWholeSeconds(node)
     kept.add(node, "unencrypted")
+    founder = lab.nodes[0]
+    lab.retire(founder, "--yes")
+    lab.nodes.remove(founder)
+    lab.settle()
     node.does("encrypt")
     kept.add(node, "first key")
     for command in (["rotate-key"], ["rotate-ca"], ["scrub"], ["tune", "--out-delay", "7m"]):
