@@ -28,7 +28,7 @@ EXPIRING = "expiring/"
 ZONES = ("a", "b", "c")
 SYSTEM_DISK_MIB = 1536
 DRIVE_MIB = 1536
-# Small caches are full soon, so that later growth of the memory is a leak.
+# The caches are small, so that their filling hides less of a leak.
 MEMORY = "192MiB"
 # The test's own address on the bridge.
 SECOND_SITE = "10.77.0.254"
