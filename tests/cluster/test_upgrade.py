@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import lzma
 import subprocess
 
 import pytest
@@ -75,7 +76,9 @@ def check_notification(node, target, key, signing_key):
 def test_the_data_of_each_release_is_read(lab, fixture, source):
     node = lab.node(drives=0)
     root = node.data_dir.parent
-    subprocess.run(["tar", "--extract", "--no-same-owner", "--file", fixture, "--directory", root], check=True)
+    # A minimal Debian has no xz for tar to call.
+    archive = lzma.decompress(fixture.read_bytes())
+    subprocess.run(["tar", "--extract", "--no-same-owner", "--file", "-", "--directory", root], input=archive, check=True)
     node.founded, node.drives = True, sorted(root.glob("drive-*"))
     node.serve_args += ["--master-key-file", root / "master.key"]
     if source == "backup":
