@@ -29,7 +29,7 @@ ZONES = ("a", "b", "c")
 SYSTEM_DISK_MIB = 1536
 DRIVE_MIB = 1536
 # The caches are small, so that their filling hides less of a leak.
-MEMORY = "192MiB"
+DEFAULT_MEMORY = "192MiB"
 # The test's own address on the bridge.
 SECOND_SITE = "10.77.0.254"
 START_SECONDS = 180
@@ -69,7 +69,7 @@ class Node(NetworkMember):
         self.trusted_certificate = str(cluster.folder / "cert.pem")
 
     def command(self):
-        return [*super().command(), *self.cluster.tls_flags(), *self.cluster.key_flags, "--memory", MEMORY]
+        return [*super().command(), *self.cluster.tls_flags(), *self.cluster.key_flags, "--memory", self.cluster.memory]
 
     def start(self, timeout=START_SECONDS):
         super().start(timeout)
@@ -125,11 +125,12 @@ def power_on(nodes):
 class Cluster(NetworkLab):
     """Logs and histories go to the directory `evidence`. `keys` has the caller that may use each bucket."""
 
-    def __init__(self, evidence, cores, drives, drives_ignore_flushes=False):
+    def __init__(self, evidence, cores, drives, memory=DEFAULT_MEMORY, drives_ignore_flushes=False):
         super().__init__()
         self.evidence = evidence
         self.cores = cores
         self.drives = drives
+        self.memory = memory
         self.drives_ignore_flushes = drives_ignore_flushes
         self.folder = temp_dir("torture")
         self.master_key = self.create_master_key()
@@ -179,7 +180,7 @@ class Cluster(NetworkLab):
         s3.put_bucket_lifecycle_configuration(Bucket=VAULT, LifecycleConfiguration={"Rules": [next_month]})
 
     def _replicate(self, node):
-        self.replica = Member(name="replica", host=SECOND_SITE, cores=1, drives=0, serve_args=[*self.tls_flags(), "--memory", MEMORY])
+        self.replica = Member(name="replica", host=SECOND_SITE, cores=1, drives=0, serve_args=[*self.tls_flags(), "--memory", self.memory])
         self.replica.trusted_certificate = node.trusted_certificate
         self.replica.faulty_until = 0
         self.replica.clock_ahead_until = 0

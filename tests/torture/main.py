@@ -36,12 +36,10 @@ from support.traffic import DataSet, needed_bytes  # noqa: E402
 from support.values import value  # noqa: E402
 from torture import commands, disks, faults, losses, resources  # noqa: E402
 from torture.client import Connections, Load, Violation  # noqa: E402
-from torture.cluster import EXPIRING, PLAIN, VAULT, Cluster  # noqa: E402
+from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster  # noqa: E402
 from torture.ledger import PlainLedger, VaultLedger  # noqa: E402
 from torture.registers import Registers, build_checker  # noqa: E402
 
-# The part of the run in which every node may be restarted, and in which the caches fill.
-WARM_UP = 0.35
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
 # For a write, its read and its deletion, with all retries. One write that is caught by an election can take 35 seconds.
@@ -70,6 +68,7 @@ class Torture:
         self.rng = random.Random(options.seed)
         self.began = time.monotonic()
         self.seconds = options.minutes * 60
+        self.warm_up = options.warm_up
         self.witness = cluster.nodes[0]
         kinds = itertools.product([PlainLedger, VaultLedger], [False, True])
         self.ledgers = [kind(cluster, number, is_balanced) for number, (kind, is_balanced) in enumerate(kinds, 1)]
@@ -98,7 +97,7 @@ class Torture:
             self.say("rotate the master key, with two rolling restarts")
             with self.load.running():
                 commands.rotate_master_key(self.cluster)
-        while self.progress() < WARM_UP:
+        while self.progress() < self.warm_up:
             self.run_round(faults.power_cut_of_all if self.rng.random() < 0.2 else self.faults.draw(), spared=None)
         while self.progress() < 1 or len(self.samples) < resources.LEAST_SAMPLES:
             self.run_round(self.faults.draw(), spared=self.witness)
@@ -274,7 +273,9 @@ def parse_options():
     parser.add_argument("--nodes", type=int, choices=(3, 6, 9), default=3)
     parser.add_argument("--cores", type=int, default=2, help="of each node")
     parser.add_argument("--drives", type=int, choices=range(2, 9), default=2, help="of each node")
+    parser.add_argument("--memory", default=DEFAULT_MEMORY, help="the budget of each node")
     parser.add_argument("--minutes", type=float, default=30)
+    parser.add_argument("--warm-up", type=float, default=0.35, help="the fraction of the run in which every node may be restarted")
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--fault", dest="faults", action="append", type=fault_by_name, help="draw only this fault; repeatable")
     return parser.parse_args()
@@ -312,7 +313,7 @@ def main():
     evidence.mkdir(parents=True)
     disks.enter_mount_namespace()
     with own_network():
-        torture(Cluster(evidence, options.cores, options.drives), checker, options)
+        torture(Cluster(evidence, options.cores, options.drives, options.memory), checker, options)
 
 
 if __name__ == "__main__":
