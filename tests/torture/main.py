@@ -278,7 +278,10 @@ def parse_options():
     parser.add_argument("--warm-up", type=float, default=0.35, help="the fraction of the run in which every node may be restarted")
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--fault", dest="faults", action="append", type=fault_by_name, help="draw only this fault; repeatable")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if not 0 <= options.warm_up < 1:
+        parser.error(f"--warm-up {options.warm_up:g} is not a fraction of the run: give at least 0 and less than 1")
+    return options
 
 
 def save_statuses(cluster):
