@@ -8,21 +8,49 @@ from support.server import ROOT
 
 pytestmark = pytest.mark.short
 
-TIER = """
+PRELUDE = """
 set -euo pipefail
 source tests/support/tools.sh
 source tests/support/parts.sh
+"""
+TIER = """
 define broken '' 'false; true'
 define dependent broken true
 define sound '' true
 run_parts broken dependent sound
 """
+# The two ends of a named pipe meet only if their parts run at the same time.
+CONCURRENT_TIER = """
+mkfifo "$1/pipe"
+cd "$1"
+define background '' 'timeout 20 cat pipe; sleep 1; touch ended; false; true'
+define concurrent '' 'echo greeting | tr a-z A-Z | timeout 20 cp /dev/stdin pipe'
+define exclusive '' 'test -e ended'
+BACKGROUND_PART=background
+CONCURRENT_PARTS=(concurrent)
+run_parts "${@:2}"
+"""
+
+
+def run_tier(script, *arguments):
+    """Returns the finished process, and the result of each part in its table."""
+    command = ["bash", "-c", PRELUDE + script, "tier", *arguments]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    table = done.stdout.split("seconds  result\n")[1]
+    rows = [line.split(maxsplit=2) for line in table.splitlines()]
+    return done, {name: result for name, _seconds, result in rows}
+
+
+@pytest.mark.parametrize("others", [["concurrent"], ["concurrent", "exclusive"]])
+def test_a_part_in_the_background_is_awaited_and_fails_its_tier(tmp_path, others):
+    done, results = run_tier(CONCURRENT_TIER, tmp_path, "background", *others)
+    assert results == {"background": "FAILED (exit code 1)", **dict.fromkeys(others, "passed")}
+    assert "GREETING" in done.stdout
+    assert done.returncode == 1
 
 
 def test_a_tier_goes_on_after_a_failure_and_then_fails():
-    done = subprocess.run(["bash", "-c", TIER], cwd=ROOT, capture_output=True, text=True, timeout=60)
-    rows = [line.split(maxsplit=2) for line in done.stdout.splitlines()[-3:]]
-    results = {name: result for name, _seconds, result in rows}
+    done, results = run_tier(TIER)
     assert results == {"broken": "FAILED (exit code 1)", "dependent": "not run (needs broken)", "sound": "passed"}
     assert done.returncode == 1
 

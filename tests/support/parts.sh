@@ -4,6 +4,10 @@ declare -A PART_NEEDS=() PART_COMMAND=() PART_RESULT=() PART_SECONDS=()
 PARTS_DEFINED=()
 PARTS_PLANNED=()
 PARTS_RUN=()
+# A tier may name one part that runs in the background, and the parts that may run meanwhile. Any other part waits for it.
+BACKGROUND_PART=
+CONCURRENT_PARTS=()
+BACKGROUND_PID=
 
 # define NAME NEEDS COMMAND: defines a part. NEEDS names the parts that must pass first, separated by spaces. COMMAND is
 # shell code, which runs in a subshell and ends at its first failing command.
@@ -29,10 +33,61 @@ plan_part() {
     PARTS_PLANNED+=("$1")
 }
 
-# Runs a part and records its result. Never call this or `run_parts` in a condition, or before `||` or `&&`: bash would
-# ignore `set -e` in the part, and only its last command could fail it.
+# Runs the command of a part, and writes its exit code and its seconds to a file. Never call this or its callers in a
+# condition, or before `||` or `&&`: bash would ignore `set -e` in the part, and only its last command could fail it.
+execute_part() {
+    local began=$SECONDS
+    set +e
+    (
+        set -e
+        eval "${PART_COMMAND[$1]}"
+    )
+    echo "$? $((SECONDS - began))" >"$PART_FILES/$1.result"
+    set -e
+}
+
+record_result() {
+    local name="$1" code seconds
+    read -r code seconds <"$PART_FILES/$name.result"
+    PART_SECONDS[$name]=$seconds
+    if [ "$code" -eq 0 ]; then
+        PART_RESULT[$name]=passed
+    else
+        PART_RESULT[$name]="FAILED (exit code $code)"
+        echo "== $name: ${PART_RESULT[$name]}"
+    fi
+}
+
+start_background_part() {
+    local log="$PART_FILES/$BACKGROUND_PART.log"
+    echo "$BACKGROUND_PART runs in the background, and writes to $log"
+    (
+        # A background job would ignore these signals, and so would the servers that it starts.
+        trap - INT QUIT
+        execute_part "$BACKGROUND_PART"
+    ) >"$log" 2>&1 &
+    BACKGROUND_PID=$!
+}
+
+finish_background_part() {
+    if [ -z "$BACKGROUND_PID" ]; then return; fi
+    printf '== %s (%d s): waiting for its output\n' "$BACKGROUND_PART" "$SECONDS"
+    wait "$BACKGROUND_PID"
+    BACKGROUND_PID=
+    cat "$PART_FILES/$BACKGROUND_PART.log"
+    record_result "$BACKGROUND_PART"
+}
+
+# A run that is interrupted still prints what the background part has written.
+remove_part_files() {
+    if [ -n "$BACKGROUND_PID" ]; then cat "$PART_FILES/$BACKGROUND_PART.log"; fi
+    rm -r "$PART_FILES"
+}
+
+# Runs a part, unless one that it needs has not passed.
 run_part() {
-    local name="$1" needed code began=$SECONDS
+    local name="$1" needed
+    if [[ " ${CONCURRENT_PARTS[*]} " != *" $name "* ]]; then finish_background_part; fi
     PARTS_RUN+=("$name")
     PART_SECONDS[$name]=0
     for needed in ${PART_NEEDS[$name]}; do
@@ -42,19 +97,11 @@ run_part() {
         fi
     done
     printf '== %s (%d s): %s\n' "$name" "$SECONDS" "${PART_COMMAND[$name]}"
-    set +e
-    (
-        set -e
-        eval "${PART_COMMAND[$name]}"
-    )
-    code=$?
-    set -e
-    PART_SECONDS[$name]=$((SECONDS - began))
-    if [ $code -eq 0 ]; then
-        PART_RESULT[$name]=passed
+    if [ "$name" = "$BACKGROUND_PART" ]; then
+        start_background_part
     else
-        PART_RESULT[$name]="FAILED (exit code $code)"
-        echo "== $name: ${PART_RESULT[$name]}"
+        execute_part "$name"
+        record_result "$name"
     fi
 }
 
@@ -76,6 +123,8 @@ run_parts() {
     # Otherwise an interrupt that a test catches would end only the current part.
     trap 'exit 130' INT
     for name; do plan_part "$name"; done
+    PART_FILES="$(mktemp -d)"
+    trap remove_part_files EXIT
     # Everything is installed before anything else runs, so that a missing tool is noticed in the first minute.
     for name in "${PARTS_PLANNED[@]}"; do
         if [[ "$name" == install-* ]]; then run_part "$name"; fi
@@ -83,5 +132,6 @@ run_parts() {
     for name in "${PARTS_PLANNED[@]}"; do
         if [[ "$name" != install-* ]]; then run_part "$name"; fi
     done
+    finish_background_part
     report_parts
 }
