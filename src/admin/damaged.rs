@@ -1,7 +1,7 @@
 //! Lists the objects that are unavailable or lost. It reads only the index rows of their groups,
 //! and the damaged shards of blobs that have too few intact ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine::io::{now, spawn};
 use engine::placement::group::Group;
@@ -75,6 +75,10 @@ pub struct DamagedPage {
     #[serde(with = "super::json::base64")]
     #[schemars(with = "String")]
     pub cursor: Vec<u8>,
+    /// The number of available drives that hold shards and are unverified or corrupting. Their
+    /// shards are assumed to be intact, so objects may be missing from the list.
+    #[prost(uint32, tag = "3")]
+    pub unverified_drives: u32,
 }
 
 /// Damaged objects, each once and in order.
@@ -129,7 +133,13 @@ pub(super) async fn list(
     let topology = admin.current_topology().await?;
     // The unreadable groups, keyed by the first key of their index range.
     let mut groups = BTreeMap::new();
+    let mut unverified_drives = BTreeSet::new();
     let visit = |group: Group, _| {
+        for drive in group.drives.iter().copied() {
+            if topology.is_available(drive) && !topology.is_verified(drive) {
+                unverified_drives.insert(drive);
+            }
+        }
         let damage = match topology.availability(&group) {
             Some(State::Unavailable) => Damage::Unavailable,
             Some(State::Lost) => Damage::Lost,
@@ -186,6 +196,7 @@ pub(super) async fn list(
     Ok(DamagedPage {
         objects: damaged_objects.into_objects(),
         cursor: next_cursor.unwrap_or_default(),
+        unverified_drives: unverified_drives.len() as u32,
     })
 }
 

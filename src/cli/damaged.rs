@@ -5,7 +5,7 @@ use super::remote::Remote;
 use crate::admin::api::{DamagedObject, DamagedRequest, DamagedSet, ListDamaged};
 use crate::error::Result;
 use crate::health::report::json_name;
-use crate::text::quoted;
+use crate::text::{counted, quoted};
 
 /// The flags of `damaged`.
 #[derive(clap::Args)]
@@ -21,11 +21,13 @@ pub struct Flags {
 pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
     let mut damaged_objects = DamagedSet::default();
     let mut cursor = Vec::new();
+    let mut unverified_drives = 0;
     loop {
         let page = remote.call::<ListDamaged>(&DamagedRequest { cursor })?;
         for object in page.objects {
             damaged_objects.add(object);
         }
+        unverified_drives = unverified_drives.max(page.unverified_drives);
         cursor = page.cursor;
         if cursor.is_empty() || damaged_objects.count() > limit {
             break;
@@ -39,14 +41,22 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
         lines.push(format!(
             "more than {limit} objects are damaged: raise --limit to list them all"
         ));
-    } else if objects.is_empty() {
+    }
+    if unverified_drives > 0 {
+        lines.push(format!(
+            "the list may be incomplete, because the shards on {} are not verified: repeat \
+             the command when `hamster status` shows no unverified or corrupting drive",
+            counted(unverified_drives, "drive")
+        ));
+    } else if objects.is_empty() && !truncated {
         lines.push("no object is unavailable or lost".to_owned());
     }
-    remote.print(
-        out,
-        &serde_json::json!({ "objects": objects, "truncated": truncated }),
-        &lines.join("\n"),
-    )
+    let report = serde_json::json!({
+        "objects": objects,
+        "truncated": truncated,
+        "unverified_drives": unverified_drives,
+    });
+    remote.print(out, &report, &lines.join("\n"))
 }
 
 /// Formats one object. The key is quoted, because clients choose it and it may hold control

@@ -383,12 +383,31 @@ def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart
     objects.update(mixed(node, "later"))
     lab.healed()
     assert node.drive(rotten)["shards"] == 0
+    assert node.verb("damaged")[1].startswith("no object")
     node.check(objects)
     assert "hamster scrub" in node.refuses("drive", "add", rotten, "--yes")
     node.does("scrub")
     assert "corrupting" in node.refuses("drive", "add", rotten) and node.drive(rotten)["corrupting"]
     node.does("drive", "add", rotten, "--yes")
     until(lambda: node.drive(rotten)["shards"], what="shards to return")
+
+
+@pytest.mark.shape(drives=1)
+def test_damaged_gives_no_all_clear_while_shards_are_not_verified(lab):
+    """The shards of a corrupting drive stay unverified if no other drive can take them."""
+    nodes = lab.cluster(3)
+    asked = lab.follower()
+    holder = next(node for node in nodes if node is not asked)
+    asked.fill("k", 60, 300_000)
+    for _ in range(2):
+        lab.healed()
+        until(lambda: asked.verb("damaged")[1].startswith("no object"), what="the drives to be verified")
+        disk.rot_extents(holder.drives[0])
+        holder.refuses("scrub")
+    until(lambda: asked.report("damaged")["unverified_drives"] == 1, what="the drive to count as corrupting")
+    listing = asked.verb("damaged")[1]
+    assert "may be incomplete" in listing
+    assert "no object" not in listing
 
 
 @needs_root

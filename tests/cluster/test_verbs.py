@@ -131,7 +131,8 @@ def test_a_forced_removal_states_the_loss_and_damaged_lists_it(lab):
     asked.does("profile", "2+1", "--yes")
     objects = asked.fill("k", 40, 200_000)
     dead = [node for node in nodes if node is not asked][:2]
-    assert asked.report("damaged") == {"objects": [], "truncated": False}
+    until(lambda: asked.report("damaged")["unverified_drives"] == 0, what="the drives to be verified")
+    assert asked.report("damaged") == {"objects": [], "truncated": False, "unverified_drives": 0}
     for node in dead:
         node.kill()
     for node in dead:

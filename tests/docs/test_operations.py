@@ -418,20 +418,8 @@ def lose_data_directory(machine):
 
 def wait_undamaged(servers, page):
     (damaged,) = page.blocks("4. Bring back every node that has data")
-    until(lambda: servers["node-1"].run(damaged.text).startswith("no object"), 120, "the drives to be back")
+    until(lambda: servers["node-1"].run(damaged.text).startswith("no object"), 120, "the drives to be back and verified")
     assert_shown(page, servers.run(damaged), "no object is unavailable or lost")
-
-
-def wait_shards_reported(servers, page):
-    """Declines the removal for as long as it names the readmitted node, as the page says to."""
-    (remove,) = page.blocks("5. Remove the lost nodes")
-
-    def has_reported():
-        printed = servers["node-1"].attempt("exec 2>&1\n" + remove.text, "n\n").stdout
-        print(printed)
-        return "drives of node-2" not in printed
-
-    until(has_reported, 120, "node-2 to report its shards")
 
 
 def test_the_cluster_recovers_from_a_lost_quorum_and_from_a_backup(site):
@@ -448,7 +436,6 @@ def test_the_cluster_recovers_from_a_lost_quorum_and_from_a_backup(site):
         run_section(site, page, "If the data directory is lost")
         site["node-2"].wait_ready()
         wait_undamaged(site, page)
-        wait_shards_reported(site, page)
         printed = run_section(site, page, "5. Remove the lost nodes", typed="y\n")
         assert_shown(page, printed, "no object is lost", "Remove node-3?")
         assert_shown(page, run_section(site, page, "6. Confirm the recovery"), "the recovery is confirmed")
