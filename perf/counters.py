@@ -22,6 +22,13 @@ FILTERS = {"sched:sched_switch": "prev_state & 3"}
 ALLOCATORS = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
 # Valgrind has no SHA-NI, so hashing takes many more instructions there than on a server.
 HASHING = re.compile(r"sha2|sha256|md5|crc", re.IGNORECASE)
+# Timers run these functions, so their share of a request depends on the speed of the machine. None may call another, because
+# callgrind would count again inside the inner one.
+PERIODIC_FUNCTIONS = (
+    "hamster::node::stats::core_stats",
+    "hamster::admin::Admin::monitor_cluster::{{closure}}",
+    "hamster::jobs::start::{{closure}}",
+)
 
 
 def bytes_written(nodes):
@@ -60,19 +67,20 @@ def read_calls(node, thread_name):
     raise LookupError(f"the node has no thread named {thread_name}")
 
 
-def instructions_by_function(profile):
-    """Returns the instructions of each function in a profile of callgrind, without those of its callees."""
-    instructions = collections.Counter()
+def executions_by_function(profile):
+    """Returns how often each instruction in a profile of callgrind ran, as {function: {address: count}}."""
+    executions = collections.defaultdict(collections.Counter)
     function = None
     lines = iter(profile.splitlines())
     for line in lines:
         if line.startswith("fn="):
             function = line.removeprefix("fn=")
         elif line.startswith("calls="):
+            # The next line is the cost of the callee.
             next(lines)
-        elif cost := re.fullmatch(r"[-+*\d]+ (\d+)", line):
-            instructions[function] += int(cost[1])
-    return instructions
+        elif cost := re.fullmatch(r"(0x[0-9a-f]+) (\d+)", line):
+            executions[function][int(cost[1], 16)] += int(cost[2])
+    return executions
 
 
 class Callgrind:
@@ -82,7 +90,9 @@ class Callgrind:
         self.node = node
         self.output = node.data_dir.parent / "callgrind.out"
         self.dumps = 0
+        exclusions = [f"--toggle-collect={function}" for function in PERIODIC_FUNCTIONS]
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--compress-strings=no", "--max-threads=2000",
+                   "--dump-instr=yes", "--dump-line=no", "--compress-pos=no", *exclusions, "--collect-atstart=yes",
                    "--instr-atstart=no", f"--callgrind-out-file={self.output}", *node.command()]
         assert node.stop() == 0
         node.command = lambda: command
@@ -94,16 +104,20 @@ class Callgrind:
         subprocess.run(["vgdb", f"--pid={self.node.pid}", command], check=True, capture_output=True, timeout=120)
 
     def counts(self, operation, **flags):
-        """Runs a workload. Returns the allocations and the instructions outside the kernel and hashing, per request."""
+        """Runs a workload. Returns the allocations and the instructions per request, without the kernel, hashing and
+        `PERIODIC_FUNCTIONS`."""
         self.control("zero")
         requests = load(self.node.user, operation, **flags)["requests"]
         self.control("dump")
         self.dumps += 1
         profile = pathlib.Path(f"{self.output}.{self.dumps}").read_text()
-        calls = collections.Counter()
-        for function, count in re.findall(r"^cfn=(.+)\ncalls=(\d+)", profile, re.MULTILINE):
-            calls[function] += int(count)
-        allocations = sum(count for function, count in calls.items() if ALLOCATORS.fullmatch(function))
+        allocations = 0
+        instructions = 0
+        for function, executions in executions_by_function(profile).items():
+            if ALLOCATORS.fullmatch(function):
+                # Callgrind counts calls also in excluded functions, so this counts the allocator's first instruction.
+                allocations += executions[min(executions)]
+            if not HASHING.search(function):
+                instructions += executions.total()
         assert allocations, "the profile names no allocator: the binary must have its symbols"
-        instructions = sum(count for function, count in instructions_by_function(profile).items() if not HASHING.search(function))
         return {"allocations": allocations / requests, "instructions": instructions / requests}
