@@ -5,6 +5,7 @@ import json
 import pathlib
 import re
 import subprocess
+import sys
 import tempfile
 
 from support.generator import command_for, load
@@ -90,6 +91,10 @@ class Callgrind:
         self.node = node
         self.output = node.data_dir.parent / "callgrind.out"
         self.dumps = 0
+        symbols = subprocess.run(["nm", "--demangle", f"/proc/{node.pid}/exe"], check=True, capture_output=True, text=True).stdout
+        for function in PERIODIC_FUNCTIONS:
+            if function not in symbols:
+                print(f"warning: the counts include {function}, which has been renamed or inlined", file=sys.stderr)
         exclusions = [f"--toggle-collect={function}" for function in PERIODIC_FUNCTIONS]
         command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--compress-strings=no", "--max-threads=2000",
                    "--dump-instr=yes", "--dump-line=no", "--compress-pos=no", *exclusions, "--collect-atstart=yes",
