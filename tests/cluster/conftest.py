@@ -7,7 +7,7 @@ import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cleanup import clean_up  # noqa: E402
+from support.cleanup import clean_up, cleanup_scope  # noqa: E402
 from support.lab import Lab  # noqa: E402
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
@@ -24,6 +24,13 @@ def cleanup():
     """Cleans up before the worker exits, because pytest-xdist kills a worker whose exit takes ten seconds."""
     yield
     clean_up()
+
+
+@pytest.fixture(autouse=True)
+def cleanup_after_test():
+    """Frees the disk space of each test. The fixtures of a module are set up before this one, so what they create stays."""
+    with cleanup_scope():
+        yield
 
 
 @pytest.fixture

@@ -4,7 +4,8 @@ import subprocess
 
 import pytest
 
-from support.server import ROOT
+from support.cleanup import cleanup_scope
+from support.server import ROOT, temp_dir
 
 pytestmark = pytest.mark.short
 
@@ -53,6 +54,16 @@ def test_a_tier_goes_on_after_a_failure_and_then_fails():
     done, results = run_tier(TIER)
     assert results == {"broken": "FAILED (exit code 1)", "dependent": "not run (needs broken)", "sound": "passed"}
     assert done.returncode == 1
+
+
+def test_a_cleanup_scope_removes_only_its_own_directories(monkeypatch):
+    """Regression: the scenarios kept every disk image until their end, and filled the disk."""
+    monkeypatch.delenv("HAMSTER_TEST_KEEP", raising=False)
+    outer = temp_dir("outer")
+    with cleanup_scope():
+        inner = temp_dir("inner")
+    assert outer.exists()
+    assert not inner.exists()
 
 
 def test_a_dead_node_has_no_metrics(lab):

@@ -22,7 +22,7 @@ def quiet(*command):
 
 
 def mounted(test, mib, on=None):
-    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. It is unmounted at exit.
+    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. `at_exit` unmounts it.
 
     Its image lies in the directory `on`, if that is given."""
     if os.geteuid() != 0:

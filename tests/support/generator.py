@@ -29,7 +29,7 @@ def load(server, operation, may_fail=False, port=None, **flags):
 
 
 def relay(host, port, round_trip_ms):
-    """Starts a relay to a port, which runs until this process exits. Returns the relay's port."""
+    """Starts a relay to a port, which runs until `at_exit` kills it. Returns the relay's port."""
     own = free_port()
     command = [program(), "relay", f"{host}:{own}", f"{host}:{port}", f"--delay-us={round(round_trip_ms * 500)}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)

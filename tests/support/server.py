@@ -47,7 +47,7 @@ def data_root():
 
 
 def temp_dir(name):
-    """Creates a directory that is removed when this process exits (kept with HAMSTER_TEST_KEEP=1)."""
+    """Creates a directory that `at_exit` removes (kept with HAMSTER_TEST_KEEP=1)."""
     path = pathlib.Path(tempfile.mkdtemp(prefix=name + "-", dir=data_root()))
     at_exit(_remove, path)
     return path
