@@ -1,5 +1,6 @@
 """The tools of the tests must be able to fail."""
 
+import signal
 import subprocess
 
 import pytest
@@ -31,6 +32,21 @@ BACKGROUND_PART=background
 CONCURRENT_PARTS=(concurrent)
 run_parts "${@:2}"
 """
+# The background part ends the tier itself, and then takes a moment to report.
+INTERRUPTED_TIER = """
+PROGRAM="
+import os, time
+try:
+    os.kill($$, $1)
+    time.sleep(30)
+except KeyboardInterrupt:
+    time.sleep(1)
+    print('summary')
+"
+define background '' 'python3 -c "$PROGRAM"'
+BACKGROUND_PART=background
+run_parts background
+"""
 
 
 def run_tier(script, *arguments):
@@ -48,6 +64,14 @@ def test_a_part_in_the_background_is_awaited_and_fails_its_tier(tmp_path, others
     assert results == {"background": "FAILED (exit code 1)", **dict.fromkeys(others, "passed")}
     assert "GREETING" in done.stdout
     assert done.returncode == 1
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["INT", "TERM"])
+def test_an_interrupted_tier_stops_its_background_part_and_prints_its_summary(number):
+    command = ["env", "--default-signal", "bash", "-c", PRELUDE + INTERRUPTED_TIER, "tier", str(number.value)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
+    assert "summary" in done.stdout
+    assert done.returncode != 0
 
 
 def test_a_tier_goes_on_after_a_failure_and_then_fails():

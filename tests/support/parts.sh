@@ -61,12 +61,11 @@ record_result() {
 start_background_part() {
     local log="$PART_FILES/$BACKGROUND_PART.log"
     echo "$BACKGROUND_PART runs in the background, and writes to $log"
-    (
-        # A background job would ignore these signals, and so would the servers that it starts.
-        trap - INT QUIT
-        execute_part "$BACKGROUND_PART"
-    ) >"$log" 2>&1 &
+    # Job control gives the part its own process group. Without it, the part and its servers would also ignore SIGINT.
+    set -m
+    execute_part "$BACKGROUND_PART" </dev/null >"$log" 2>&1 &
     BACKGROUND_PID=$!
+    set +m
 }
 
 finish_background_part() {
@@ -78,9 +77,22 @@ finish_background_part() {
     record_result "$BACKGROUND_PART"
 }
 
-# A run that is interrupted still prints what the background part has written.
-remove_part_files() {
-    if [ -n "$BACKGROUND_PID" ]; then cat "$PART_FILES/$BACKGROUND_PART.log"; fi
+# Interrupts the background part, gives it a minute to clean up and to list its failures, and prints its output.
+stop_background_part() {
+    local deadline=$((SECONDS + 60))
+    kill -INT -- "-$BACKGROUND_PID" 2>/dev/null || true
+    while kill -0 -- "-$BACKGROUND_PID" 2>/dev/null; do
+        if [ "$SECONDS" -ge "$deadline" ]; then
+            kill -KILL -- "-$BACKGROUND_PID" || true
+            break
+        fi
+        sleep 0.2
+    done
+    cat "$PART_FILES/$BACKGROUND_PART.log"
+}
+
+clean_up_parts() {
+    if [ -n "$BACKGROUND_PID" ]; then stop_background_part; fi
     rm -r "$PART_FILES"
 }
 
@@ -124,7 +136,7 @@ run_parts() {
     trap 'exit 130' INT
     for name; do plan_part "$name"; done
     PART_FILES="$(mktemp -d)"
-    trap remove_part_files EXIT
+    trap clean_up_parts EXIT
     # Everything is installed before anything else runs, so that a missing tool is noticed in the first minute.
     for name in "${PARTS_PLANNED[@]}"; do
         if [[ "$name" == install-* ]]; then run_part "$name"; fi
