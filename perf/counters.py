@@ -91,7 +91,7 @@ class Callgrind:
         self.node = node
         self.output = node.data_dir.parent / "callgrind.out"
         self.dumps = 0
-        symbols = subprocess.run(["nm", "--demangle", f"/proc/{node.pid}/exe"], check=True, capture_output=True, text=True).stdout
+        symbols = subprocess.check_output(["nm", "--demangle", "--just-symbols", f"/proc/{node.pid}/exe"], text=True).splitlines()
         for function in PERIODIC_FUNCTIONS:
             if function not in symbols:
                 print(f"warning: the counts include {function}, which has been renamed or inlined", file=sys.stderr)

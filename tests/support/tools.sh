@@ -10,7 +10,7 @@ declare -A PACKAGE_OF=(
     [mkfs.ext4]=e2fsprogs [mount]=mount [prlimit]=util-linux [xargs]=findutils
     [unshare]=util-linux [ip]=iproute2 [tc]=iproute2 [nft]=nftables [faketime]=faketime
     [java]=openjdk-17-jdk-headless [javac]=openjdk-17-jdk-headless [mvn]=maven
-    [dpkg-deb]=dpkg [readelf]=binutils [lintian]=lintian [systemd-nspawn]=systemd-container [adduser]=adduser [curl]=curl
+    [dpkg-deb]=dpkg [readelf]=binutils [nm]=binutils [lintian]=lintian [systemd-nspawn]=systemd-container [adduser]=adduser [curl]=curl
     [buildah]=buildah [crun]=crun [runc]=runc [git]=git [shellcheck]=shellcheck [perf]=linux-perf [valgrind]=valgrind
     [ssh]=openssh-client [jq]=jq [s3fs]=s3fs [fusermount]=fuse
     [aarch64-linux-gnu-gcc]="gcc-aarch64-linux-gnu libc6-dev-arm64-cross" [qemu-aarch64]=qemu-user
