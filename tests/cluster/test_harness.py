@@ -32,20 +32,24 @@ BACKGROUND_PART=background
 CONCURRENT_PARTS=(concurrent)
 run_parts "${@:2}"
 """
-# The background part ends the tier itself, and then takes a moment to report.
+# The background part signals the runner once the next part has begun, and then takes a moment to report.
 INTERRUPTED_TIER = """
+mkfifo "$1/pipe"
+cd "$1"
 PROGRAM="
 import os, time
 try:
-    os.kill($$, $1)
+    os.kill($$, $2)
     time.sleep(30)
 except KeyboardInterrupt:
     time.sleep(1)
     print('summary')
 "
-define background '' 'python3 -c "$PROGRAM"'
+define background '' 'timeout 20 cat pipe; python3 -c "$PROGRAM"'
+define concurrent '' 'timeout 20 cp /dev/null pipe'
 BACKGROUND_PART=background
-run_parts background
+CONCURRENT_PARTS=(concurrent)
+run_parts background concurrent
 """
 
 
@@ -67,8 +71,8 @@ def test_a_part_in_the_background_is_awaited_and_fails_its_tier(tmp_path, others
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["INT", "TERM"])
-def test_an_interrupted_tier_stops_its_background_part_and_prints_its_summary(number):
-    command = ["env", "--default-signal", "bash", "-c", PRELUDE + INTERRUPTED_TIER, "tier", str(number.value)]
+def test_an_interrupted_tier_stops_its_background_part_and_prints_its_summary(tmp_path, number):
+    command = ["env", "--default-signal", "bash", "-c", PRELUDE + INTERRUPTED_TIER, "tier", tmp_path, str(number.value)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
     assert "summary" in done.stdout
     assert done.returncode != 0

@@ -80,10 +80,14 @@ finish_background_part() {
 # Interrupts the background part, gives it a minute to clean up and to list its failures, and prints its output.
 stop_background_part() {
     local deadline=$((SECONDS + 60))
+    # A second Ctrl-C must not end the runner, because the terminal does not reach the part's process group.
+    trap '' INT
     kill -INT -- "-$BACKGROUND_PID" 2>/dev/null || true
+    echo "waiting up to a minute for $BACKGROUND_PART to stop"
     while kill -0 -- "-$BACKGROUND_PID" 2>/dev/null; do
         if [ "$SECONDS" -ge "$deadline" ]; then
             kill -KILL -- "-$BACKGROUND_PID" || true
+            echo "killed $BACKGROUND_PART, which may have left test data, loop devices and frozen file systems behind" >&2
             break
         fi
         sleep 0.2
