@@ -111,17 +111,21 @@ def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
     late = lab.follower(dead)
     objects = reader.fill("small", 24, 40_000) | reader.fill("large", 12, 300_000)
     raw = RawClient(reader.user)
+    # Creating a client can be slow, and a node that is paused for too long counts as down.
+    s3 = reader.s3()
     dead.kill()
     reader.wait_down(dead)
     waited = 0
     for key, body in objects.items():
         with raw.connect() as wire:
             with paused(late):
-                reader.s3().head_object(Bucket=BUCKET, Key=key)
+                began = time.monotonic()
+                s3.head_object(Bucket=BUCKET, Key=key)
+                head_seconds = time.monotonic() - began
                 wire.send(raw.prepare("GET", f"/{BUCKET}/{key}"))
                 waited += not select.select([wire.socket], [], [], 0.1)[0]
             reply = wire.final()
-            assert reply.status == 200 and reply.body == body, key
+            assert reply.status == 200 and reply.body == body, f"{key}, whose HEAD took {head_seconds:.1f} s"
     assert waited > 0
 
 
