@@ -79,10 +79,14 @@ def full(victim):
 
 @contextlib.contextmanager
 def corrupting(victim):
-    for _ in range(2):
-        disk.rot_extents(victim.point)
-        victim.node.refuses("scrub")
-        victim.node.shows(lambda status: not status["data"]["pending"]["repair"]["blobs"])
+    def is_repaired(status):
+        return not status["data"]["pending"]["repair"]["blobs"]
+
+    disk.rot_extents(victim.point)
+    victim.node.refuses("scrub")
+    victim.node.shows(is_repaired)
+    victim.node.corrupt_again(victim.point)
+    victim.node.shows(is_repaired)
     yield "drive_corrupting"
     victim.node.does("scrub")
     victim.node.does("drive", "add", victim.point, "--yes")

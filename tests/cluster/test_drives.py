@@ -373,8 +373,7 @@ def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart
     node.refuses("scrub")
     lab.healed()
     assert str(rotten) in node.checks()["drive_had_corruption"] and not node.drive(rotten)["corrupting"]
-    disk.rot_extents(rotten)
-    node.refuses("scrub")
+    node.corrupt_again(rotten)
     count = node.drive(rotten)["counts"]["corrupt_shards"]
     node.restart()
     assert node.drive(rotten)["counts"]["corrupt_shards"] >= count >= 20
@@ -399,11 +398,12 @@ def test_damaged_gives_no_all_clear_while_shards_are_not_verified(lab):
     asked = lab.follower()
     holder = next(node for node in nodes if node is not asked)
     asked.fill("k", 60, 300_000)
-    for _ in range(2):
-        lab.healed()
-        until(lambda: asked.verb("damaged")[1].startswith("no object"), what="the drives to be verified")
-        disk.rot_extents(holder.drives[0])
-        holder.refuses("scrub")
+    lab.healed()
+    disk.rot_extents(holder.drives[0])
+    holder.refuses("scrub")
+    lab.healed()
+    until(lambda: asked.verb("damaged")[1].startswith("no object"), what="the drives to be verified")
+    holder.corrupt_again(holder.drives[0])
     until(lambda: asked.report("damaged")["unverified_drives"] == 1, what="the drive to count as corrupting")
     listing = asked.verb("damaged")[1]
     assert "may be incomplete" in listing

@@ -12,6 +12,7 @@ import tempfile
 import time
 
 from .access import caller, policy
+from .disk import rot_extents
 from .server import Server
 
 BUCKET = "lab"
@@ -21,6 +22,8 @@ USER_CREDENTIALS = ("TESTUSERAAAAAAAAAAAA", "test-secret-of-the-key-that-only-us
 KIB, MIB = 1 << 10, 1 << 20
 # The width of a terminal that `hamster status` must fit.
 COLUMNS = 100
+# A node takes this many corrupt shards for a burst.
+BURST_SHARDS = 10
 UNHEALTHY = ("misplaced", "degraded", "critical", "unavailable", "lost")
 
 
@@ -219,6 +222,16 @@ class Member(Server):
 
     def s3(self, attempts=1):
         return self.user.boto3(retries={"total_max_attempts": attempts, "mode": "standard"}, read_timeout=40)
+
+    def corrupt_again(self, drive):
+        """Corrupts a drive that has just been repaired, scrubs, and waits until the node has counted the damage.
+
+        The scrub itself may find none: the node reads back the repaired shards, and may find and repair the damage first."""
+        before = self.drive(drive)["counts"]["corrupt_shards"]
+        rot_extents(drive)
+        _code, output = self.verb("scrub")
+        assert " damaged, 0 skipped" in output, output
+        until(lambda: self.drive(drive)["counts"]["corrupt_shards"] >= before + BURST_SHARDS, what="the damage to be found")
 
     def fill(self, prefix, count, size):
         """Writes random objects, with the retries of an SDK. Returns their bytes by key."""
