@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import tempfile
@@ -229,8 +230,10 @@ class Member(Server):
         The scrub itself may find none: the node reads back the repaired shards, and may find and repair the damage first."""
         before = self.drive(drive)["counts"]["corrupt_shards"]
         rot_extents(drive)
-        _code, output = self.verb("scrub")
-        assert " damaged, 0 skipped" in output, output
+        code, output = self.verb("scrub")
+        report = re.search(rf"^{self.name}: .* (\d+) damaged, 0 skipped", output, re.MULTILINE)
+        assert report, output
+        assert code == (1 if int(report[1]) else 0), output
         until(lambda: self.drive(drive)["counts"]["corrupt_shards"] >= before + BURST_SHARDS, what="the damage to be found")
 
     def fill(self, prefix, count, size):
