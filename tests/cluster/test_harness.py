@@ -32,16 +32,17 @@ BACKGROUND_PART=background
 CONCURRENT_PARTS=(concurrent)
 run_parts "${@:2}"
 """
-# The background part signals the runner once the next part has begun, and then takes a moment to report.
+# The background part signals the runner once the next part has begun, and again before it reports.
 INTERRUPTED_TIER = """
 mkfifo "$1/pipe"
 cd "$1"
 PROGRAM="
-import os, time
+import os, signal, time
 try:
     os.kill($$, $2)
     time.sleep(30)
 except KeyboardInterrupt:
+    os.kill($$, signal.SIGINT)
     time.sleep(1)
     print('summary')
 "

@@ -81,9 +81,10 @@ finish_background_part() {
 stop_background_part() {
     local deadline=$((SECONDS + 60))
     # A second Ctrl-C must not end the runner, because the terminal does not reach the part's process group.
-    trap '' INT
+    # The first one may have ended the reader of the runner's output.
+    trap '' INT PIPE
     kill -INT -- "-$BACKGROUND_PID" 2>/dev/null || true
-    echo "waiting up to a minute for $BACKGROUND_PART to stop"
+    echo "waiting up to a minute for $BACKGROUND_PART to stop" || true
     while kill -0 -- "-$BACKGROUND_PID" 2>/dev/null; do
         if [ "$SECONDS" -ge "$deadline" ]; then
             kill -KILL -- "-$BACKGROUND_PID" || true
