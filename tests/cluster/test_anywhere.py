@@ -14,7 +14,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from support import disk, sandbox
-from support.cleanup import at_exit
+from support.cleanup import add_cleanup
 from support.lab import BUCKET, until
 from support.server import binary, temp_dir
 
@@ -29,7 +29,7 @@ def sandboxed(node, denied):
 
 def tmpfs():
     folder = tempfile.mkdtemp(dir="/dev/shm")
-    at_exit(shutil.rmtree, folder, True)
+    add_cleanup(shutil.rmtree, folder, True)
     return pathlib.Path(folder)
 
 
@@ -41,7 +41,7 @@ def overlayfs():
         (layers / name).mkdir()
     options = f"lowerdir={layers}/lower,upperdir={layers}/upper,workdir={layers}/work"
     subprocess.run(["mount", "-t", "overlay", "-o", options, "overlay", point], check=True)
-    at_exit(subprocess.run, ["umount", "-l", point])
+    add_cleanup(subprocess.run, ["umount", "-l", point])
     return point
 
 
@@ -87,7 +87,7 @@ def test_a_file_system_that_is_too_small_is_refused_with_the_size_needed(lab):
     """On Docker's /dev/shm, a node waited for ever, and blamed a missing quorum."""
     point = tmpfs()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", point], check=True)
-    at_exit(subprocess.run, ["umount", "-l", point])
+    add_cleanup(subprocess.run, ["umount", "-l", point])
     node = lab.node(data_dir=point / "data", drives=0)
     assert "needs 704 MiB" in node.refusal()
     subprocess.run(["mount", "-o", "remount,size=708m", point], check=True)
@@ -131,7 +131,7 @@ def test_a_full_disk_recovers_without_fallocate(lab):
     """Ranges that could not be punched counted as holes, so their reuse needed free space. Sparse growth also ate the reserve."""
     point = tmpfs()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=900m", "none", point], check=True)
-    at_exit(subprocess.run, ["umount", "-l", point])
+    add_cleanup(subprocess.run, ["umount", "-l", point])
     # The ring's fallocate bypasses seccomp. Each core has its own file, and the last object can keep only one from shrinking.
     node = sandboxed(lab.node(data_dir=point / "data", cores=1, drives=0), "io_uring,fallocate")
     node.start()

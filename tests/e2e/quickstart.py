@@ -17,7 +17,7 @@ import time
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cleanup import at_exit  # noqa: E402
+from support.cleanup import add_cleanup  # noqa: E402
 from support.server import HOST, Server, binary, clean_env, free_port, temp_dir  # noqa: E402
 
 EXPORTS = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_ENDPOINT_URL", "AWS_REGION", "AWS_DEFAULT_REGION"]
@@ -33,7 +33,7 @@ class Quickstart:
         command = [binary(), "quickstart", "--data-dir", folder, "--s3", s3, "--listen", listen, "--admin", admin]
         with open(self.output, "wb") as out:
             self.process = subprocess.Popen(command, env=clean_env(), stdout=out, stderr=subprocess.STDOUT, cwd=folder.parent)
-        at_exit(self.process.kill)
+        add_cleanup(self.process.kill)
         deadline = time.monotonic() + 60
         while not all(f"export {name}=" in self.text() for name in EXPORTS) or not self.ready():
             assert self.process.poll() is None, f"quickstart ended:\n{self.text()}"

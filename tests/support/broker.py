@@ -9,7 +9,7 @@ import kafka.admin
 import pytest
 
 from . import sdk
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .lab import until
 from .server import HOST, ROOT, free_port, target_dir, temp_dir
 
@@ -51,7 +51,7 @@ class Broker:
         self.settings.write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
         users = [word for bits in (256, 512) for word in ("--add-scram", f"SCRAM-SHA-{bits}=[name={USER},password={PASSWORD}]")]
         sdk.build([*self.java, "kafka.tools.StorageTool", "format", "-t", "aGFtc3Rlci10ZXN0cy0wMQ", "-c", self.settings, *users], self.folder)
-        at_exit(self.kill)
+        add_cleanup(self.kill)
         self.start()
 
     def start(self):

@@ -6,7 +6,7 @@ import contextlib
 _pending = []
 
 
-def at_exit(function, *arguments):
+def add_cleanup(function, *arguments):
     """Registers a call for the end of the current `cleanup_scope`, or else for `clean_up`, which runs when the process exits."""
     _pending.append((function, arguments))
 

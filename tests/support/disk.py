@@ -7,7 +7,7 @@ import struct
 import subprocess
 import threading
 
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .server import temp_dir
 from .skips import skip
 
@@ -22,7 +22,7 @@ def quiet(*command):
 
 
 def mounted(test, mib, on=None):
-    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. `at_exit` unmounts it.
+    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. The cleanup unmounts it.
 
     Its image lies in the directory `on`, if that is given."""
     if os.geteuid() != 0:
@@ -39,7 +39,7 @@ def mounted(test, mib, on=None):
             skip(test, f"{command[0]} is not installed")
         if done.returncode != 0:
             skip(test, f"{command[0]} is not possible here: {done.stderr.strip()}")
-    at_exit(quiet, "umount", "-l", str(point))
+    add_cleanup(quiet, "umount", "-l", str(point))
     return point
 
 

@@ -5,7 +5,7 @@ import os
 import pathlib
 import subprocess
 
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .server import free_port, target_dir
 
 
@@ -29,10 +29,10 @@ def load(server, operation, may_fail=False, port=None, **flags):
 
 
 def relay(host, port, round_trip_ms):
-    """Starts a relay to a port, which runs until `at_exit` kills it. Returns the relay's port."""
+    """Starts a relay to a port, which runs until the cleanup kills it. Returns the relay's port."""
     own = free_port()
     command = [program(), "relay", f"{host}:{own}", f"{host}:{port}", f"--delay-us={round(round_trip_ms * 500)}"]
     process = subprocess.Popen(command, stdout=subprocess.PIPE)
-    at_exit(process.kill)
+    add_cleanup(process.kill)
     assert process.stdout.readline(), "the relay has not started"
     return own

@@ -8,7 +8,7 @@ import signal
 import subprocess
 
 from . import disk
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .lab import until
 from .network import ip
 
@@ -79,7 +79,7 @@ class Machine:
         with open(self.log, "wb") as log:
             self.process = subprocess.Popen(["unshare", "--mount", "sh", "-c", enter + BOOT, "sh", *flags], cwd=self.folder,
                                             stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        at_exit(self.destroy)
+        add_cleanup(self.destroy)
 
     def _find_systemd(self):
         assert self.process.poll() is None, self.log.read_text()

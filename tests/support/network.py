@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .lab import Lab, Member
 
 CLONE_NEWNET = 0x40000000
@@ -54,7 +54,7 @@ class NetworkMember(Member):
     def __init__(self, number, first=None, **settings):
         quiet = dict(stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.holder = subprocess.Popen(["unshare", "--net", "sleep", "infinity"], **quiet)
-        at_exit(self.holder.kill)
+        add_cleanup(self.holder.kill)
         self.inside = ["nsenter", f"--net=/proc/{self.holder.pid}/ns/net"]
         super().__init__(host=f"10.77.0.{number}", name=f"node{number}", first=first, **settings)
         self.take_cpus(number)

@@ -13,7 +13,7 @@ import urllib.parse
 import urllib.request
 
 from . import sdk
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 from .lab import until
 from .server import HOST, ROOT, free_port, target_dir, temp_dir
 
@@ -50,7 +50,7 @@ class Provider:
         self.ca = self.folder / "ca.pem"
         self.issuer = f"https://{HOST}:{free_port()}"
         self.process = None
-        at_exit(self.kill)
+        add_cleanup(self.kill)
 
     def start(self):
         settings = {"issuer": self.issuer, "clients": self.clients, "people": self.people,

@@ -14,7 +14,7 @@ import subprocess
 import tempfile
 import time
 
-from .cleanup import at_exit
+from .cleanup import add_cleanup
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 ACCESS_KEY = "TESTKEYAAAAAAAAAAAAA"
@@ -47,9 +47,9 @@ def data_root():
 
 
 def temp_dir(name):
-    """Creates a directory that `at_exit` removes (kept with HAMSTER_TEST_KEEP=1)."""
+    """Creates a directory that the cleanup removes (kept with HAMSTER_TEST_KEEP=1)."""
     path = pathlib.Path(tempfile.mkdtemp(prefix=name + "-", dir=data_root()))
-    at_exit(_remove, path)
+    add_cleanup(_remove, path)
     return path
 
 
@@ -124,7 +124,7 @@ class Server:
         self.process = None
         self.founded = False
         self.slowest_start = 0.0
-        at_exit(self.kill)
+        add_cleanup(self.kill)
 
     @property
     def endpoint(self):

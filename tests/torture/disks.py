@@ -8,7 +8,7 @@ import ctypes
 import os
 import subprocess
 
-from support.cleanup import at_exit
+from support.cleanup import add_cleanup
 from support.disk import MIB, fill, shut_down
 from support.lab import until
 from support.server import temp_dir
@@ -50,7 +50,7 @@ class Disk:
         self.hardware.mkdir()
         self.point.mkdir()
         self.options = "loop,discard,nobarrier" if ignores_flushes else "loop,discard"
-        at_exit(self.discard)
+        add_cleanup(self.discard)
         self._create()
 
     def _create(self):
