@@ -18,25 +18,14 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file syste
 class Victim:
     """The drive that gets the fault. Its image lies on another file system, which stands for its hardware."""
 
-    def __init__(self, mount):
+    def __init__(self):
         self.hardware = mount(1600)
         self.point = mount(1400, on=self.hardware)
         self.node = None
 
 
-@pytest.fixture
-def mount(lab):
-    """Mounts file systems for one test."""
-    points = []
-
-    def mount(mib, on=None):
-        points.append(disk.mounted("a faulty drive", mib, on))
-        return points[-1]
-
-    yield mount
-    lab.close()
-    for point in reversed(points):
-        disk.release(point)
+def mount(mib, on=None):
+    return disk.mounted("a faulty drive", mib, on)
 
 
 @contextlib.contextmanager
@@ -100,8 +89,8 @@ def drive_warnings(node):
 @pytest.mark.parametrize("fault", [hung, frozen, slow, read_only, failing_writes, full, corrupting])
 @pytest.mark.parametrize("io", ["uring", "epoll"])
 @pytest.mark.parametrize("nodes, drives", [(1, 4), (3, 2)])
-def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, mount, nodes, drives, io, fault):
-    victim = Victim(mount)
+def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, nodes, drives, io, fault):
+    victim = Victim()
     for number in range(nodes):
         node = lab.node(drives=drives, serve_args=["--io", "epoll"] if io == "epoll" else [])
         if number == nodes - 1:
@@ -137,7 +126,7 @@ def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, mount, nodes
     asked.check(objects)
 
 
-def test_a_stop_copies_the_removed_logs_of_a_drive_while_the_data_directory_hangs(lab, mount):
+def test_a_stop_copies_the_removed_logs_of_a_drive_while_the_data_directory_hangs(lab):
     """Regression: the node exited as soon as it saw the hang, which closed the only handles of the logs."""
     system = mount(1400)
     node = lab.node(data_dir=system / "data", cores=2, drives=0)
