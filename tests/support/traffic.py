@@ -41,8 +41,8 @@ class Load:
             stop.set()
             for worker in self.workers:
                 worker.join(90)
-        failures = [worker.error or worker.fault for worker in self.workers]
-        assert failures == [None] * len(self.workers), f"the load has failed: {failures}"
+        errors = [worker.error or worker.fault for worker in self.workers]
+        assert errors == [None] * len(self.workers), f"the load has failed: {errors}"
         failures = verify_all(self.lab.running()[0].user, self.lab.bucket, self.workers, others)
         assert not failures, failures
 
