@@ -52,6 +52,27 @@ BACKGROUND_PART=background
 CONCURRENT_PARTS=(concurrent)
 run_parts background concurrent
 """
+# The background part is ready for an interrupt once the runner waits for it. It blocks the signal, because Python
+# can lose a KeyboardInterrupt while it discards a file.
+WAITING_TIER = """
+mkfifo "$1/pipe"
+cd "$1"
+export TMPDIR="$1"
+PROGRAM="
+import os, signal, time
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+open('pipe').read()
+if signal.sigtimedwait([signal.SIGINT], 30):
+    time.sleep(1)
+    os.remove('pipe')
+    print('summary')
+"
+define background '' 'python3 -c "$PROGRAM"'
+define concurrent '' 'timeout 20 cp /dev/null pipe'
+BACKGROUND_PART=background
+CONCURRENT_PARTS=(concurrent)
+run_parts background concurrent
+"""
 
 
 def run_tier(script, *arguments):
@@ -77,6 +98,17 @@ def test_an_interrupted_tier_stops_its_background_part_and_prints_its_summary(tm
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
     assert "summary" in done.stdout
     assert done.returncode != 0
+
+
+def test_an_interrupted_tier_cleans_up_when_the_reader_of_its_output_is_gone(tmp_path):
+    """Ctrl-C also ends the `tee` of `tests/run full | tee log`."""
+    command = ["env", "--default-signal", "bash", "-c", PRELUDE + WAITING_TIER, "tier", tmp_path]
+    runner = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert any("waiting for its output" in line for line in runner.stdout)
+    runner.stdout.close()
+    runner.send_signal(signal.SIGINT)
+    assert runner.wait(90) == 130
+    assert list(tmp_path.iterdir()) == []
 
 
 def test_a_tier_goes_on_after_a_failure_and_then_fails():

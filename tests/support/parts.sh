@@ -83,11 +83,11 @@ stop_background_part() {
     # A second Ctrl-C must not end the runner, because the terminal does not reach the part's process group.
     # The first one may have ended the reader of the runner's output.
     trap '' INT PIPE
-    kill -INT -- "-$BACKGROUND_PID" 2>/dev/null || true
-    echo "waiting up to a minute for $BACKGROUND_PART to stop" || true
+    kill -INT -- "-$BACKGROUND_PID" 2>/dev/null
+    echo "waiting up to a minute for $BACKGROUND_PART to stop"
     while kill -0 -- "-$BACKGROUND_PID" 2>/dev/null; do
         if [ "$SECONDS" -ge "$deadline" ]; then
-            kill -KILL -- "-$BACKGROUND_PID" || true
+            kill -KILL -- "-$BACKGROUND_PID"
             echo "killed $BACKGROUND_PART, which may have left test data, loop devices and frozen file systems behind" >&2
             break
         fi
@@ -97,6 +97,8 @@ stop_background_part() {
 }
 
 clean_up_parts() {
+    # The cleanup goes on after an error, such as a write to a closed pipe.
+    set +e
     if [ -n "$BACKGROUND_PID" ]; then stop_background_part; fi
     rm -r "$PART_FILES"
 }
