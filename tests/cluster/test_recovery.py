@@ -17,6 +17,10 @@ from support.lab import BUCKET, start_together, until
 from support.server import binary, temp_dir
 from support.traffic import DataSet, Load
 
+# A node takes a snapshot when its Raft log has more segments than this: see raft/consensus/compaction.rs.
+MAX_LOG_SEGMENTS = 4
+LOG_SEGMENT_MIB = 64
+
 
 def mixed(node, prefix="k"):
     return {**node.fill(f"{prefix}-small", 5, 5000), **node.fill(f"{prefix}-large", 5, 300_000)}
@@ -433,19 +437,23 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
 
     def fill_log():
-        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log. Returns their number."""
+        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log."""
         before = leader.metric("hamster_raft_snapshot_index")
-        count = 0
         while leader.metric("hamster_raft_snapshot_index") == before:
             s3.delete_objects(Bucket=BUCKET, Delete=absent)
-            count += 1
         time.sleep(2)
-        return count
+
+    def segments():
+        return leader.metric("hamster_raft_log_segments")
 
     late.kill()
     objects = mixed(leader)
-    # The leader gives up a transfer that stalls for a minute, so most of the way to the next snapshot is gone before the stall.
-    for _ in range(fill_log() * 4 // 5):
+    fill_log()
+    until(lambda: segments() < MAX_LOG_SEGMENTS, what="the purge of the log")
+    # The leader gives up a transfer that stalls for a minute, so only half a segment is left to write during the stall.
+    while segments() < MAX_LOG_SEGMENTS:
+        s3.delete_objects(Bucket=BUCKET, Delete=absent)
+    for _ in range(LOG_SEGMENT_MIB // 2):
         s3.delete_objects(Bucket=BUCKET, Delete=absent)
     late.spawn()
     deadline = time.monotonic() + 30
