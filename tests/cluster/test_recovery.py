@@ -436,11 +436,15 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     leader, late = lab.leader(), lab.follower()
     s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
 
+    def append_megabyte():
+        assert leader.metric("hamster_raft_log_written_bytes_total") < 4 << 30, "the leader's snapshot is overdue"
+        s3.delete_objects(Bucket=BUCKET, Delete=absent)
+
     def fill_log():
-        """Appends entries of a megabyte until the leader takes a snapshot, after which it purges its log."""
+        """Appends entries until the leader takes a snapshot, after which it purges its log."""
         before = leader.metric("hamster_raft_snapshot_index")
         while leader.metric("hamster_raft_snapshot_index") == before:
-            s3.delete_objects(Bucket=BUCKET, Delete=absent)
+            append_megabyte()
         time.sleep(2)
 
     def segments():
@@ -452,9 +456,9 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     until(lambda: segments() < MAX_LOG_SEGMENTS, what="the purge of the log")
     # The leader gives up a transfer that stalls for a minute, so only half a segment is left to write during the stall.
     while segments() < MAX_LOG_SEGMENTS:
-        s3.delete_objects(Bucket=BUCKET, Delete=absent)
+        append_megabyte()
     for _ in range(LOG_SEGMENT_MIB // 2):
-        s3.delete_objects(Bucket=BUCKET, Delete=absent)
+        append_megabyte()
     late.spawn()
     deadline = time.monotonic() + 30
     while not has_temporary_file(late):
