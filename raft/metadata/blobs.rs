@@ -75,13 +75,13 @@ impl Metadata {
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
+        let writer = self.0.writers.enter();
         let Some(drive) = placement
             .only_drive()
             .filter(|drive| drive.core_of(blob.header.partition) == home)
         else {
-            let writer = self.0.writers.enter();
             let durable = placement.store(blob).await.map_err(Error::Bytes)?;
-            // The home core counts the command from here on.
+            // The commit counts the writer from here on.
             drop(writer);
             kind.set_drives(durable.drives());
             return self.commit_durable(durable, kind, cancellation).await;
@@ -103,6 +103,7 @@ impl Metadata {
         }
     }
 
+    /// Runs both steps of [`Metadata::store_and_commit`] on this core. The caller must already have entered `writers`.
     pub(super) async fn store_and_commit_here(
         &self,
         drive: DriveId,
@@ -116,7 +117,7 @@ impl Metadata {
             .as_ref()
             .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
         let (drive, home) = drive_and_home.ok_or(Error::Unavailable("the drive is missing"))?;
-        let _writers = (home.writer(), self.0.writers.enter());
+        let _segment_writer = home.writer();
         let stored = drive.wait_for_write(pin!(home.store(&blob))).await;
         stored
             .inspect_err(|_| drive.disk().note_orphans())

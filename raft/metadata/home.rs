@@ -49,26 +49,18 @@ impl Metadata {
     /// # Panics
     /// In debug builds, if this core is not the command's home: the outcome would go to another core.
     pub async fn commit_here(&self, kind: CommandKind) -> Result<Outcome> {
-        self.commit_here_within(kind, Lifetime::begin(CancellationToken::NEVER))
+        let _writer = self.0.writers.enter();
+        self.propose(kind, Lifetime::begin(CancellationToken::NEVER))
             .await
     }
 
-    pub(super) async fn commit_here_within(
-        &self,
-        kind: CommandKind,
-        lifetime: Lifetime,
-    ) -> Result<Outcome> {
-        let _writer = self.0.writers.enter();
-        self.propose(kind, lifetime).await
-    }
-
-    /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core.
+    /// Like [`Metadata::propose_until_resolved`], for a command whose home is this core. The caller must already have
+    /// entered `writers`.
     pub(super) async fn propose_until_resolved_here(
         &self,
         kind: CommandKind,
         lifetime: Lifetime,
     ) -> Result<Outcome> {
-        let _writer = self.0.writers.enter();
         self.submit(kind, lifetime, None).await
     }
 

@@ -126,7 +126,8 @@ struct CoreMetadata {
     submit: Sender<Submission>,
     readers: Readers,
     progress: Arc<Progress>,
-    /// The writers whose commands go to the log, on all cores.
+    /// The writers whose commands go to the log, on all cores. The caller's core counts each one, so that a batch also
+    /// waits for the commands that are still on their way to their home cores.
     writers: Writers,
     /// Notified when the feed has brought the keys, the settings, the members and the encryption settings.
     loaded: Event,
@@ -263,7 +264,7 @@ impl Metadata {
             CoreRequest::Commit(command) => {
                 spawn(async move {
                     let (kind, lifetime) = *command;
-                    let outcome = metadata.commit_here_within(kind, lifetime).await;
+                    let outcome = metadata.propose(kind, lifetime).await;
                     responder.send(CoreReply::Outcome(outcome));
                 });
             }
@@ -391,8 +392,9 @@ impl Metadata {
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
         let lifetime = Lifetime::begin(cancellation);
+        let _writer = self.0.writers.enter();
         if home == self.0.core {
-            return self.commit_here_within(kind, lifetime).await;
+            return self.propose(kind, lifetime).await;
         }
         match self
             .call(home, CoreRequest::Commit(Box::new((kind, lifetime))))
@@ -414,6 +416,7 @@ impl Metadata {
         lifetime: Lifetime,
     ) -> Result<Outcome> {
         let home = self.home_of_command(&kind);
+        let _writer = self.0.writers.enter();
         if home == self.0.core {
             return self.propose_until_resolved_here(kind, lifetime).await;
         }

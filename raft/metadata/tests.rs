@@ -9,6 +9,7 @@ use engine::io::{Receiver, now, run_executors};
 mod buckets;
 mod index;
 mod install;
+mod pacing;
 
 use super::*;
 use crate::assemble;
