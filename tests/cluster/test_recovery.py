@@ -1,6 +1,7 @@
 """Disasters: a lost quorum, lost or damaged metadata, and the procedures of the operator's guide for them."""
 
 import contextlib
+import itertools
 import os
 import pathlib
 import re
@@ -435,9 +436,10 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     lab.cluster(3)
     leader, late = lab.leader(), lab.follower()
     s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
+    megabytes = itertools.count()
 
     def append_megabyte():
-        assert leader.metric("hamster_raft_log_written_bytes_total") < 4 << 30, "the leader's snapshot is overdue"
+        assert next(megabytes) < 4096, "the leader's snapshot is overdue"
         s3.delete_objects(Bucket=BUCKET, Delete=absent)
 
     def fill_log():
