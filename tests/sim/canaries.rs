@@ -1,6 +1,7 @@
 //! Checks that the simulator finds the planted bugs. The bugs are the patches in `bugs/`; `tests/sim/run` applies them to a copy
 //! of the sources, and checks that they and the lists here name the same bugs.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::process::{ExitCode, Output};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -220,6 +221,7 @@ enum Hunted {
 pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
     let timer = Timer::start(flags);
     let mut missed = Vec::new();
+    let mut verdicts = BTreeMap::new();
     let mut canaries = all();
     if flags.minutes.is_some() {
         let start = first % canaries.len() as u64;
@@ -229,7 +231,7 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
         .into_iter()
         .filter(|canary| flags.canary.is_none_or(|only| only == *canary))
     {
-        match find(canary, first, flags, &timer) {
+        match find(canary, first, flags, &timer, &mut verdicts) {
             Ok(how) => print_line(&format!("canary {canary}: {how}")),
             Err(why) => {
                 print_line(&format!("canary {canary}: {why}"));
@@ -249,7 +251,13 @@ pub fn hunt_all(first: u64, flags: &Flags) -> ExitCode {
 
 /// Tries the seed that last found a planted bug, and then the seeds from `first` on. Returns how the bug was found, or
 /// why it was not. `tests/sim/run --record` reads the words "found by seed".
-fn find(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Result<String, String> {
+fn find(
+    canary: &'static str,
+    first: u64,
+    flags: &Flags,
+    timer: &Timer,
+    verdicts: &mut BTreeMap<u64, bool>,
+) -> Result<String, String> {
     let mut last_seed = None;
     if let Some(word) = finder(canary) {
         match word.parse::<u64>() {
@@ -262,12 +270,12 @@ fn find(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Resul
     }
     if let Some(seed) = last_seed {
         let hunted = hunt(canary, seed, 1, flags, &timer.for_job());
-        if matches!(hunted, Hunted::Found(_)) && passes_without_bugs(seed, flags) {
+        if matches!(hunted, Hunted::Found(_)) && passes_without_bugs(seed, flags, verdicts) {
             return Ok(format!("found by seed {seed}, as before"));
         }
     }
     match hunt(canary, first, flags.seeds, flags, &timer.for_job()) {
-        Hunted::Found(seed) if passes_without_bugs(seed, flags) => {
+        Hunted::Found(seed) if passes_without_bugs(seed, flags, verdicts) => {
             let count = seed.wrapping_sub(first) + 1;
             Ok(format!("found by seed {seed}, after {count} seeds"))
         }
@@ -278,10 +286,14 @@ fn find(canary: &'static str, first: u64, flags: &Flags, timer: &Timer) -> Resul
 }
 
 /// Whether a seed passes when no bug is planted. A seed that fails anyway has found nothing.
-fn passes_without_bugs(seed: u64, flags: &Flags) -> bool {
-    chunk(seed, 1, flags, None)
-        .output()
-        .is_ok_and(|output| output.status.success())
+///
+/// One seed often finds many bugs, so `verdicts` remembers the answers.
+fn passes_without_bugs(seed: u64, flags: &Flags, verdicts: &mut BTreeMap<u64, bool>) -> bool {
+    *verdicts.entry(seed).or_insert_with(|| {
+        chunk(seed, 1, flags, None)
+            .output()
+            .is_ok_and(|output| output.status.success())
+    })
 }
 
 /// Looks for the first seed that finds a planted bug. Processes run few seeds at first, as most bugs are found soon.
