@@ -614,7 +614,20 @@ fn a_killed_node_restarts_immediately_on_the_same_port() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     init(&data);
-    let first = Node::start(serve(&data, &[]), "ready:");
+    let start = |admin: &str| {
+        let mut command = hamster(&[
+            "serve",
+            "--no-s3",
+            "--listen",
+            "127.0.0.1:0",
+            "--admin",
+            admin,
+        ]);
+        command.args(["--cores", "1", "--data-dir", data.to_str().unwrap()]);
+        Node::start(command, "ready:")
+    };
+    // No other test uses this IP address, so none takes the port while the node is down.
+    let first = start("127.255.0.1:0");
     let admin = first
         .printed
         .rsplit("admin ")
@@ -623,16 +636,7 @@ fn a_killed_node_restarts_immediately_on_the_same_port() {
         .trim()
         .to_owned();
     drop(first);
-    let mut again = hamster(&[
-        "serve",
-        "--no-s3",
-        "--listen",
-        "127.0.0.1:0",
-        "--admin",
-        &admin,
-    ]);
-    again.args(["--data-dir", data.to_str().unwrap()]);
-    let mut second = Node::start(again, "ready:");
+    let mut second = start(&admin);
     assert_eq!(second.terminate(), Some(0));
 }
 
