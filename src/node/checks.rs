@@ -3,6 +3,7 @@
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{self as unix, UnixListener};
 use std::path::{Path, PathBuf};
@@ -12,6 +13,7 @@ use engine::io::{Fallback, HAS_EPOLL, LOCKED_BYTES_PER_CORE};
 use engine::limits::{EXTENT_GROWTH_BYTES, LOG_SEGMENT_BYTES, RESERVE_BYTES};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
+use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 
 use crate::config::IoMode;
@@ -154,27 +156,65 @@ pub fn open_segments(open_files: u64) -> usize {
         .map_or(OPEN_SEGMENTS_MAX, |quarter| quarter.min(OPEN_SEGMENTS_MAX))
 }
 
-/// Checks that an address can be listened on, and picks a port if its port is 0.
+/// An address that the node can listen on.
+#[derive(Debug)]
+pub struct FreePort {
+    /// The address, with a real port in place of port 0.
+    pub address: SocketAddr,
+    /// Holds a port that the kernel picked. Once this socket is closed, the kernel may pick the port for another one.
+    pub reservation: Option<OwnedFd>,
+}
+
+/// Lets the kernel pick a port, and holds it with a socket that does not listen. Other sockets with SO_REUSEADDR, such as the
+/// node's, can still bind the port by its number (socket(7)).
+fn reserve_any_port(address: SocketAddr) -> std::io::Result<FreePort> {
+    let family = if address.is_ipv4() {
+        AddressFamily::INET
+    } else {
+        AddressFamily::INET6
+    };
+    let socket = rustix::net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    rustix::net::bind(&socket, &address)?;
+    Ok(FreePort {
+        address: rustix::net::getsockname(&socket)?.try_into()?,
+        reservation: Some(socket),
+    })
+}
+
+/// Checks that an address with a port other than 0 can be listened on.
 ///
 /// The cores share a port through SO_REUSEPORT, which would silently give a second process of the same user a share of
 /// the connections; this check binds without that option. An immediate restart must work, so two cases are tolerated:
 /// - The kernel frees a ring's sockets some time after its process has exited, so a port in use is retried briefly.
 /// - Recently closed connections block a port for a minute, so a port without a listening socket counts as free.
-pub fn port(flag: &str, address: SocketAddr) -> Result<SocketAddr> {
-    let mut attempts = 0;
-    let bound = loop {
-        attempts += 1;
-        match TcpListener::bind(address).and_then(|listener| listener.local_addr()) {
-            Err(error)
-                if error.kind() == ErrorKind::AddrInUse && !is_listened_on(address.port()) =>
-            {
-                break Ok(address);
-            }
-            Err(error) if error.kind() == ErrorKind::AddrInUse && attempts < PORT_ATTEMPTS => {
-                std::thread::park_timeout(PORT_PAUSE);
-            }
-            bound => break bound,
+fn probe_port(address: SocketAddr) -> std::io::Result<FreePort> {
+    let mut attempts = 1;
+    while let Err(error) = TcpListener::bind(address) {
+        if error.kind() != ErrorKind::AddrInUse {
+            return Err(error);
         }
+        if !is_listened_on(address.port()) {
+            break;
+        }
+        if attempts == PORT_ATTEMPTS {
+            return Err(error);
+        }
+        attempts += 1;
+        std::thread::park_timeout(PORT_PAUSE);
+    }
+    Ok(FreePort {
+        address,
+        reservation: None,
+    })
+}
+
+/// Checks that an address can be listened on, and picks and reserves a port if its port is 0. An error names `flag`.
+pub fn port(flag: &str, address: SocketAddr) -> Result<FreePort> {
+    let bound = if address.port() == 0 {
+        reserve_any_port(address)
+    } else {
+        probe_port(address)
     };
     match bound {
         Ok(bound) => Ok(bound),
@@ -328,7 +368,8 @@ mod tests {
     /// Regression: two nodes that started at the same moment both listened, and each got some of the requests.
     #[test]
     fn an_address_is_claimed_by_one_node_before_it_listens() {
-        let address = port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let free = port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = free.address;
         let claim = claim_port("--s3", address).unwrap();
         assert!(
             claim_port("--s3", address)
@@ -340,12 +381,23 @@ mod tests {
         assert!(claim_port("--s3", address).unwrap().is_some());
     }
 
+    /// Regression: the kernel picked the same port for another socket before the node listened, and the start failed.
     #[test]
-    fn port_zero_becomes_a_port() {
-        assert_ne!(
-            port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap().port(),
-            0
+    fn port_zero_becomes_a_port_that_stays_bound_until_the_node_listens() {
+        let free = port("--s3", "127.0.0.1:0".parse().unwrap()).unwrap();
+        assert_ne!(free.address.port(), 0);
+        let other = rustix::net::socket_with(
+            AddressFamily::INET,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )
+        .unwrap();
+        assert_eq!(
+            rustix::net::bind(&other, &free.address),
+            Err(Errno::ADDRINUSE)
         );
+        TcpListener::bind(free.address).unwrap();
     }
 
     #[test]

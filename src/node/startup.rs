@@ -2,7 +2,7 @@
 //! ports, and starts the logs.
 
 use std::net::SocketAddr;
-use std::os::unix::net::UnixListener;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use engine::segment::Sizes;
@@ -28,8 +28,8 @@ use crate::web::Gateway;
 pub struct Startup {
     /// The locked data directory: kept as long as the node runs.
     pub data: DataDir,
-    /// Keep other nodes from starting with the same addresses.
-    pub port_claims: Vec<UnixListener>,
+    /// Keep other nodes from starting with the same addresses, and hold the ports that the kernel picked.
+    pub port_claims: Vec<OwnedFd>,
     /// The number of cores.
     pub cores: u16,
     /// The sizes of the buffers and caches.
@@ -171,7 +171,7 @@ fn advertise(config: &Config, mut record: NodeRecord, keys: &ClusterKeys) -> Res
 }
 
 /// Checks that the node's ports are free, and keeps other nodes from starting with them.
-fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<UnixListener>)> {
+fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<OwnedFd>)> {
     let mut claims = Vec::new();
     let mut s3 = Vec::new();
     for address in &config.s3 {
@@ -198,14 +198,11 @@ fn claim_ports(config: &Config, listen: SocketAddr) -> Result<(Addresses, Vec<Un
 }
 
 /// Returns the address with a real port in place of port 0.
-fn claim_port(
-    flag: &str,
-    address: SocketAddr,
-    claims: &mut Vec<UnixListener>,
-) -> Result<SocketAddr> {
-    let address = checks::port(flag, address)?;
-    claims.extend(checks::claim_port(flag, address)?);
-    Ok(address)
+fn claim_port(flag: &str, address: SocketAddr, claims: &mut Vec<OwnedFd>) -> Result<SocketAddr> {
+    let free = checks::port(flag, address)?;
+    claims.extend(free.reservation);
+    claims.extend(checks::claim_port(flag, free.address)?.map(OwnedFd::from));
+    Ok(free.address)
 }
 
 fn signers(credentials: Vec<Credentials>) -> Signers {

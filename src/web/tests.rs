@@ -1,17 +1,16 @@
 //! Tests of the admin port without a node behind it.
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 
 use super::*;
 use crate::admin::api::TABLE;
 use crate::health::Stage;
+use crate::node::checks;
 
 fn serve(health: Arc<NodeHealth>) -> SocketAddr {
-    let admin = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap();
+    let free = checks::port("--admin", "127.0.0.1:0".parse().unwrap()).unwrap();
+    let admin = free.address;
     let addresses = Addresses {
         website: Vec::new(),
         s3: Vec::new(),

@@ -204,3 +204,19 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
     assert len(until(lambda: node.status()["cores"])) == 1
     threads = os.listdir(f"/proc/{node.process.pid}/task")
     assert all(os.sched_getaffinity(int(thread)) == cpus for thread in threads)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+def test_the_kernel_does_not_pick_a_port_of_a_starting_node_again(lab):
+    """A node released the port that it got for port 0 until it listened there. With few ports, it got the same one twice."""
+    few_ports = 'ip link set lo up && echo 40000 40003 >/proc/sys/net/ipv4/ip_local_port_range && exec "$@"'
+    node = lab.node()
+    node.init()
+    command = node.command()
+    for flag in ("--s3", "--listen", "--admin"):
+        command[command.index(flag) + 1] = "127.0.0.1:0"
+    node.command = lambda: ["unshare", "--net", "sh", "-c", few_ports, "sh", *command]
+    node.spawn()
+    until(lambda: node.process.poll() is not None or "ready: s3" in node.log_path.read_text())
+    assert node.process.poll() is None, node.log_tail()
+    assert node.stop() == 0
