@@ -7,7 +7,8 @@ import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cleanup import clean_up, cleanup_scope  # noqa: E402
+from support.cleanup import cleanup_scope  # noqa: E402
+from support.fixtures import cleanup  # noqa: E402, F401
 from support.lab import Lab  # noqa: E402
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
@@ -17,13 +18,6 @@ def pytest_configure(config):
     config.addinivalue_line("filterwarnings", "ignore:(read|open)_text is deprecated:DeprecationWarning")
     config.addinivalue_line("markers", "short: also runs in the short tier; needs no root and no system package")
     config.addinivalue_line("markers", "shape(cores, drives): the nodes of `lab` differ from two cores and two drives")
-
-
-@pytest.fixture(scope="session", autouse=True)
-def cleanup():
-    """Cleans up before the worker exits, because pytest-xdist kills a worker whose exit takes ten seconds."""
-    yield
-    clean_up()
 
 
 @pytest.fixture(autouse=True)

@@ -7,16 +7,9 @@ import pytest
 
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.cleanup import clean_up  # noqa: E402
+from support.fixtures import cleanup  # noqa: E402, F401
 from support.lab import Lab  # noqa: E402
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
-
-
-@pytest.fixture(scope="session", autouse=True)
-def cleanup():
-    """Cleans up before the worker exits, because pytest-xdist kills a worker whose exit takes ten seconds."""
-    yield
-    clean_up()
 
 
 @pytest.fixture
