@@ -18,6 +18,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 from botocore.exceptions import ClientError  # noqa: E402
 
 from support.access import new_key  # noqa: E402
+from support.fixtures import cleanup  # noqa: E402, F401
 from support.lab import Member  # noqa: E402
 from support.server import Server, temp_dir  # noqa: E402
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
