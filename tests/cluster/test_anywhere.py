@@ -217,6 +217,6 @@ def test_the_kernel_does_not_pick_a_port_of_a_starting_node_again(lab):
         command[command.index(flag) + 1] = "127.0.0.1:0"
     node.command = lambda: ["unshare", "--net", "sh", "-c", few_ports, "sh", *command]
     node.spawn()
-    until(lambda: node.process.poll() is not None or "ready: s3" in node.log_path.read_text())
+    until(lambda: node.process.poll() is not None or "ready: s3" in node.log_path.read_text(), 60, "the start")
     assert node.process.poll() is None, node.log_tail()
     assert node.stop() == 0
