@@ -544,24 +544,48 @@ fn tasks_start_in_order_after_their_caller_has_yielded() {
     });
 }
 
+/// Starts sleeps of these milliseconds, and returns them in the order in which they complete. Returns `None` if they
+/// did not start within a millisecond: after a preemption, a shorter sleep can have the later deadline.
+async fn completion_order(sleeps: [u64; 3]) -> Option<Vec<u64>> {
+    let order = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
+    let began = now();
+    let tasks = sleeps.map(|millis| {
+        let order = order.clone();
+        spawn(async move {
+            sleep(Duration::from_millis(millis)).await;
+            order.borrow_mut().push(millis);
+        })
+    });
+    // Tasks start in order, so this one runs once all the others sleep.
+    spawn(async {}).await;
+    let started_together = began.elapsed() < Duration::from_millis(1);
+    for task in tasks {
+        task.await;
+    }
+    if started_together {
+        Some(order.take())
+    } else {
+        None
+    }
+}
+
 #[test]
 fn sleeps_complete_in_deadline_order() {
     run(async {
-        let order = std::rc::Rc::new(std::cell::RefCell::new(Vec::new()));
-        let tasks: Vec<_> = [9_u64, 3, 6]
-            .into_iter()
-            .map(|millis| {
-                let order = order.clone();
-                spawn(async move {
-                    sleep(Duration::from_millis(millis)).await;
-                    order.borrow_mut().push(millis);
-                })
-            })
-            .collect();
-        for task in tasks {
-            task.await;
+        for _ in 0..100 {
+            let Some(order) = completion_order([9, 3, 6]).await else {
+                continue;
+            };
+            if order == [3, 6, 9] {
+                return;
+            }
+            // If the thread wakes late and several timers are due, glommio fires them in any order.
+            if cfg!(feature = "glommio") {
+                continue;
+            }
+            panic!("the sleeps completed in the order {order:?}");
         }
-        assert_eq!(*order.borrow(), [3, 6, 9]);
+        panic!("the sleeps never started together and completed in order");
     });
 }
 
