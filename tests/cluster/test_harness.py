@@ -21,6 +21,13 @@ define dependent broken true
 define sound '' true
 run_parts broken dependent sound
 """
+SKIPPING_TIER = """
+CI="$1"
+REASON="$2"
+define skipping '' 'skip "$REASON"'
+define dependent skipping true
+run_parts dependent
+"""
 # The two ends of a named pipe meet only if their parts run at the same time.
 CONCURRENT_TIER = """
 mkfifo "$1/pipe"
@@ -114,6 +121,22 @@ def test_an_interrupted_tier_cleans_up_when_the_reader_of_its_output_is_gone(tmp
 def test_a_tier_goes_on_after_a_failure_and_then_fails():
     done, results = run_tier(TIER)
     assert results == {"broken": "FAILED (exit code 1)", "dependent": "not run (needs broken)", "sound": "passed"}
+    assert done.returncode == 1
+
+
+@pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
+def test_a_tier_reports_a_check_that_it_left_out(ci, reason):
+    """Regression: without a network, the search for vulnerabilities was listed as passed."""
+    done, results = run_tier(SKIPPING_TIER, ci, reason)
+    assert results["skipping"] == f"left out: {reason}"
+    assert results["dependent"] == "passed"
+    assert done.stdout.endswith("these parts left out checks: skipping\n")
+    assert done.returncode == 0
+
+
+def test_a_tier_fails_in_ci_if_it_leaves_out_a_check_for_an_unlisted_reason():
+    done, results = run_tier(SKIPPING_TIER, "true", "an unlisted reason")
+    assert results == {"skipping": "FAILED (exit code 1)", "dependent": "not run (needs skipping)"}
     assert done.returncode == 1
 
 

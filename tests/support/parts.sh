@@ -40,6 +40,7 @@ execute_part() {
     set +e
     (
         set -e
+        PART_SKIPS="$PART_FILES/$1.skips"
         eval "${PART_COMMAND[$1]}"
     )
     echo "$? $((SECONDS - began))" >"$PART_FILES/$1.result"
@@ -124,16 +125,26 @@ run_part() {
     fi
 }
 
-# Prints the table, and exits with 1 unless all parts passed.
+# Prints the table, and exits with 1 if a part failed or could not run.
 report_parts() {
-    local name others=()
+    local name result others=() incomplete=()
     printf '\n%-20s %7s  %s\n' part seconds result
     for name in "${PARTS_RUN[@]}"; do
-        printf '%-20s %7d  %s\n' "$name" "${PART_SECONDS[$name]}" "${PART_RESULT[$name]}"
-        if [ "${PART_RESULT[$name]}" != passed ]; then others+=("$name"); fi
+        result="${PART_RESULT[$name]}"
+        if [ "$result" != passed ]; then
+            others+=("$name")
+        elif [ -e "$PART_FILES/$name.skips" ]; then
+            result="$(paste -s -d ' ' "$PART_FILES/$name.skips")"
+            incomplete+=("$name")
+        fi
+        printf '%-20s %7d  %s\n' "$name" "${PART_SECONDS[$name]}" "$result"
     done
     [ ${#others[@]} -eq 0 ] || fail "FAILED after $SECONDS s; to repeat what did not pass, run: $0 part ${others[*]}"
-    echo "$0: all passed in $SECONDS s"
+    if [ ${#incomplete[@]} -eq 0 ]; then
+        echo "$0: all passed in $SECONDS s"
+    else
+        echo "$0: nothing failed in $SECONDS s, but these parts left out checks: ${incomplete[*]}"
+    fi
 }
 
 # Runs these parts and those that they need, and reports the results.
