@@ -1,7 +1,9 @@
 """The tools of the tests must be able to fail."""
 
+import shlex
 import signal
 import subprocess
+import sys
 
 import pytest
 
@@ -22,11 +24,25 @@ define sound '' true
 run_parts broken dependent sound
 """
 SKIPPING_TIER = """
-CI="$1"
-REASON="$2"
-define skipping '' 'skip "$REASON"'
+export CI="$1"
+export REASON="$2"
+export PYTHONPATH="$PWD/tests"
+define skipping '' "$3"
 define dependent skipping true
 run_parts dependent
+"""
+SKIPPED_SCRIPT = """
+import os
+from support.skips import skip
+
+skip("script", os.environ["REASON"])
+"""
+SKIPPED_TEST = """
+import os
+import pytest
+
+def test_skipped():
+    pytest.skip(os.environ["REASON"])
 """
 # The two ends of a named pipe meet only if their parts run at the same time.
 CONCURRENT_TIER = """
@@ -87,7 +103,7 @@ def run_tier(script, *arguments):
     command = ["bash", "-c", PRELUDE + script, "tier", *arguments]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
     table = done.stdout.split("seconds  result\n")[1]
-    rows = [line.split(maxsplit=2) for line in table.splitlines()]
+    rows = [line.split(maxsplit=2) for line in table.splitlines() if not line.startswith("tier:")]
     return done, {name: result for name, _seconds, result in rows}
 
 
@@ -124,20 +140,39 @@ def test_a_tier_goes_on_after_a_failure_and_then_fails():
     assert done.returncode == 1
 
 
+@pytest.fixture(params=["shell", "script", "pytest"])
+def skipping_command(request, tmp_path):
+    """A shell command that leaves out its check for $REASON, in each of the ways that parts do."""
+    if request.param == "shell":
+        return 'skip "$REASON"'
+    path = tmp_path / "skipped.py"
+    if request.param == "script":
+        path.write_text(SKIPPED_SCRIPT)
+        return shlex.join([sys.executable, str(path)])
+    path.write_text(SKIPPED_TEST)
+    return shlex.join([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
+
+
 @pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
-def test_a_tier_reports_a_check_that_it_left_out(ci, reason):
+def test_a_tier_reports_a_check_that_it_left_out(skipping_command, ci, reason):
     """Regression: without a network, the search for vulnerabilities was listed as passed."""
-    done, results = run_tier(SKIPPING_TIER, ci, reason)
-    assert results["skipping"] == f"left out: {reason}"
-    assert results["dependent"] == "passed"
+    done, results = run_tier(SKIPPING_TIER, ci, reason, skipping_command)
+    assert results == {"skipping": f"left out: {reason}", "dependent": "passed"}
     assert done.stdout.endswith("these parts left out checks: skipping\n")
     assert done.returncode == 0
 
 
-def test_a_tier_fails_in_ci_if_it_leaves_out_a_check_for_an_unlisted_reason():
-    done, results = run_tier(SKIPPING_TIER, "true", "an unlisted reason")
+def test_a_tier_fails_in_ci_if_it_leaves_out_a_check_for_an_unlisted_reason(skipping_command):
+    done, results = run_tier(SKIPPING_TIER, "true", "an unlisted reason", skipping_command)
     assert results == {"skipping": "FAILED (exit code 1)", "dependent": "not run (needs skipping)"}
     assert done.returncode == 1
+
+
+def test_a_tier_that_leaves_nothing_out_says_that_all_passed():
+    done, results = run_tier("define sound '' true; run_parts sound")
+    assert results == {"sound": "passed"}
+    assert "all passed" in done.stdout
+    assert done.returncode == 0
 
 
 def test_a_cleanup_scope_removes_only_its_own_directories(monkeypatch):

@@ -40,7 +40,8 @@ execute_part() {
     set +e
     (
         set -e
-        PART_SKIPS="$PART_FILES/$1.skips"
+        # tools.sh and skips.py append the reason for each skip to this file, one per line.
+        export HAMSTER_TEST_SKIPS="$PART_FILES/$1.skips"
         eval "${PART_COMMAND[$1]}"
     )
     echo "$? $((SECONDS - began))" >"$PART_FILES/$1.result"
@@ -134,7 +135,8 @@ report_parts() {
         if [ "$result" != passed ]; then
             others+=("$name")
         elif [ -e "$PART_FILES/$name.skips" ]; then
-            result="$(paste -s -d ' ' "$PART_FILES/$name.skips")"
+            result="left out: $(<"$PART_FILES/$name.skips")"
+            result="${result//$'\n'/; }"
             incomplete+=("$name")
         fi
         printf '%-20s %7d  %s\n' "$name" "${PART_SECONDS[$name]}" "$result"

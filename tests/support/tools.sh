@@ -23,7 +23,8 @@ fail() { printf '%s: %s\n' "$0" "$*" >&2; exit 1; }
 
 # Reports a skip, also in the table of the tier. In CI that is a failure unless tests/support/skips.txt lists the reason.
 skip() {
-    echo "left out: $1" | tee -a "${PART_SKIPS:-/dev/null}"
+    echo "left out: $1"
+    echo "$1" >>"${HAMSTER_TEST_SKIPS:-/dev/null}"
     [ "${CI:-}" != true ] ||
         awk -F ' [|] ' -v reason="$1" '!/^#/ && NF && index(reason, $1) == 1 { found = 1 } END { exit !found }' \
             tests/support/skips.txt || fail "CI may leave nothing out for this reason: see tests/support/skips.txt"
