@@ -43,6 +43,10 @@ import pytest
 
 def test_skipped():
     pytest.skip(os.environ["REASON"])
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_sound(number):
+    pass
 """
 # The two ends of a named pipe meet only if their parts run at the same time.
 CONCURRENT_TIER = """
@@ -155,9 +159,11 @@ def skipping_command(request, tmp_path):
 
 @pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
 def test_a_tier_reports_a_check_that_it_left_out(skipping_command, ci, reason):
-    """Regression: without a network, the search for vulnerabilities was listed as passed."""
-    done, results = run_tier(SKIPPING_TIER, ci, reason, skipping_command)
-    assert results == {"skipping": f"left out: {reason}", "dependent": "passed"}
+    """Regression: without a network, the search for vulnerabilities was listed as passed. skips.txt lists that reason."""
+    done, results = run_tier(SKIPPING_TIER, ci, reason, f"{skipping_command}; {skipping_command}")
+    if " -m pytest " in skipping_command:
+        reason += " (1 skipped, 2 passed)"
+    assert results == {"skipping": f"left out: {reason}; {reason}", "dependent": "passed"}
     assert done.stdout.endswith("these parts left out checks: skipping\n")
     assert done.returncode == 0
 

@@ -27,7 +27,7 @@ def want(sdk, *tools):
     named = os.environ.get("HAMSTER_TEST_SDKS")
     missing = [tool for tool in tools if not shutil.which(tool)]
     if named is not None and sdk not in named.split():
-        pytest.skip(f"HAMSTER_TEST_SDKS leaves {sdk} out: tests/run long has all")
+        pytest.skip("HAMSTER_TEST_SDKS leaves some SDKs out: tests/run long has all")
     if missing and (named is not None or os.environ.get("CI") == "true"):
         pytest.fail(f"{sdk} needs {' '.join(missing)}")
     if missing:

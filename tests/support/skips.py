@@ -3,6 +3,7 @@ reason."""
 
 import os
 import pathlib
+from collections import Counter
 
 LIST = pathlib.Path(__file__).with_name("skips.txt")
 
@@ -33,9 +34,10 @@ def pytest_sessionfinish(session):
         return
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     # A skip is reported as file, line, and `Skipped: reason`.
-    reasons = {report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", [])}
-    for reason in sorted(reasons):
-        record(reason)
+    reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", []))
+    passed = len(reporter.stats.get("passed", []))
+    for reason, count in sorted(reasons.items()):
+        record(f"{reason} ({count} skipped, {passed} passed)")
         if not allowed(reason):
             reporter.write_line(f"\nFAILED: CI may leave nothing out for this reason: {reason} (see {LIST.name})", red=True)
             session.exitstatus = 1
