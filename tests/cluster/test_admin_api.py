@@ -5,7 +5,6 @@ import json
 import os
 import pty
 import re
-import shutil
 import subprocess
 import termios
 import urllib.parse
@@ -16,6 +15,7 @@ from support.access import at, caller, fetch, key_verb, new_key, outcome, policy
 from support.admin import bearer, call, remote, remote_command, send, sign_in, signature, url
 from support.lab import BUCKET, MIB, Lab, until
 from support.server import free_port
+from support.tools import require
 
 
 @pytest.fixture(scope="module")
@@ -252,8 +252,8 @@ def test_a_node_is_drained_through_the_api_and_removes_itself_only_with_its_own_
     assert len(first.status()["members"]) == 3
 
 
-@pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
 def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
+    require("openssl", "curl")
     cert, key = tmp_path / "cert", tmp_path / "key"
     subprocess.run(["openssl", *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(), "-addext",
                     "basicConstraints=CA:FALSE", "-out", cert, "-keyout", key], check=True, capture_output=True)
@@ -262,9 +262,8 @@ def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
     assert node.admin("/metrics")[0] == 200 and node.admin("/")[0] == 403 and call(node, "get-status")[0] == 403
     assert remote(node, "status", "--ca", cert, endpoint=secure)[0] == 0
     assert remote(node, "status", endpoint=secure)[0] == 3
-    if shutil.which("curl"):
-        curl = ["curl", "-sf", "--noproxy", "*", "--cacert", cert, "--aws-sigv4", "aws:amz:any:hamster", "--user", f"{node.access_key}:{node.secret_key}"]
-        assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
+    curl = ["curl", "-sf", "--noproxy", "*", "--cacert", cert, "--aws-sigv4", "aws:amz:any:hamster", "--user", f"{node.access_key}:{node.secret_key}"]
+    assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
 
 
 @pytest.mark.short
