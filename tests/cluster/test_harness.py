@@ -41,11 +41,11 @@ SKIPPED_TEST = """
 import os
 import pytest
 
-def test_skipped():
+@pytest.mark.parametrize("number", [1, 2])
+def test_skipped(number):
     pytest.skip(os.environ["REASON"])
 
-@pytest.mark.parametrize("number", [1, 2])
-def test_sound(number):
+def test_sound():
     pass
 """
 # The two ends of a named pipe meet only if their parts run at the same time.
@@ -154,15 +154,16 @@ def skipping_command(request, tmp_path):
         path.write_text(SKIPPED_SCRIPT)
         return shlex.join([sys.executable, str(path)])
     path.write_text(SKIPPED_TEST)
-    return shlex.join([sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
+    return shlex.join([sys.executable, "-m", "pytest", "-n", "1", "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
 
 
 @pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
 def test_a_tier_reports_a_check_that_it_left_out(skipping_command, ci, reason):
     """Regression: without a network, the search for vulnerabilities was listed as passed. skips.txt lists that reason."""
+    # The second skip must not overwrite the first.
     done, results = run_tier(SKIPPING_TIER, ci, reason, f"{skipping_command}; {skipping_command}")
     if " -m pytest " in skipping_command:
-        reason += " (1 skipped, 2 passed)"
+        reason += " (2 of 3 tests)"
     assert results == {"skipping": f"left out: {reason}; {reason}", "dependent": "passed"}
     assert done.stdout.endswith("these parts left out checks: skipping\n")
     assert done.returncode == 0

@@ -35,9 +35,8 @@ def pytest_sessionfinish(session):
     reporter = session.config.pluginmanager.get_plugin("terminalreporter")
     # A skip is reported as file, line, and `Skipped: reason`.
     reasons = Counter(report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", []))
-    passed = len(reporter.stats.get("passed", []))
     for reason, count in sorted(reasons.items()):
-        record(f"{reason} ({count} skipped, {passed} passed)")
+        record(f"{reason} ({count} of {session.testscollected} tests)")
         if not allowed(reason):
             reporter.write_line(f"\nFAILED: CI may leave nothing out for this reason: {reason} (see {LIST.name})", red=True)
             session.exitstatus = 1
