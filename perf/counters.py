@@ -20,6 +20,7 @@ TRACEPOINTS = {
 }
 # A thread that is only preempted does not sleep.
 FILTERS = {"sched:sched_switch": "prev_state & 3"}
+ATTACH_ATTEMPTS = 5
 ALLOCATORS = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
 # Valgrind has no SHA-NI, so hashing takes many more instructions there than on a server.
 HASHING = re.compile(r"sha2|sha256|md5|crc", re.IGNORECASE)
@@ -44,10 +45,14 @@ def kernel_counts(nodes, client, operation, **flags):
             command += ["--event", event]
             if event in FILTERS:
                 command += ["--filter", FILTERS[event]]
-    written_before = bytes_written(nodes)
     with tempfile.NamedTemporaryFile("r") as output:
         command += ["--output", output.name, "--", *command_for(client, operation, **flags)]
-        done = subprocess.run(command, env=client.client_env(), capture_output=True, text=True)
+        for _ in range(ATTACH_ATTEMPTS):
+            written_before = bytes_written(nodes)
+            done = subprocess.run(command, env=client.client_env(), capture_output=True, text=True)
+            # If an idle thread exits while perf attaches, perf gives up before it starts the workload.
+            if done.stdout or "No such process" not in done.stderr:
+                break
         rows = [line.split(",") for line in output if line[0].isdigit()]
     assert rows, f"perf has counted nothing; it needs root, and a kernel with tracepoints: {done.stderr}"
     report = json.loads(done.stdout)
