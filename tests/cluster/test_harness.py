@@ -144,7 +144,7 @@ def test_a_tier_goes_on_after_a_failure_and_then_fails():
     assert done.returncode == 1
 
 
-@pytest.fixture(params=["shell", "script", "pytest"])
+@pytest.fixture(params=["shell", "script", "pytest", "xdist"])
 def skipping_command(request, tmp_path):
     """A shell command that leaves out its check for $REASON, in each of the ways that parts do."""
     if request.param == "shell":
@@ -154,17 +154,21 @@ def skipping_command(request, tmp_path):
         path.write_text(SKIPPED_SCRIPT)
         return shlex.join([sys.executable, str(path)])
     path.write_text(SKIPPED_TEST)
-    return shlex.join([sys.executable, "-m", "pytest", "-n", "1", "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
+    workers = "1" if request.param == "xdist" else "0"
+    return shlex.join([sys.executable, "-m", "pytest", "-n", workers, "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
 
 
 @pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
-def test_a_tier_reports_a_check_that_it_left_out(skipping_command, ci, reason):
+@pytest.mark.parametrize(
+    "skipping_command, suffix",
+    [("shell", ""), ("script", ""), ("pytest", " (2 of 3 tests)"), ("xdist", " (2 of 3 tests)")],
+    indirect=["skipping_command"],
+)
+def test_a_tier_reports_a_check_that_it_left_out(skipping_command, suffix, ci, reason):
     """Regression: without a network, the search for vulnerabilities was listed as passed. skips.txt lists that reason."""
     # The second skip must not overwrite the first.
     done, results = run_tier(SKIPPING_TIER, ci, reason, f"{skipping_command}; {skipping_command}")
-    if " -m pytest " in skipping_command:
-        reason += " (2 of 3 tests)"
-    assert results == {"skipping": f"left out: {reason}; {reason}", "dependent": "passed"}
+    assert results == {"skipping": f"left out: {reason}{suffix}; {reason}{suffix}", "dependent": "passed"}
     assert done.stdout.endswith("these parts left out checks: skipping\n")
     assert done.returncode == 0
 
