@@ -223,8 +223,6 @@ pub const MAX_ARRIVALS: usize = if cfg!(sim) { 64 } else { 1 << 19 };
 pub const MAX_SUSPECTS: usize = 10_000;
 /// Number of orphans that are deleted per batch.
 pub const ORPHANS_PER_BATCH: usize = 1000;
-/// Whether hashing picks its kernels by timing them. The simulator must not depend on real time, and uses fixed ones.
-pub const TUNES_HASH_KERNELS: bool = !cfg!(sim);
 
 const _: () = assert!(BLOCK_BYTES == 65_536);
 const _: () = assert!(

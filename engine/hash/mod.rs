@@ -7,31 +7,16 @@
 //! Guarantees: a digest does not depend on how the bytes were split or on the other streams. A lone stream never waits.
 //! Comparing digests is up to the caller.
 
-#![cfg_attr(
-    not(target_arch = "x86_64"),
-    allow(unused, reason = "only x86-64 has vector kernels")
-)]
-
-mod autotune;
-mod blocks;
 mod crc32c;
-mod lanes;
-mod md5;
 mod service;
-mod sha256;
-#[cfg(target_arch = "x86_64")]
-mod sha_ni;
-mod stitch;
-mod stream;
 
 use crc_fast::CrcAlgorithm;
 pub use crc32c::{Crc32c, crc32c};
-pub use md5::Md5;
+pub use kernels::stitch::update_each as update_stitched;
+pub use kernels::stream::update_many;
+pub use kernels::{Md5, Sha256};
 pub use service::{BodyHash, FlushHandle, HashService, Ranges, Urgency};
 use sha1::Digest as _;
-pub use sha256::Sha256;
-pub use stitch::update_each as update_stitched;
-pub use stream::update_many;
 use xxhash_rust::xxh3::Xxh3Default;
 use xxhash_rust::xxh64::Xxh64;
 

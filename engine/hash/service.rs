@@ -17,10 +17,11 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use kernels::stitch;
+use kernels::stream::{HashFunction, MAX_STREAMS, Stream};
 use smallvec::{SmallVec, smallvec};
 
-use super::stream::{HashFunction, MAX_STREAMS, Stream};
-use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, stitch, update_many};
+use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update_many};
 use crate::buf::Buf;
 use crate::io;
 

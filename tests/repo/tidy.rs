@@ -35,7 +35,7 @@ const UNSAFE_ALLOWED: [&str; 6] = [
     "engine/io/host/os.rs",
     "engine/io/glommio",
     "engine/buf",
-    "engine/hash",
+    "engine/kernels",
     "engine/crypto",
 ];
 const STRAY: [&str; 7] = [
@@ -476,6 +476,7 @@ fn is_crate_root(path: &str) -> bool {
         "src/main.rs",
         "src/lib.rs",
         "engine/lib.rs",
+        "engine/kernels/lib.rs",
         "raft/lib.rs",
         "s3/lib.rs",
         "tests/fuzz/lib.rs",

@@ -49,7 +49,7 @@ impl HashFunction for Function {
     }
 
     fn advance(cpu: Cpu, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
-        if !crate::limits::TUNES_HASH_KERNELS {
+        if cfg!(sim) {
             return simulate(states, inputs);
         }
         advance(cpu.vectors, states, inputs);

@@ -10,20 +10,21 @@ use super::lanes::Cpu;
 use super::{Md5, Sha256};
 
 /// Maximum number of bodies that are stitched. More are faster in SIMD lanes.
-pub(super) const BODIES_MAX: usize = 2;
+pub const BODIES_MAX: usize = 2;
 
 /// Whether stitching is faster on this CPU than hashing twice.
-pub(super) fn is_available() -> bool {
-    cfg!(target_arch = "x86_64") && crate::limits::TUNES_HASH_KERNELS && Cpu::detect().sha
+pub fn is_available() -> bool {
+    cfg!(target_arch = "x86_64") && !cfg!(sim) && Cpu::detect().sha
 }
 
 /// The next bytes of one body.
-pub(super) struct Body<'a> {
-    pub(super) md5: &'a mut Md5,
+pub struct Body<'a> {
+    /// The MD5 of the whole body.
+    pub md5: &'a mut Md5,
     /// The SHA-256 of the whole body, or of each of its signed chunks.
-    pub(super) sha256s: &'a mut [Sha256],
+    pub sha256s: &'a mut [Sha256],
     /// The bytes, last first, each with its index in `sha256s`.
-    pub(super) pieces: SmallVec<[(usize, &'a [u8]); 10]>,
+    pub pieces: SmallVec<[(usize, &'a [u8]); 10]>,
 }
 
 impl Body<'_> {
@@ -42,7 +43,7 @@ impl Body<'_> {
 }
 
 /// Adds the pieces of at most [`BODIES_MAX`] bodies to their digests.
-pub(super) fn update(bodies: &mut [Body<'_>]) {
+pub fn update(bodies: &mut [Body<'_>]) {
     loop {
         let mut unfinished = bodies.iter_mut().filter_map(|body| {
             let (_, next_piece) = body.pieces.last()?;

@@ -317,7 +317,7 @@ pub(super) mod x86 {
 
     /// Eight lanes with AVX2.
     #[derive(Clone, Copy)]
-    pub(in crate::hash) struct Avx2(__m256i);
+    pub(crate) struct Avx2(__m256i);
 
     impl Lanes for Avx2 {
         vector!(
@@ -401,7 +401,7 @@ pub(super) mod x86 {
 
     /// Sixteen lanes with AVX-512F. Bit `4b + 2c + d` of a truth table is the function's value.
     #[derive(Clone, Copy)]
-    pub(in crate::hash) struct Avx512(__m512i);
+    pub(crate) struct Avx512(__m512i);
 
     impl Lanes for Avx512 {
         vector!(

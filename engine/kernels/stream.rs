@@ -6,7 +6,7 @@ use super::blocks::{BLOCK, BlockBuffer};
 use super::lanes::Cpu;
 
 /// Maximum number of streams that one call of [`HashFunction::advance`] takes.
-pub(super) const MAX_STREAMS: usize = 32;
+pub const MAX_STREAMS: usize = 32;
 
 /// A Merkle-Damgård hash function: it adds blocks of 64 bytes to a state, and ends a stream with its length.
 pub trait HashFunction {

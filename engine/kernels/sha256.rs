@@ -53,7 +53,7 @@ impl HashFunction for Function {
     }
 
     fn advance(cpu: Cpu, states: &mut [[u32; 8]], inputs: &[&Blocks]) {
-        if !crate::limits::TUNES_HASH_KERNELS {
+        if cfg!(sim) {
             return simulate(states, inputs);
         }
         #[cfg(target_arch = "x86_64")]
