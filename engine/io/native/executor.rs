@@ -38,8 +38,6 @@ const SLICE: Duration = Duration::from_micros(500);
 const BULK_SLICE: Duration = Duration::from_micros(150);
 /// The clock is read once per this many polls of tasks.
 const POLLS_PER_CLOCK_READ: u32 = 16;
-/// Larger futures are boxed before they are spawned, which is cheaper than moving them into the task.
-const UNBOXED_BYTES_MAX: usize = 256;
 
 /// A task that is ready.
 type Runnable = async_task::Runnable<Priority>;
@@ -459,24 +457,20 @@ impl<T> Drop for JoinHandle<T> {
 
 /// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
 pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(future, Priority::Ordinary)
+    spawn_task(Box::pin(future), Priority::Ordinary)
 }
 
 /// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and administration.
 pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(future, Priority::Urgent)
+    spawn_task(Box::pin(future), Priority::Urgent)
 }
 
+/// Takes a trait object, so that the code of a task is compiled once for each type of output, and not for each future.
 fn spawn_task<T: 'static>(
-    future: impl Future<Output = T> + 'static,
+    future: Pin<Box<dyn Future<Output = T>>>,
     priority: Priority,
 ) -> JoinHandle<T> {
-    let task = if size_of_val(&future) > UNBOXED_BYTES_MAX {
-        let future = Box::pin(future);
-        with(|core| core.spawn(future, priority))
-    } else {
-        with(|core| core.spawn(future, priority))
-    };
+    let task = with(|core| core.spawn(future, priority));
     JoinHandle(Some(task.fallible()))
 }
 
