@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::epoll::Epoll;
 use super::readiness::Readiness;
-use super::ring::Ring;
+use super::ring::{Ring, is_unavailable};
 use crate::io::Fallback;
 
 /// Ring set-up may fail with ENOMEM just after another process ended: the kernel frees locked memory late.
@@ -20,19 +20,14 @@ pub enum Driver {
     Epoll(Epoll),
 }
 
-/// Whether the process uses epoll instead of io_uring. Unit tests select it with `HAMSTER_IO=epoll`.
-fn uses_epoll() -> bool {
-    Fallback::Epoll.is_enabled()
-        || (cfg!(test) && std::env::var("HAMSTER_IO").is_ok_and(|io| io == "epoll"))
-}
-
 impl Driver {
-    /// Sets up the driver that the process has chosen. `doorbell` is an eventfd that outlives it.
+    /// Sets up io_uring, or epoll if the process has chosen it or io_uring is unavailable.
+    /// `doorbell` is an eventfd that outlives the driver.
     ///
     /// # Errors
     /// Returns the errors of [`Ring::new`] and [`Epoll::new`].
     pub fn new(doorbell: &OwnedFd) -> io::Result<Driver> {
-        if uses_epoll() {
+        if Fallback::Epoll.is_enabled() {
             return Epoll::new(doorbell).map(Driver::Epoll);
         }
         let mut attempt = 0;
@@ -43,6 +38,12 @@ impl Driver {
                 {
                     attempt += 1;
                     std::thread::sleep(Duration::from_millis(20 << attempt));
+                }
+                Err(error) if is_unavailable(&error) => {
+                    Fallback::Epoll.enable(&format!(
+                        "io_uring cannot be used ({error}): check the kernel and the sandbox"
+                    ));
+                    return Epoll::new(doorbell).map(Driver::Epoll);
                 }
                 made => return made.map(|ring| Driver::Ring(Box::new(ring))),
             }

@@ -83,6 +83,14 @@ pub struct Ring {
     refuses_while_unfetched: bool,
 }
 
+/// Whether an error of [`Ring::new`] means that the kernel lacks io_uring, or that a sandbox forbids it.
+pub fn is_unavailable(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported
+    )
+}
+
 impl Ring {
     /// Sets up a ring. `doorbell` is an eventfd that outlives it.
     ///
@@ -402,7 +410,11 @@ mod tests {
     #[test]
     fn a_full_ring_fetches_completions_and_wakes_the_tasks_that_wait_for_them() {
         let doorbell = eventfd(0, EventfdFlags::NONBLOCK).expect("an eventfd");
-        let mut ring = Ring::new(doorbell.as_raw_fd()).expect("a ring");
+        let mut ring = match Ring::new(doorbell.as_raw_fd()) {
+            // Such a machine uses epoll, and never runs this code.
+            Err(error) if is_unavailable(&error) => return,
+            ring => ring.expect("a ring"),
+        };
         let nop = || opcode::Nop::new().build();
         let woken = Arc::new(Woken::default());
         let waker = Waker::from(woken.clone());
