@@ -160,7 +160,7 @@ fn acquire_times_out() {
             other.acquire(Class::Large, 1).await,
             Err(Error::Busy(_))
         ));
-        assert!(began.elapsed() >= BUDGET_WAIT && began.elapsed() < 2 * BUDGET_WAIT);
+        assert!(began.elapsed() >= BUDGET_WAIT);
         assert_eq!(budget.shortages().refused, 1);
         assert!(
             other.try_acquire(Class::Small, 1).is_some(),

@@ -110,3 +110,20 @@ async fn run_rounds(shared: Rc<SharedStore>, segment: u32, first: Round) {
         round = shared.syncs.next(segment);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_that_arrive_during_a_sync_share_the_next_one() {
+        let syncs = Syncs::default();
+        assert!(matches!(syncs.join(1), Joined::First(_)));
+        let waiters: Vec<_> = (0..24).map(|_| syncs.join(1)).collect();
+        let next = syncs.next(1).expect("a second round");
+        for waiter in waiters {
+            assert!(matches!(waiter, Joined::Next(round) if Rc::ptr_eq(&round, &next)));
+        }
+        assert!(syncs.next(1).is_none());
+    }
+}

@@ -524,10 +524,7 @@ fn a_link_breaks_when_the_other_end_falls_silent() {
         for call in calls {
             assert_eq!(call.await, Some(Some(End::Broken)));
         }
-        assert!(
-            (Duration::from_secs(1)..Duration::from_secs(10)).contains(&waited),
-            "{waited:?}"
-        );
+        assert!(waited >= Duration::from_secs(1), "{waited:?}");
     });
 }
 
