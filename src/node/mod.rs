@@ -300,6 +300,12 @@ impl NodeContext {
         }
         self.plan.telemetry.health.set_stage(Stage::Serving);
         if let Some(ready) = self.plan.launch.take_ready() {
+            if cfg!(unoptimised) {
+                tracing::warn!(
+                    "this build is unoptimised and several times slower: for real use and for \
+                     benchmarks, use `cargo run --release`"
+                );
+            }
             ready(&self.plan.ports.addresses);
         }
     }

@@ -482,7 +482,7 @@ fn is_crate_root(path: &str) -> bool {
         "tests/fuzz/lib.rs",
     ];
     crates.contains(&path)
-        || path == "build.rs"
+        || path == "src/build.rs"
         || matches!(dir, "tests" | "benches" | "src/bin" | "examples")
         || dir.ends_with("/benches")
         || (dir.ends_with("/tests") && !dir.starts_with("src") && dir.matches('/').count() == 1)
