@@ -1,4 +1,4 @@
-"""Formats the measurements of perf/benchmark as Markdown tables and as an SVG chart."""
+"""Formats the measurements of perf/run benchmark as Markdown tables and as an SVG chart."""
 
 import itertools
 import pathlib

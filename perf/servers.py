@@ -1,4 +1,4 @@
-"""Starts the servers that perf/benchmark compares, each on empty directories, with its default settings unless a comment says why."""
+"""Starts the servers that perf/run benchmark compares, each on empty directories, with its default settings unless a comment says why."""
 
 import contextlib
 import json
@@ -8,7 +8,7 @@ import socket
 import subprocess
 import time
 
-from support.server import ACCESS_KEY, SECRET_KEY, Server, clean_env, free_port, temp_dir
+from support.nodes.server import ACCESS_KEY, SECRET_KEY, Server, clean_env, free_port, temp_dir
 from warp_client import Endpoint
 
 # An address of the benchmark's network namespace. The nodes of a MinIO cluster refuse loopback addresses in a container.

@@ -1,4 +1,4 @@
-"""The workloads of perf/benchmark that resemble a server in use: a filled store, HTTPS and a restricted key.
+"""The workloads of perf/run benchmark that resemble a server in use: a filled store, HTTPS and a restricted key.
 
 They use the load generator, because warp can neither overwrite objects nor delete them one by one.
 """
@@ -8,7 +8,7 @@ import json
 import subprocess
 
 from servers import BUCKET
-from support import generator
+from support.clients import generator
 from warp_client import Watch
 
 SMALL = {"bucket": f"{BUCKET}-small", "size": 4096, "keys": 4000}

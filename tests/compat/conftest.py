@@ -13,16 +13,15 @@ import sys
 
 import pytest
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from botocore.exceptions import ClientError  # noqa: E402
+from botocore.exceptions import ClientError
 
-from support.access import new_key  # noqa: E402
+from support.clients.access import new_key
 from support.fixtures import cleanup  # noqa: E402, F401
-from support.lab import Member  # noqa: E402
-from support.server import Server, temp_dir  # noqa: E402
+from support.nodes.lab import Member
+from support.nodes.server import Server, temp_dir
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
-from support.wire import RawClient  # noqa: E402
+from support.clients.wire import RawClient
 
 _numbers = itertools.count(1)
 

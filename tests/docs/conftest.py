@@ -5,10 +5,9 @@ import sys
 
 import pytest
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
 from support.fixtures import cleanup  # noqa: E402, F401
-from support.lab import Lab  # noqa: E402
+from support.nodes.lab import Lab
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
 
 

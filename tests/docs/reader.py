@@ -8,8 +8,8 @@ import shutil
 import boto3
 import pytest
 
-from support.network import own_network
-from support.server import ACCESS_KEY, REGION, SECRET_KEY, temp_dir
+from support.faults.network import own_network
+from support.nodes.server import ACCESS_KEY, REGION, SECRET_KEY, temp_dir
 from support.terminal import Terminal
 from support.tools import require
 

@@ -6,13 +6,12 @@ import re
 import shutil
 import sys
 
-from support.lab import flaws, until
-from support.machine import Machine
-from support.server import binary, temp_dir
+from support.nodes.lab import flaws, until
+from support.nodes.machine import Machine
+from support.nodes.server import binary, temp_dir
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "packaging"))
 
-from programs import attempt, build_deb, run  # noqa: E402
+from support.programs import attempt, build_deb, run
 
 ADDRESSES = {
     "node-1": "192.0.2.1", "node-2": "192.0.2.2", "node-3": "192.0.2.3", "node-4": "192.0.2.4",

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from support.book import DOCS, read_blocks
-from support.server import ROOT
+from support.nodes.server import ROOT
 
 SOURCES = ["git", "grep", "--only-matching", "--no-color", "-I", "-E", r"docs/[A-Za-z0-9/_-]+\.md", "--", ":!docs", ":!tests/docs/test_book.py"]
 

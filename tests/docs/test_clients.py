@@ -6,11 +6,11 @@ import venv
 import pytest
 
 from reader import client, desk  # noqa: F401
-from support import sdk
-from support.access import outcome
+from support.clients import sdk
+from support.clients.access import outcome
 from support.book import Page
-from support.lab import until
-from support.server import target_dir
+from support.nodes.lab import until
+from support.nodes.server import target_dir
 from support.terminal import field
 from support.tools import require
 

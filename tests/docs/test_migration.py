@@ -1,9 +1,9 @@
 """Follows the guide to moving from MinIO, with a real MinIO."""
 
 from reader import ENDPOINT, client, desk  # noqa: F401
-from support.access import outcome
+from support.clients.access import outcome
 from support.book import Page
-from support.minio import start_minio
+from support.services.minio import start_minio
 from support.terminal import field
 from support.tools import require
 

@@ -11,15 +11,15 @@ import pytest
 
 from servers import NODES, Servers, assert_shown, gather_packages, squeeze
 from support.book import Page
-from support.lab import until
-from support.machine import TOOLS
-from support.network import own_network
-from support.server import binary
+from support.nodes.lab import until
+from support.nodes.machine import TOOLS
+from support.faults.network import own_network
+from support.nodes.server import binary
 from support.tools import require
 from through_proxy import check_proxy
 
 # servers.py makes this module importable.
-from programs import PACKAGING, attempt, run  # isort: skip
+from support.programs import PACKAGING, attempt, run  # isort: skip
 
 AWS = "aws --profile hamster "
 FULL_TOLERANCE = "tolerates the loss of 2 drives, 1 node, 1 host"

@@ -7,7 +7,7 @@ import urllib3
 
 from reader import ENDPOINT, client, desk, variables  # noqa: F401
 from support.book import Page
-from support.provider import TOOLS, Provider, packages
+from support.services.provider import TOOLS, Provider, packages
 
 CONSOLE = "http://127.0.0.1:9001/"
 JOB = "repo:example/app:ref:refs/heads/main"

@@ -5,7 +5,7 @@ import urllib.request
 
 from reader import READY, desk  # noqa: F401
 from support.book import Page
-from support.server import binary
+from support.nodes.server import binary
 from support.terminal import field
 
 # Does what `cargo run --release -- ARGUMENTS` does after the build.

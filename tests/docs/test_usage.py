@@ -7,10 +7,10 @@ import urllib3
 from botocore.exceptions import ClientError
 
 from reader import ENDPOINT, client, desk, variables  # noqa: F401
-from support import sdk
-from support.access import fetch, outcome
+from support.clients import sdk
+from support.clients.access import fetch, outcome
 from support.book import Page
-from support.lab import until
+from support.nodes.lab import until
 from support.terminal import field
 from support.tools import require
 

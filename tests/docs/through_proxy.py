@@ -4,7 +4,7 @@ import json
 import shlex
 
 from servers import ADDRESSES, NODES
-from support.lab import until
+from support.nodes.lab import until
 
 # A retry would hide a request that the proxy has broken.
 CLIENT = "export AWS_PROFILE=hamster AWS_MAX_ATTEMPTS=1\n"

@@ -6,12 +6,11 @@ import sys
 
 import pytest
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from containers import Image, Network  # noqa: E402
-from support.server import temp_dir  # noqa: E402
+from containers import Image, Network
+from support.nodes.server import temp_dir
 from support.skips import pytest_sessionfinish  # noqa: E402, F401
-from support.tools import require  # noqa: E402
+from support.tools import require
 
 
 @pytest.fixture

@@ -8,8 +8,8 @@ import shlex
 import pytest
 from awscrt import checksums
 
-from programs import build_deb, run
-from support.lab import BUCKET, Lab
+from support.programs import build_deb, run
+from support.nodes.lab import BUCKET, Lab
 from support.tools import require
 
 CHECKSUMS = {

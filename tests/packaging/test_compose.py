@@ -5,8 +5,8 @@ import json
 import pytest
 
 from containers import CLUSTER_SECRET, check, fill, form_and_lose_the_first_disk
-from programs import PACKAGING, parse_compose
-from support.server import ACCESS_KEY, SECRET_KEY
+from support.programs import PACKAGING, parse_compose
+from support.nodes.server import ACCESS_KEY, SECRET_KEY
 
 FILES = PACKAGING / "compose"
 CREDENTIAL = {"HAMSTER_ACCESS_KEY_ID": ACCESS_KEY, "HAMSTER_SECRET_ACCESS_KEY": SECRET_KEY}

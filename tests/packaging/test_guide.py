@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 from containers import documented_example
-from programs import parse_compose, run
+from support.programs import parse_compose, run
 from support.book import Page
-from support.network import own_network
-from support.server import ROOT, temp_dir
+from support.faults.network import own_network
+from support.nodes.server import ROOT, temp_dir
 from support.terminal import Terminal
 from support.tools import require
 

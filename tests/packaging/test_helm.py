@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 from containers import CLUSTER_SECRET, SECCOMP, certificate, check, fill, form_and_lose_the_first_disk, one_cluster
-from programs import PACKAGING, attempt, run
-from support.lab import until
-from support.server import ACCESS_KEY, ROOT, SECRET_KEY
+from support.programs import PACKAGING, attempt, run
+from support.nodes.lab import until
+from support.nodes.server import ACCESS_KEY, ROOT, SECRET_KEY
 from support.tools import require
 
 CHART = PACKAGING / "helm"

@@ -7,9 +7,9 @@ import socket
 import pytest
 
 from containers import CLUSTER_SECRET, SECCOMP, check, documented_example, fill
-from programs import run
-from support.lab import until
-from support.server import ACCESS_KEY, ROOT, SECRET_KEY
+from support.programs import run
+from support.nodes.lab import until
+from support.nodes.server import ACCESS_KEY, ROOT, SECRET_KEY
 from support.tools import require
 
 CREDENTIAL = {"HAMSTER_ACCESS_KEY_ID": ACCESS_KEY, "HAMSTER_SECRET_ACCESS_KEY": SECRET_KEY}

@@ -8,9 +8,9 @@ import pytest
 from botocore.exceptions import ClientError
 
 from containers import SECCOMP, bucket_names, certificate, check, documented_example, fill, like_docker
-from programs import PACKAGING, run
-from support.lab import until
-from support.server import ACCESS_KEY, SECRET_KEY
+from support.programs import PACKAGING, run
+from support.nodes.lab import until
+from support.nodes.server import ACCESS_KEY, SECRET_KEY
 from support.tools import require
 
 CREDENTIAL = {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY}

@@ -16,8 +16,8 @@ from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
 from containers import bucket_names, check, fill, like_docker
-from programs import parse_compose
-from support.lab import until
+from support.programs import parse_compose
+from support.nodes.lab import until
 from support.tools import require
 
 STYLES = pathlib.Path(__file__).parent / "minio_styles"

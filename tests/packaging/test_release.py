@@ -7,8 +7,8 @@ import tarfile
 
 import pytest
 
-from programs import PACKAGING, run
-from support.server import binary
+from support.programs import PACKAGING, run
+from support.nodes.server import binary
 from support.tools import require
 from test_licences import crates_in_the_binary
 

@@ -3,7 +3,7 @@
 import dataclasses
 import re
 
-from .server import ROOT
+from support.nodes.server import ROOT
 
 DOCS = ROOT / "docs"
 FENCE = re.compile(r"( *)```(\w*)\s*$")

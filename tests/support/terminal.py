@@ -9,9 +9,9 @@ import signal
 import subprocess
 import sys
 
-from .book import Block
-from .lab import until
-from .server import binary, clean_env, temp_dir
+from support.book import Block
+from support.nodes.lab import until
+from support.nodes.server import binary, clean_env, temp_dir
 
 SECONDS = 300
 # In the output that a page shows, these stand for anything of their kind: an omission, a generated id or secret, a number.

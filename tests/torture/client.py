@@ -7,9 +7,9 @@ import random
 import threading
 import time
 
-from support.access import at
-from support.session import Session
-from support.wire import Closed
+from support.clients.access import at
+from support.clients.session import Session
+from support.clients.wire import Closed
 
 # A node answers a write within 35 seconds, so a client that waits longer mostly learns the outcome.
 TIMEOUT_SECONDS = 45

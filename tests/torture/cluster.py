@@ -7,11 +7,11 @@ import signal
 import subprocess
 import time
 
-from support.access import new_key, statement
-from support.changes import root, versioned
-from support.lab import Member, start_together
-from support.network import NetworkLab, NetworkMember
-from support.server import temp_dir
+from support.clients.access import new_key, statement
+from support.clients.changes import root, versioned
+from support.nodes.lab import Member, start_together
+from support.faults.network import NetworkLab, NetworkMember
+from support.nodes.server import temp_dir
 
 from .disks import Disk
 

@@ -6,8 +6,8 @@ is called once the fault is mended, and its commands must succeed."""
 import random
 import subprocess
 
-from support.lab import until
-from support.server import binary
+from support.nodes.lab import until
+from support.nodes.server import binary
 
 from .client import Connections, Violation
 from .cluster import PLAIN, VAULT

@@ -9,9 +9,9 @@ import os
 import subprocess
 
 from support.cleanup import add_cleanup
-from support.disk import MIB, fill, shut_down
-from support.lab import until
-from support.server import temp_dir
+from support.faults.disk import MIB, fill, shut_down
+from support.nodes.lab import until
+from support.nodes.server import temp_dir
 
 # The space for the journal and the tables of the outer file system.
 HARDWARE_OVERHEAD_MIB = 256

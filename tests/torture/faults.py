@@ -7,8 +7,8 @@ import math
 import random
 import time
 
-from support import disk
-from support.network import RULES
+from support.faults import disk
+from support.faults.network import RULES
 
 from .cluster import cut_power, power_on
 

@@ -14,7 +14,7 @@ import re
 import time
 import xml.etree.ElementTree
 
-from support.values import describe, value
+from support.clients.values import describe, value
 
 from .client import Connections, Outcome, Violation
 from .cluster import EXPIRING, PLAIN, REGISTERS, VAULT

@@ -3,7 +3,7 @@
 import contextlib
 import dataclasses
 
-from support.lab import until
+from support.nodes.lab import until
 
 from .cluster import Cluster, cut_power, power_on
 

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Tortures a cluster of real nodes, and checks that it keeps its promises. Needs root, and about 3 GiB of disk for each node.
 
 The nodes have several cores and drives, and serve HTTPS. Clients with restricted keys store objects, encrypted and not, and locked
@@ -26,19 +25,18 @@ import signal
 import sys
 import time
 
-sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 
-from support.changes import caught_up, history, root  # noqa: E402
-from support.lab import MIB, until  # noqa: E402
-from support.network import own_network  # noqa: E402
-from support.server import target_dir  # noqa: E402
-from support.traffic import DataSet, needed_bytes  # noqa: E402
-from support.values import value  # noqa: E402
-from torture import commands, disks, faults, losses, resources  # noqa: E402
-from torture.client import Connections, Load, Violation  # noqa: E402
-from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster  # noqa: E402
-from torture.ledger import PlainLedger, VaultLedger  # noqa: E402
-from torture.registers import Registers, build_checker  # noqa: E402
+from support.clients.changes import caught_up, history, root
+from support.nodes.lab import MIB, until
+from support.faults.network import own_network
+from support.nodes.server import target_dir
+from support.clients.traffic import DataSet, needed_bytes
+from support.clients.values import value
+from torture import commands, disks, faults, losses, resources
+from torture.client import Connections, Load, Violation
+from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster
+from torture.ledger import PlainLedger, VaultLedger
+from torture.registers import Registers, build_checker
 
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400

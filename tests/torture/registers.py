@@ -9,10 +9,10 @@ import struct
 import subprocess
 import time
 
-from support import sdk
-from support.changes import history, root
-from support.server import target_dir
-from support.values import describe, value
+from support.clients import sdk
+from support.clients.changes import history, root
+from support.nodes.server import target_dir
+from support.clients.values import describe, value
 
 from .client import Connections, Outcome, Violation
 from .cluster import REGISTERS, VERSIONED_REGISTERS

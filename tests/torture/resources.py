@@ -6,7 +6,7 @@ import dataclasses
 import pathlib
 import statistics
 
-from support.disk import MIB
+from support.faults.disk import MIB
 
 from .client import Violation
 

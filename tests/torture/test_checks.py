@@ -8,7 +8,7 @@ import os
 
 import pytest
 
-from support.network import own_network
+from support.faults.network import own_network
 from torture import client, registers, resources
 from torture.client import Outcome, Violation
 from torture.cluster import Cluster, cut_power, power_on

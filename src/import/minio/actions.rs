@@ -1,5 +1,5 @@
 //! The actions that MinIO checks where Hamster checks each of its own. The source is MinIO's
-//! RELEASE.2025-01-20, against which tests/cluster/test_import_minio.py compares the results.
+//! RELEASE.2025-01-20, against which tests/cluster/changes/test_import_minio.py compares the results.
 
 /// What MinIO matches the resources of a statement against.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Tests of the translation that need no MinIO. tests/cluster/test_import_minio.py compares it with a real one.
+//! Tests of the translation that need no MinIO. tests/cluster/changes/test_import_minio.py compares it with a real one.
 
 use proptest::prelude::*;
 use s3::iam::action::Action;

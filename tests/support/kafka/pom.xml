@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The class path of the Kafka broker that tests/support/broker.py starts. -->
+<!-- The class path of the Kafka broker that tests/support/services/broker.py starts. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>test</groupId>

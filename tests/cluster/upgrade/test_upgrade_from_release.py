@@ -1,0 +1,306 @@
+"""A cluster of the previous release, built from its own sources, is filled with all its features and upgraded under load."""
+
+import datetime
+import json
+import os
+import subprocess
+import time
+
+import pytest
+import urllib3
+from botocore.exceptions import ClientError
+
+from support.nodes import previous_release
+from support.clients.access import ACCOUNT, at, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.admin import call
+from support.clients.changes import history, root, versioned
+from support.nodes.lab import MIB, Member, until
+from support.services.receiver import Receiver, notify
+from support.nodes.server import binary, temp_dir
+from support.services.tokens import public_key, token
+from support.clients.traffic import DataSet, Load
+from support.clients.values import value
+
+pytestmark = pytest.mark.skipif(not previous_release.is_in_history(), reason="no history: the previous release is built from a commit")
+
+ISSUER = "https://id.example"
+SETTINGS = ["get_public_access_block", *(f"get_bucket_{name}" for name in (
+    "policy", "cors", "lifecycle_configuration", "ownership_controls", "acl", "tagging", "encryption", "versioning"))]
+CHECKSUMS = ("CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256")
+WEBSITE = {"IndexDocument": {"Suffix": "index.html"}}
+
+
+def without_transport(reply):
+    return {name: field for name, field in reply.items() if name != "ResponseMetadata"}
+
+
+class Features:
+    """All that the previous release stores besides a `DataSet`. `check` shows that each still is, and does, what it was."""
+
+    def __init__(self, node):
+        self.objects = []
+        self._configure_buckets(node)
+        self._write_objects(root(node))
+        self._create_credentials(node)
+        self._import_a_bucket(node)
+        self.facts = self._read_facts(node)
+
+    def _configure_buckets(self, node):
+        s3 = root(node)
+        bucket = {"Bucket": "settings"}
+        s3.create_bucket(**bucket, ObjectOwnership="ObjectWriter")
+        s3.put_bucket_policy(**bucket, Policy=policy(
+            statement("GetObject", "settings/public/*", Principal="*"),
+            statement("DeleteObject", "settings/public/*", effect="Deny", Principal="*")))
+        s3.put_bucket_cors(**bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]})
+        rule = {"ID": "past", "Status": "Enabled", "Filter": {"Prefix": "expiring/"}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+        s3.put_bucket_lifecycle_configuration(**bucket, LifecycleConfiguration={"Rules": [rule]})
+        s3.put_bucket_tagging(**bucket, Tagging={"TagSet": [{"Key": "team", "Value": "storage"}]})
+        encryption = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
+        s3.put_bucket_encryption(**bucket, ServerSideEncryptionConfiguration={"Rules": [encryption]})
+        s3.put_public_access_block(**bucket, PublicAccessBlockConfiguration={"BlockPublicAcls": False})
+        s3.create_bucket(Bucket="full")
+        node.does("quota", "full", "--objects", "1")
+        s3.put_object(Bucket="full", Key="only")
+        s3.create_bucket(Bucket="small")
+        node.does("quota", "small", "--bytes", "1000")
+        self._put(s3, "small", "first", 600)
+        s3.create_bucket(Bucket="retaining", ObjectLockEnabledForBucket=True)
+        default = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "GOVERNANCE", "Days": 3}}}
+        s3.put_object_lock_configuration(Bucket="retaining", ObjectLockConfiguration=default)
+
+    def _put(self, s3, bucket, key, size, read_with=(), **settings):
+        body = value(len(self.objects), size)
+        reply = s3.put_object(Bucket=bucket, Key=key, Body=body, **settings, **dict(read_with))
+        version = {"VersionId": reply["VersionId"]} if "VersionId" in reply else {}
+        self.objects.append(({"Bucket": bucket, "Key": key, **version, **dict(read_with)}, body))
+
+    def _write_objects(self, s3):
+        self._put(s3, "settings", "public/by policy", 100)
+        self._put(s3, "settings", "by-acl", 100, ACL="public-read")
+        self._put(s3, "settings", "private", 100, Tagging="a=1&b=2", Metadata={"owner": "ann"}, ContentType="text/plain",
+                  CacheControl="no-cache", StorageClass="STANDARD_IA")
+        for algorithm in CHECKSUMS:
+            self._put(s3, "settings", algorithm, 200_000, ChecksumAlgorithm=algorithm)
+        for size in (100, MIB):
+            self._put(s3, "settings", f"sse-c-{size}", size, {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32})
+        form = s3.generate_presigned_post("settings", "by form")
+        assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("name", b"form")}).status == 204
+        self.objects.append(({"Bucket": "settings", "Key": "by form"}, b"form"))
+        self._put(s3, "retaining", "by default", 100)
+        versioned(s3, "suspended")
+        self._put(s3, "suspended", "key", 300_000, Tagging="first=yes")
+        s3.delete_object(Bucket="suspended", Key="key")
+        s3.put_bucket_versioning(Bucket="suspended", VersioningConfiguration={"Status": "Suspended"})
+        self._put(s3, "suspended", "key", 5000)
+
+    def _create_credentials(self, node):
+        self.reader = new_key(node, "--read", "settings", "--expires", "30d")
+        self.administrator = new_key(node, "--admin")
+        self.revoked = new_key(node, "--read", "settings")
+        key_verb(node, "revoke", self.revoked.key_name)
+        assumed = self.reader.boto3("sts").assume_role(RoleArn=f"{ACCOUNT}:role/{self.reader.key_name}", RoleSessionName="old", DurationSeconds=7200)
+        self.temporary = session(node, assumed)
+        keys = temp_dir("oidc") / "keys.json"
+        keys.write_text(json.dumps({"keys": [public_key()]}))
+        self.role = new_key(node, "--oidc-issuer", ISSUER, "--oidc-audience", "hamster", "--oidc-subject", "ann", "--oidc-keys", str(keys),
+                            "--read", "settings").key_name
+        self.web_identity = self._assume_role(node)
+        presigner = self.reader.boto3(signature_version="s3v4")
+        self.presigned = presigner.generate_presigned_url("get_object", {"Bucket": "settings", "Key": "private"}, ExpiresIn=7200)
+
+    def _assume_role(self, node):
+        identity = token({"iss": ISSUER, "aud": "hamster", "sub": "ann", "exp": int(time.time()) + 7200})
+        sts = node.boto3("sts")
+        return session(node, sts.assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{self.role}", RoleSessionName="ann", WebIdentityToken=identity))
+
+    def _import_a_bucket(self, node):
+        source = Member(name="source", cores=1, drives=0)
+        source.start()
+        versioned(root(source), "imported")
+        self._put(root(source), "imported", "key", 300_000)
+        root(source).delete_object(Bucket="imported", Key="key")
+        env = {**node.env(), "HAMSTER_SOURCE_ACCESS_KEY_ID": source.access_key, "HAMSTER_SOURCE_SECRET_ACCESS_KEY": source.secret_key}
+        subprocess.run([node.cli_binary, "import", "--from", source.endpoint, "--to", node.endpoint], env=env, check=True)
+        source.kill()
+        source.delete()
+        # The copy may have another id.
+        address, _ = self.objects[-1]
+        address["VersionId"] = root(node).list_object_versions(Bucket="imported")["Versions"][0]["VersionId"]
+
+    def _read_facts(self, node):
+        s3 = root(node)
+        facts = {name: without_transport(getattr(s3, name)(Bucket="settings")) for name in SETTINGS}
+        facts["lock"] = without_transport(s3.get_object_lock_configuration(Bucket="retaining"))
+        for number, (address, _) in enumerate(self.objects):
+            name = {field: text for field, text in address.items() if not field.startswith("SSE")}
+            facts["head", number] = without_transport(s3.head_object(**address, ChecksumMode="ENABLED"))
+            facts["tags", number] = s3.get_object_tagging(**name)["TagSet"]
+            facts["grants", number] = s3.get_object_acl(**name)["Grants"]
+        for bucket in ("settings", "suspended", "imported"):
+            facts["history", bucket] = in_whole_seconds(history(s3, bucket))
+        facts["out delay"] = node.report("tune")["out_delay_ms"]
+        return facts
+
+    def check(self, node):
+        for name, fact in self._read_facts(node).items():
+            assert fact == self.facts[name], f"{name} at {node.name}"
+        s3 = root(node)
+        for address, body in self.objects:
+            assert s3.get_object(**address, ChecksumMode="ENABLED")["Body"].read() == body, address
+        public = [fetch(f"{node.endpoint}/settings/{key}") for key in ("public/by%20policy", "by-acl", "private")]
+        assert public == [200, 200, 403]
+        assert fetch(self.presigned) == 200
+        assert outcome(node.s3(6).delete_object, Bucket="settings", Key="public/by policy") == "AccessDenied"
+        assert outcome(s3.put_object, Bucket="full", Key="second") == "QuotaExceeded"
+        assert outcome(s3.put_object, Bucket="small", Key="second", Body=bytes(600)) == "QuotaExceeded"
+        for user in (self.reader, self.temporary, self.web_identity, self._assume_role(node)):
+            client = root(at(node, user))
+            assert outcome(client.get_object, Bucket="settings", Key="private") == "ok"
+            assert outcome(client.put_object, Bucket="settings", Key="private") == "AccessDenied"
+        assert outcome(root(at(node, self.revoked)).get_object, Bucket="settings", Key="private") == "InvalidAccessKeyId"
+        assert call(at(node, self.administrator), "get-status")[0] == 200
+
+    def check_expiry(self, node):
+        """The rule of the previous release must still be understood, and a change of the rules starts a scan."""
+        s3 = root(node)
+        s3.put_object(Bucket="settings", Key="expiring/key")
+        rules = s3.get_bucket_lifecycle_configuration(Bucket="settings")["Rules"]
+        s3.put_bucket_lifecycle_configuration(Bucket="settings", LifecycleConfiguration={"Rules": [{**rules[0], "ID": "again"}]})
+        until(lambda: outcome(s3.head_object, Bucket="settings", Key="expiring/key") == "404", 60, "the object to expire")
+
+
+def in_whole_seconds(facts):
+    """Drops the milliseconds from all times, because the previous release listed them and AWS does not."""
+    if isinstance(facts, datetime.datetime):
+        return facts.replace(microsecond=0)
+    if isinstance(facts, dict):
+        return {name: in_whole_seconds(fact) for name, fact in facts.items()}
+    if isinstance(facts, list):
+        return [in_whole_seconds(fact) for fact in facts]
+    return facts
+
+
+class DataSetInWholeSeconds(DataSet):
+    def _read_facts(self, s3):
+        return in_whole_seconds(super()._read_facts(s3))
+
+
+def restart_with(node, program, serve_args=None):
+    """Does what the guide says: installs a binary, asks it `can-stop`, and restarts the node."""
+    node.cli_binary = program
+    until(lambda: node.verb("can-stop")[0] == 0, 180, f"can-stop at {node.name}")
+    assert node.stop() == 0
+    node.binary = program
+    node.serve_args = serve_args or node.serve_args
+    node.start()
+
+
+def form_cluster(lab, program):
+    """Returns a data set, of which parts were written before the founder left, before encryption, and before a change of the master key."""
+    first_key = temp_dir("keys") / "first"
+    second_key = first_key.with_name("second")
+    for path in (first_key, second_key):
+        path.write_bytes(os.urandom(32))
+    for zone in "aabc":
+        node = lab.node(zone=zone, serve_args=["--sse-c-without-tls", "--master-key-file", first_key, "--new-master-key-file", second_key])
+        node.binary = program
+        node.cli_binary = program
+        node.start()
+    node.set_up()
+    lab.settle()
+    kept = DataSetInWholeSeconds(node)
+    kept.add(node, "unencrypted")
+    founder = lab.nodes[0]
+    lab.retire(founder, "--yes")
+    lab.nodes.remove(founder)
+    lab.settle()
+    node.does("encrypt")
+    kept.add(node, "first key")
+    for command in (["rotate-key"], ["rotate-ca"], ["scrub"], ["tune", "--out-delay", "7m"]):
+        node.does(*command)
+    node.add_drive()
+    restart_with(node, program, ["--sse-c-without-tls", "--master-key-file", second_key])
+    for command in ("drain", "remove"):
+        node.does(command, "--node", node.name, "--drive", "1", "--yes")
+    node.drives.pop(0)
+    return kept
+
+
+def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollback(lab):
+    old = previous_release.build()
+    new = binary()
+    kept = form_cluster(lab, old)
+    leader = lab.leader()
+    second = lab.follower()
+    last = lab.follower(second)
+    features = Features(leader)
+    generation = leader.status()["generation"]
+    assert {member["version"] for member in leader.status()["members"]} == {previous_release.VERSION}
+
+    def step(node, program):
+        restart_with(node, program)
+        check_all(node)
+
+    def check_all(node):
+        for asked in lab.nodes:
+            features.check(asked)
+            kept.check(asked)
+        kept.add(node, f"step {len(kept.locked)}")
+
+    def elect(program):
+        """Makes a node of this release the leader. A leader that is restarted quickly could be elected again."""
+        if (former := lab.leader()).binary != program:
+            until(lambda: former.verb("can-stop")[0] == 0, 180, f"can-stop at {former.name}")
+            assert former.stop() == 0
+            assert lab.leader().binary == program
+            former.start()
+            check_all(former)
+
+    with Load(lab).running():
+        step(leader, new)
+        elect(old)
+        step(second, new)
+        elect(new)
+        with pytest.raises(ClientError, match="finish the upgrade"):
+            second.boto3().put_bucket_website(Bucket="settings", WebsiteConfiguration=WEBSITE)
+        step(leader, old)
+        step(last, new)
+        assert last.status()["generation"] == generation and leader.name in last.checks()["upgrade"]
+        step(leader, new)
+        until(lambda: all(node.status()["generation"] > generation for node in lab.nodes), what="the next generation")
+        lab.healed()
+        last.does("optimize", "--yes")
+
+    assert "the scrub found no damage" in last.does("scrub")
+    with lab.without(second):
+        features.check(leader)
+        kept.finish(last)
+    features.check_expiry(second)
+    root(second).put_bucket_website(Bucket="settings", WebsiteConfiguration=WEBSITE)
+    receiver = Receiver()
+    notify(root(second), "settings", receiver.add_to(second, "hook"))
+    root(last).delete_object(Bucket="settings", Key="private")
+    receiver.wait_for(1)
+    receiver.stop()
+
+    assert second.stop() == 0
+    second.binary = old
+    assert "generation" in second.refusal()
+    second.binary = new
+    second.start()
+    kept.check(second)
+
+
+def test_removing_the_last_old_node_asks_before_it_ends_the_rollback(lab):
+    old = lab.node()
+    old.binary = previous_release.build()
+    old.cli_binary = old.binary
+    old.start()
+    new = [lab.add() for _ in range(3)][0]
+    lab.settle()
+    generation = new.status()["generation"]
+    new.does("drain", "--node", old.name, "--yes")
+    assert "cannot be rolled back" in new.refuses("remove", "--node", old.name)
+    new.does("remove", "--node", old.name, "--yes")
+    new.wait_logged(f"the cluster has reached generation {generation + 1}")

@@ -1,0 +1,1 @@
+"""Faults of disks and networks, and the limits of a sandbox."""

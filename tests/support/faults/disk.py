@@ -1,0 +1,144 @@
+"""Small loop-mounted file systems that tests can fill or freeze, and damage to stored shards."""
+
+import contextlib
+import fcntl
+import os
+import struct
+import subprocess
+import threading
+
+from support.cleanup import add_cleanup
+from support.nodes.server import temp_dir
+from support.skips import skip
+
+MIB = 1 << 20
+EXT4_IOC_SHUTDOWN = 0x8004587D
+EXT4_GOING_FLAGS_LOGFLUSH = 1
+EXT4_GOING_FLAGS_NOLOGFLUSH = 2
+
+
+def quiet(*command):
+    return subprocess.run(command, capture_output=True, text=True)
+
+
+def mounted(test, mib, on=None):
+    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. The cleanup unmounts it.
+
+    Its image lies in the directory `on`, if that is given."""
+    if os.geteuid() != 0:
+        skip(test, "mounting a file system needs root")
+    folder = temp_dir("loop")
+    image, point = (on or folder) / "image", folder / "mnt"
+    point.mkdir()
+    with open(image, "wb") as out:
+        out.truncate(mib * MIB)
+    for command in (["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], ["mount", "-o", "loop", str(image), str(point)]):
+        try:
+            done = quiet(*command)
+        except FileNotFoundError:
+            skip(test, f"{command[0]} is not installed")
+        if done.returncode != 0:
+            skip(test, f"{command[0]} is not possible here: {done.stderr.strip()}")
+    add_cleanup(quiet, "umount", "-l", str(point))
+    return point
+
+
+def release(point):
+    """Unmounts a file system of `mounted` now, and frees its space."""
+    quiet("umount", "-l", str(point))
+    (point.parent / "image").unlink(missing_ok=True)
+
+
+def free_bytes(point):
+    stat = os.statvfs(point)
+    return stat.f_bavail * stat.f_frsize
+
+
+def fill(point, left):
+    """Fills a file system until `left` bytes are free. Returns the ballast file."""
+    ballast = point / "ballast"
+    with open(ballast, "wb") as file:
+        os.posix_fallocate(file.fileno(), 0, max(1, free_bytes(point) - left))
+    return ballast
+
+
+@contextlib.contextmanager
+def frozen(point):
+    """Makes all writes to a file system hang."""
+    subprocess.run(["fsfreeze", "-f", point], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "-u", point], check=True)
+
+
+@contextlib.contextmanager
+def immutable(*paths):
+    """Makes all writes under these paths fail, also to open files, as ext4 does after errors."""
+    subprocess.run(["chattr", "-R", "+i", *paths], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["chattr", "-R", "-i", *paths], check=True)
+
+
+@contextlib.contextmanager
+def intermittent(fault, pause_seconds, fault_seconds):
+    """Enters the context `fault()` again and again, in a thread. The other two functions give the length of each pause and fault."""
+    stop = threading.Event()
+
+    def repeat():
+        while not stop.wait(pause_seconds()):
+            with fault():
+                stop.wait(fault_seconds())
+
+    thread = threading.Thread(target=repeat)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+def limping(point):
+    """Makes each write to a file system wait for up to three seconds, which is too short for a hang."""
+    return intermittent(lambda: frozen(point), lambda: 0.3, lambda: 3.2)
+
+
+def rot_extents(drive):
+    """Corrupts every block of the large shards in the first 64 MiB of each of a drive's extent segments."""
+    for path in drive.glob("core-*/extent-*.seg"):
+        rot(path, range(1000, min(path.stat().st_size, 64 * MIB), 32 << 10))
+
+
+def rot(path, offsets):
+    """Corrupts four bytes of a file at each offset."""
+    with open(path, "r+b") as file:
+        for offset in offsets:
+            file.seek(offset)
+            file.write(b"rot!")
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def overwrite(paths):
+    """Overwrites files in place with random bytes."""
+    noise = os.urandom(MIB)
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError), open(path, "r+b") as file:
+            size = os.fstat(file.fileno()).st_size
+            for offset in range(0, size, MIB):
+                file.write(noise[: size - offset])
+            file.flush()
+            os.fsync(file.fileno())
+
+
+def shut_down(point, flushes_journal=True):
+    """Makes every operation on an ext4 file system fail until it is mounted again, as a pulled cable does."""
+    flags = EXT4_GOING_FLAGS_LOGFLUSH if flushes_journal else EXT4_GOING_FLAGS_NOLOGFLUSH
+    descriptor = os.open(point, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, struct.pack("I", flags))
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,1 @@
+"""Builds Hamster, and starts and observes its nodes."""

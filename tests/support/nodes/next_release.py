@@ -1,0 +1,62 @@
+"""Builds a stand-in for the next release: a copy of the sources with the next generation and a new command.
+
+Every node of that build proposes the command once a second, so a gate that fails stops the nodes of this release.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+
+from support.nodes.server import ROOT, target_dir
+from support.nodes.source_copy import copy_sources
+
+EXECUTED = "the command of the next generation was executed"
+COMMAND = """
+/// New.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct Next {}
+
+impl CommandSpec for Next {
+    fn generation(&self) -> u32 { crate::limits::GENERATION }
+    fn scope(&self) -> Scope<'_> { Scope::Cluster }
+    fn is_s3_write(&self) -> bool { false }
+    fn is_known(&self) -> bool { true }
+    without_new_blob!();
+    fn describe(&self) -> Option<String> { None }
+    fn apply<R: Reader>(self, _: &mut Session<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
+}
+"""
+# Each edit has a file, a pattern that must match once, and its replacement.
+EDITS = [
+    # Its own name keeps it from replacing the binary under test.
+    ("Cargo.toml", r'(\[\[bin\]\]\nname = "hamster)', r"\1-next"),
+    ("Cargo.toml", r'(default-run = "hamster)', r"\1-next"),
+    ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
+    ("raft/state/command.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
+    ("raft/state/command.rs", r"(pub enum CommandKind \{)", r'\1\n/// New.\n#[prost(message, tag = "999")] Next(Next),'),
+    ("raft/state/command.rs", r"(match \$kind \{)", r"\1 CommandKind::Next($command) => $body,"),
+    ("raft/state/command.rs", r"\Z", COMMAND),
+    ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
+    ("src/jobs/topology.rs", r"(let members = metadata.members\(\);)",
+     rf'if metadata.commit(CommandKind::Next(Default::default())).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1'),
+]
+
+
+def edited():
+    """Returns the text of each changed file by its path."""
+    files = {}
+    for path, pattern, replacement in EDITS:
+        files[path], count = re.subn(pattern, replacement, files.get(path) or (ROOT / path).read_text())
+        assert count == 1, f"{pattern} matches {count} places in {path}: adapt it to the changed code"
+    return files
+
+
+def build():
+    """Returns the path of the binary. It shares the dependencies that are built already."""
+    copy = target_dir() / "next-release"
+    copy_sources(copy, edited())
+    # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
+    env = {**os.environ, "CARGO_TARGET_DIR": str(target_dir()), "RUSTC_WORKSPACE_WRAPPER": shutil.which("env")}
+    subprocess.run(["cargo", "build", "--quiet"], cwd=copy, env=env, check=True)
+    return target_dir() / "debug/hamster-next"

@@ -1,0 +1,1 @@
+"""Other servers that Hamster talks to."""
