@@ -65,9 +65,11 @@ fn path_attributes(source: &Source) -> Vec<String> {
     )
 }
 
-/// The simulator must run the same code as the binary, so only limits and the I/O backend may differ in it.
+/// The simulator must run the same code as the binary, so only limits, hashes and the I/O backend may differ in it.
 fn simulator_branches(source: &Source) -> Vec<String> {
-    let is_allowed = source.path.ends_with("/limits.rs") || source.path.starts_with("engine/io/");
+    let is_allowed = source.path.ends_with("/limits.rs")
+        || source.path.starts_with("engine/io/")
+        || source.path.starts_with("engine/kernels/");
     if is_allowed {
         Vec::new()
     } else {
