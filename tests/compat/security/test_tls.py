@@ -1,22 +1,21 @@
 """The S3 port over TLS, where SDKs send checksums as trailers."""
 
-import shutil
 import ssl
 import subprocess
 import time
 
 import pytest
 
+from compat.api.test_multipart import check_locations
 from support.clients.access import policy, statement
-from support.nodes.server import HOST
 from support.clients.values import value
 from support.clients.wire import RawClient
-from compat.api.test_multipart import check_locations
-
-pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl to make a certificate with")
+from support.nodes.server import HOST
+from support.tools import require
 
 
 def certificate(folder, name):
+    require("openssl")
     subprocess.run(
         ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}", "-addext",
          f"subjectAltName=IP:{HOST},DNS:localhost", "-keyout", folder / "key.pem", "-out", folder / "cert.pem"],
@@ -30,7 +29,7 @@ def client(node, folder):
 
     return boto3.client("s3", endpoint_url=node.endpoint.replace("http:", "https:"), region_name=node.region, verify=str(folder / "cert.pem"),
                         aws_access_key_id=node.access_key, aws_secret_access_key=node.secret_key,
-                        config=Config(s3={"addressing_style": "path"}, retries={"max_attempts": 1}))
+                        config=Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 1}))
 
 
 class TlsClient(RawClient):
@@ -72,6 +71,7 @@ def test_the_location_of_a_completed_upload_is_an_https_url(own_server, folder):
     check_locations(TlsClient(node, folder), "https")
 
 
+@pytest.mark.slow
 def test_a_new_certificate_is_taken_without_restart(own_server, folder):
     node = own_server(serve_args=["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem")])
     client(node, folder).list_buckets()

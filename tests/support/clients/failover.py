@@ -1,25 +1,25 @@
 """Clients that fail over between the nodes of a `Lab`, as those behind a load balancer do."""
 
 import random
-import threading
 import time
 
 from support.clients.load import Worker
 from support.clients.session import FAULTS, Session
 
-# HTTP statuses that SDKs retry.
-RETRYABLE = (500, 502, 503, 504)
+# The codes of a 503. They also come in the body of a 200, from a copy or for one key of a DeleteObjects.
+UNAVAILABLE = ("SlowDown", "ServiceUnavailable")
 # Deadline for retrying an operation on other nodes.
 PATIENCE_SECONDS = 30
 
 
 class ClusterSession:
-    """A client that sends each request to a random node, signed with the restricted key, and retries it if it fails."""
+    """A client that sends each request to a random node, signed with the restricted key, and retries it if the node
+    is unavailable. It retries an InternalError only with `has_disk_faults`."""
 
-    def __init__(self, cluster, timeout=10):
+    def __init__(self, cluster, has_disk_faults=False, timeout=10):
+        self.retried_codes = (*UNAVAILABLE, "InternalError") if has_disk_faults else UNAVAILABLE
         self.cluster, self.timeout, self.sessions = cluster, timeout, {}
         self.rng = random.Random()
-        self.slowest = (0, "")
 
     def close(self):
         for session in self.sessions.values():
@@ -49,8 +49,7 @@ class ClusterSession:
                 else:
                     reply = result[0] if isinstance(result, tuple) else result
                     assert getattr(reply, "status", 200) != 507, f"the disks of other nodes have room: {reply}"
-                    if late or getattr(reply, "status", 200) not in RETRYABLE:
-                        self.slowest = max(self.slowest, (time.monotonic() - began, name))
+                    if late or getattr(reply, "code", None) not in self.retried_codes:
                         return result
                 time.sleep(pause)
 
@@ -60,15 +59,6 @@ class ClusterSession:
 class ClusterWorker(Worker):
     """A load `Worker` that spreads its requests over all nodes."""
 
-    def __init__(self, number, cluster, seeds, stop, before=None, **settings):
+    def __init__(self, number, cluster, seeds, stop, before=None, has_disk_faults=False, **settings):
         super().__init__(number, cluster.nodes[0], cluster.bucket, seeds, stop, before=before, **settings)
-        self.session = ClusterSession(cluster)
-
-
-def run_workers(cluster, workers, seeds):
-    """Starts new workers that take over the state of `workers`. Returns them and their stop event."""
-    stop = threading.Event()
-    workers = [ClusterWorker(worker.number, cluster, seeds, stop, before=worker) for worker in workers]
-    for worker in workers:
-        worker.start()
-    return workers, stop
+        self.session = ClusterSession(cluster, has_disk_faults)

@@ -36,7 +36,7 @@ class Worker(threading.Thread):
     """One client thread. `held` maps a key to its acknowledged content: ABSENT or a list of (seed, size). `doubt` maps
     a key to other possible contents, from requests that were in flight when the server died. The thread ends when
     `stop` is set or its connection fails, with the cause in `fault`. Incorrect server behaviour is stored in
-    `error`."""
+    `error`; that includes every 5xx."""
 
     def __init__(self, number, server, bucket, seeds, stop, keys=40, before=None, pause_seconds=0):
         super().__init__(daemon=True)
@@ -83,35 +83,34 @@ class Worker(threading.Thread):
             self.session.close()
 
     def settle(self, key, reply, content, good):
-        """Records a reply. A status in `good` acknowledges the change; after a 5xx the outcome stays in doubt."""
-        if reply.status in good:
-            self.held[key] = content
-            self.doubt.pop(key, None)
-            return True
-        if reply.status < 500:
-            raise Lost(f"unexpected answer for {key}: {reply}")
-        return False
+        """Records a change, which the reply must acknowledge with the status `good`."""
+        expect(reply, good, key)
+        self.held[key] = content
+        self.doubt.pop(key, None)
 
     def put(self, key):
         seed, size = self.fresh(self.size())
         self.doubt.setdefault(key, []).append([(seed, size)])
         reply = self.session.put(self.bucket, key, value(seed, size))
-        self.writes += self.settle(key, reply, [(seed, size)], (200,))
+        self.settle(key, reply, [(seed, size)], 200)
+        self.writes += 1
 
     def delete(self, key):
         self.doubt.setdefault(key, []).append(ABSENT)
-        self.deletes += self.settle(key, self.session.delete(self.bucket, key), ABSENT, (204,))
+        self.settle(key, self.session.delete(self.bucket, key), ABSENT, 204)
+        self.deletes += 1
 
     def delete_many(self, key):
         keys = sorted({key, *(self.key() for _ in range(3))})
         for key in keys:
             self.doubt.setdefault(key, []).append(ABSENT)
         reply, gone = self.session.delete_many(self.bucket, keys)
-        whole = b"<Error>" not in reply.body
-        if reply.status == 200 and (set(gone) != set(keys) if whole else not set(gone) <= set(keys)):
-            raise Lost(f"DeleteObjects of {keys} speaks of {gone}")
-        for key in gone if reply.status == 200 else keys:
-            self.deletes += self.settle(key, reply, ABSENT, (200,))
+        expect(reply, 200, keys)
+        if sorted(gone) != keys:
+            raise Lost(f"DeleteObjects of {keys} has deleted {gone}: {reply}")
+        for key in keys:
+            self.settle(key, reply, ABSENT, 200)
+            self.deletes += 1
 
     def copy(self, key):
         source = self.present()
@@ -119,7 +118,8 @@ class Worker(threading.Thread):
             return
         content = self.held[source]
         self.doubt.setdefault(key, []).append(content)
-        self.writes += self.settle(key, self.session.copy(self.bucket, source, key), content, (200,))
+        self.settle(key, self.session.copy(self.bucket, source, key), content, 200)
+        self.writes += 1
 
     def get(self, key):
         if key not in self.doubt:
@@ -149,9 +149,8 @@ class Worker(threading.Thread):
         self.reads += 1
 
     def multipart(self, key):
-        _, upload_id = self.session.create_upload(self.bucket, key)
-        if not upload_id:
-            return
+        reply, upload_id = self.session.create_upload(self.bucket, key)
+        expect(reply, 200, key)
         upload = self.uploads[key] = Upload(upload_id)
         for number in range(1, self.rng.choice([2, 2, 3, 4])):
             self.part(key, upload, number, PART + self.rng.randrange(5000))
@@ -161,28 +160,29 @@ class Worker(threading.Thread):
         else:
             self.part(key, upload, 9, self.rng.randrange(1, 200_000))
         if self.rng.random() < 0.25:
-            if self.session.abort_upload(self.bucket, key, upload.id).status == 204:
-                self.uploads.pop(key)
+            reply = self.session.abort_upload(self.bucket, key, upload.id)
+            # A retry finds the upload gone if the first attempt has taken effect.
+            if reply.code != "NoSuchUpload":
+                expect(reply, 204, key)
+            self.uploads.pop(key)
             return
         upload.finishing = True
         self.doubt.setdefault(key, []).append(upload.content())
         reply = self.session.complete_upload(self.bucket, key, upload.id, upload.etags)
-        if self.settle(key, reply, upload.content(), (200,)):
-            self.uploads.pop(key)
-            self.writes += 1
+        self.settle(key, reply, upload.content(), 200)
+        self.uploads.pop(key)
+        self.writes += 1
 
     def part(self, key, upload, number, size):
         seed, size = self.fresh(size)
         reply = self.session.upload_part(self.bucket, key, upload.id, number, value(seed, size))
-        if reply.status != 200:
-            raise OSError(f"part refused: {reply}")
+        expect(reply, 200, key)
         upload.etags[number], upload.contents[number] = reply.headers["etag"], [(seed, size)]
 
     def copied_part(self, key, upload, number, source):
         content = self.held[source]
         reply, etag = self.session.copy_part(self.bucket, key, upload.id, number, source)
-        if reply.status != 200:
-            raise OSError(f"copied part refused: {reply}")
+        expect(reply, 200, key)
         upload.etags[number], upload.contents[number] = etag, content
 
     def verify(self):
@@ -205,6 +205,11 @@ class Worker(threading.Thread):
 
     def possible(self, key):
         return [self.held.get(key, ABSENT), *self.doubt.get(key, [])]
+
+
+def expect(reply, status, subject):
+    if reply.status != status:
+        raise Lost(f"expected {status} for {subject}, but got {reply}")
 
 
 def length(content):
@@ -241,7 +246,7 @@ def verify_all(server, bucket, workers, others=()):
     def run(worker):
         try:
             worker.verify()
-        except (Lost, *FAULTS) as error:
+        except Exception as error:  # Also a bug of this test, which must not look like success.
             failures.append(f"worker {worker.number}: {type(error).__name__}: {error}")
 
     threads = [threading.Thread(target=run, args=(w,)) for w in workers]

@@ -9,18 +9,21 @@ import pytest
 from botocore.exceptions import ClientError
 
 from support.clients.failover import ClusterWorker
-from support.nodes.lab import KIB, MIB, until
 from support.clients.load import verify_all
 from support.clients.values import value
+from support.nodes.lab import KIB, MIB, until
 
 # Blobs up to this size are stored as copies.
 SMALL_BYTES = 128 * KIB
+# The load ends only after this many more writes have been acknowledged.
+WRITES_AFTERWARDS = 10
 
 
 class Load:
     """Clients that write, read, list and delete at all nodes of a `Lab`, with an SDK's retries, and verify every response."""
 
-    def __init__(self, lab, clients=2):
+    def __init__(self, lab, clients=2, has_disk_faults=False):
+        self.has_disk_faults = has_disk_faults
         self.lab, self.seeds, self.workers = lab, random.Random(), [None] * clients
 
     @contextlib.contextmanager
@@ -28,7 +31,7 @@ class Load:
         """Runs the clients. Afterwards, all that they have ever written must be intact. The bucket may also hold the keys `others`."""
         stop = threading.Event()
         self.workers = [
-            ClusterWorker(number, self.lab, self.seeds, stop, before=old, keys=8, pause_seconds=0.05)
+            ClusterWorker(number, self.lab, self.seeds, stop, before=old, has_disk_faults=self.has_disk_faults, keys=8, pause_seconds=0.05)
             for number, old in enumerate(self.workers)
         ]
         before = self.writes()
@@ -37,6 +40,8 @@ class Load:
         try:
             until(lambda: self.writes() > before, what="the first write")
             yield
+            enough = self.writes() + WRITES_AFTERWARDS
+            until(lambda: self.writes() >= enough or not all(worker.is_alive() for worker in self.workers), 90, "further writes")
         finally:
             stop.set()
             for worker in self.workers:

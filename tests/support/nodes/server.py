@@ -11,10 +11,12 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 
 from support.cleanup import add_cleanup
+from support.faults import sandbox
 
 ROOT = pathlib.Path(__file__).resolve().parents[3]
 ACCESS_KEY = "TESTKEYAAAAAAAAAAAAA"
@@ -64,7 +66,8 @@ _given_ports = set()
 @functools.cache
 def _port_locks():
     """Opens the file in which test processes reserve ports. Closing it would release this process's locks."""
-    return os.open(data_root() / "ports.lock", os.O_RDWR | os.O_CREAT, 0o666)
+    target_dir().mkdir(exist_ok=True)
+    return os.open(target_dir() / "ports.lock", os.O_RDWR | os.O_CREAT, 0o666)
 
 
 def free_port():
@@ -104,7 +107,7 @@ class Server:
         open_files=None, host=HOST, name=None, first=None,
     ):
         self.data_dir = pathlib.Path(data_dir) if data_dir else temp_dir("node") / "data"
-        self.cores = cores or int(os.environ.get("HAMSTER_TEST_CORES", "2"))
+        self.cores = cores or 2
         self.region = region or REGION
         self.is_given_region = region is not None
         self.serve_args = list(serve_args)
@@ -123,7 +126,6 @@ class Server:
         self.log_path = self.data_dir.parent / (self.data_dir.name + ".log")
         self.process = None
         self.founded = False
-        self.slowest_start = 0.0
         add_cleanup(self.kill)
 
     @property
@@ -170,9 +172,12 @@ class Server:
             *["--region", self.region] * self.is_given_region, *self.serve_args, *self.joining,
         ]
 
-    def spawn(self):
+    def spawn(self, wrapper=()):
+        """Starts the process without waiting for it. `wrapper` is a command that executes the node."""
         with open(self.log_path, "ab") as log:
-            command = self.command()
+            command = [*wrapper, *self.command()]
+            if denied := os.environ.get("HAMSTER_TEST_DENIED"):
+                command = [sys.executable, sandbox.__file__, denied, *command]
             if self.open_files:
                 command = ["prlimit", f"--nofile={self.open_files}:{self.open_files}", *command]
             self.process = subprocess.Popen(command, env=self.env(), stdout=log, stderr=log, stdin=subprocess.DEVNULL)
@@ -182,9 +187,7 @@ class Server:
         began = time.monotonic()
         self.spawn()
         self.wait_ready(timeout)
-        took = time.monotonic() - began
-        self.slowest_start = max(self.slowest_start, took)
-        return took
+        return time.monotonic() - began
 
     def wait_ready(self, timeout=60):
         deadline = time.monotonic() + timeout
@@ -286,7 +289,7 @@ class Server:
         import boto3
         from botocore.config import Config
 
-        settings = dict(retries={"max_attempts": 1, "mode": "standard"}, s3={"addressing_style": "path"},
+        settings = dict(retries={"total_max_attempts": 1, "mode": "standard"}, s3={"addressing_style": "path"},
                         connect_timeout=10, read_timeout=120, max_pool_connections=32)
         settings.update(config)
         return boto3.client(service, endpoint_url=self.endpoint, region_name=self.region,
