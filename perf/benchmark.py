@@ -14,13 +14,13 @@ import pathlib
 import subprocess
 import sys
 
+from support.clients import generator
+from support.nodes.builds import use_dist_build
+from support.nodes.server import binary, temp_dir
 
 import report
 import servers
 import workloads
-from support.clients import generator
-from support.nodes.dist import use_dist_build
-from support.nodes.server import binary, temp_dir
 from warp_client import Plan, find_warp, measure, size_bytes, warp
 
 CONNECTIONS = {"4KiB": 64, "256KiB": 16, "4MiB": 16, "64MiB": 4}

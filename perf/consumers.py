@@ -7,15 +7,13 @@ The source has three nodes, and the replica one. All run on this machine, with t
 
 import contextlib
 import io
-import pathlib
 import statistics
 import sys
 import time
 
-
 from support.clients.changes import caught_up, root, versioned
-from support.nodes.dist import use_dist_build
 from support.clients.generator import load
+from support.nodes.builds import use_dist_build
 from support.nodes.lab import Lab
 from support.services.receiver import Receiver, notify
 

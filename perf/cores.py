@@ -6,13 +6,10 @@ Chunks are signed one by one, as SDKs do over HTTP; they send unsigned bodies ov
 """
 
 import argparse
-import pathlib
 import statistics
-import sys
 
-
-from support.nodes.dist import use_dist_build
 from support.clients.generator import load
+from support.nodes.builds import use_dist_build
 from support.nodes.server import Server
 
 

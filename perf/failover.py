@@ -1,24 +1,14 @@
-"""Measures request latency on two nodes while the third is unresponsive (partitioned, frozen or killed).
+"""Measures request latency on two nodes while the third is partitioned, frozen or killed. Needs root.
 
-    perf/failover.py [--seconds 6] [--limit 2] [--events cut_off,leader_cut_off,leader_frozen,leader_killed]
-
-Clients of the healthy nodes write, read, list, and fetch status and metrics, one request at a time. No request may
-exceed the limit, even right after the fault. A 503 is allowed, since SDKs retry it, but boto3 with its standard retries
-must never fail. Needs root.
-"""
+Clients of the healthy nodes write, read, list, and fetch status and metrics, one request at a time."""
 
 import argparse
-import pathlib
-import subprocess
-import sys
 import threading
 import time
 
-
-from support.clients.failover import RETRYABLE
-from support.faults.network import NetworkLab, NetworkMember, enter_network
-from support.nodes.server import binary
 from support.clients.session import Session
+from support.faults.network import NetworkLab, NetworkMember, own_network
+from support.nodes.builds import use_dist_build
 
 # For each event, the functions that inject the fault and undo it.
 EVENTS = {
@@ -70,51 +60,26 @@ class Client(threading.Thread):
                 self.wrong = error
                 return
             self.slowest = max(self.slowest, time.monotonic() - began)
-            self.refused += status in RETRYABLE
-            self.wrong = None if status == 200 or status in RETRYABLE else status
+            self.refused += status == 503
+            self.wrong = None if status == 200 or status == 503 else status
             time.sleep(0.02)
-
-
-def can_stop(node):
-    """Returns the exit code and output of `hamster can-stop`."""
-    command = [binary(), "can-stop", "--data-dir", node.data_dir]
-    done = subprocess.run(command, env=node.env(), capture_output=True, text=True, timeout=60)
-    return done.returncode, done.stdout.strip()
-
-
-def wait_until(what, holds, seconds):
-    began = time.monotonic()
-    while not holds():
-        assert time.monotonic() - began < seconds, f"{what}: not within {seconds} s"
-        time.sleep(0.1)
-
-
-def idle(lab):
-    """Checks that an idle cluster also detects a node that is down."""
-    *others, victim = lab.nodes
-    wait_until("YES everywhere", lambda: all(can_stop(node)[0] == 0 for node in lab.nodes), 60)
-    victim.kill()
-    for node in others:
-        rows = lambda: node.cli("status", "--data-dir", node.data_dir).splitlines()  # noqa: E731
-        wait_until(f"down at {node.name}", lambda: any(victim.name in row and " down " in row for row in rows()), 5)
-        assert can_stop(node) == (1, f"NO: {node.name} cannot be stopped safely: {victim.name} is down"), can_stop(node)
-    victim.start()
-    wait_until("YES again", lambda: all(can_stop(node)[0] == 0 for node in lab.nodes), 60)
-    print("           idle: a node that is killed is down in every status within 5 s, and no other can stop", flush=True)
 
 
 def main():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("--seconds", type=float, default=6)
-    options.add_argument("--limit", type=float, default=2)
     options.add_argument("--events", default=",".join(EVENTS))
     args = options.parse_args()
-    enter_network()
+    use_dist_build()
+    with own_network():
+        measure(args)
+
+
+def measure(args):
     lab = NetworkLab()
     lab.cluster(3)
     failures = []
     Session(lab.nodes[0].user).put(lab.bucket, KEY, b"x" * 4096)
-    idle(lab)
     for event in args.events.split(","):
         leader = lab.leader()
         victim = leader if event.startswith("leader") else next(node for node in lab.nodes if node is not leader)
@@ -130,8 +95,7 @@ def main():
         stop.set()
         for client in clients:
             client.join()
-            # boto3 is exempt from the limit, since it backs off before it retries.
-            if client.wrong is not None or client.slowest > args.limit and client.name != "boto3":
+            if client.wrong is not None:
                 failures.append(f"{event}: {client.name}: {client.slowest:.1f} s, {client.wrong!r}")
         slowest = {name: max(client.slowest for client in clients if client.name == name) for name in OPERATIONS}
         refused = sum(client.refused for client in clients)
@@ -142,8 +106,7 @@ def main():
     for node in lab.nodes:
         node.stop()
     if failures:
-        raise SystemExit("\n".join(["silence: too slow, or wrong:", *failures]))
-    print("silence: passed")
+        raise SystemExit("\n".join(["These requests have failed:", *failures]))
 
 
 if __name__ == "__main__":

@@ -7,14 +7,11 @@ completes no write. Requests are due at a fixed rate, and go to the node of that
 """
 
 import argparse
-import pathlib
-import sys
 import time
 
-
-from support.faults import disk
-from support.nodes.dist import use_dist_build
 from support.clients.generator import load
+from support.faults import disk
+from support.nodes.builds import use_dist_build
 from support.nodes.lab import BUCKET, Lab
 
 DRIVE_MIB = 2000
@@ -23,11 +20,11 @@ SETTLE_SECONDS = 10
 
 def start_cluster(lab):
     """Returns the last node, and the file system that stands for the hardware of one of its drives."""
-    hardware = disk.mounted("perf/run hung-drive", DRIVE_MIB + 200)
+    hardware = disk.mounted(DRIVE_MIB + 200)
     for number in range(3):
         node = lab.node(drives=0, cores=1)
-        node.drives = [disk.mounted("perf/run hung-drive", DRIVE_MIB) for _ in range(3)]
-        node.drives.append(disk.mounted("perf/run hung-drive", DRIVE_MIB, hardware if number == 2 else None))
+        node.drives = [disk.mounted(DRIVE_MIB) for _ in range(3)]
+        node.drives.append(disk.mounted(DRIVE_MIB, hardware if number == 2 else None))
         node.start()
         if number == 0:
             node.set_up()

@@ -14,17 +14,14 @@ import argparse
 import copy
 import json
 import os
-import pathlib
 import shutil
 import statistics
-import sys
 import time
 
-
-from support.nodes.dist import use_dist_build
 from support.clients.generator import load
-from support.nodes.server import Server, binary, temp_dir
 from support.clients.wire import RawClient
+from support.nodes.builds import use_dist_build
+from support.nodes.server import Server, binary, temp_dir
 
 # (object size in bytes, connections, requests of a batch)
 LOADS = {"4KiB": (4 << 10, 64, 6400), "256KiB": (256 << 10, 16, 320), "64MiB": (64 << 20, 1, 2)}

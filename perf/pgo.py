@@ -11,11 +11,11 @@ import shutil
 import subprocess
 import sys
 
+from support.clients.generator import load
+from support.nodes.builds import use_dist_build
+from support.nodes.server import ROOT, target_dir
 
 from servers import hamster_nodes
-from support.nodes.dist import use_dist_build
-from support.clients.generator import load
-from support.nodes.server import ROOT, target_dir
 
 DIRECTORY = target_dir() / "pgo"
 # The number of objects of each size, in bytes.

@@ -13,13 +13,12 @@ import itertools
 import os
 import pathlib
 import re
-import sys
 import time
 
+from support.clients.generator import load, relay
+from support.nodes.builds import use_dist_build
 
 from servers import add_node, eventually, hamster_nodes
-from support.nodes.dist import use_dist_build
-from support.clients.generator import load, relay
 
 
 def say(*cells):

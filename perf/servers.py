@@ -8,7 +8,9 @@ import socket
 import subprocess
 import time
 
+from support.certificates import make_certificate
 from support.nodes.server import ACCESS_KEY, SECRET_KEY, Server, clean_env, free_port, temp_dir
+
 from warp_client import Endpoint
 
 # An address of the benchmark's network namespace. The nodes of a MinIO cluster refuse loopback addresses in a container.
@@ -18,16 +20,6 @@ BUCKET = "bench"
 USER = ("BENCHMARKUSERAAAAAAA", "benchmark-user-secret-0123456789abcdefgh")
 POLICY = {"Version": "2012-10-17",
           "Statement": [{"Effect": "Allow", "Action": ["s3:*"], "Resource": [f"arn:aws:s3:::{BUCKET}-*", f"arn:aws:s3:::{BUCKET}-*/*"]}]}
-
-
-def make_certificate(directory, *addresses):
-    """Writes a self-signed certificate for loopback and `addresses`. Returns its path and that of its key."""
-    certificate = directory / "public.crt"
-    key = directory / "private.key"
-    names = ",".join(f"IP:{address}" for address in ("127.0.0.1", *addresses))
-    subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=perf", "-keyout", key, "-out", certificate,
-                    "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:FALSE"], check=True, capture_output=True)
-    return certificate, key
 
 
 def eventually(what, check, seconds=120):

@@ -17,10 +17,8 @@ import os
 import pathlib
 import sys
 
-
 from warp_client import Endpoint, Plan, find_warp, measure, warp
 
-ROOT = pathlib.Path(__file__).resolve().parents[1]
 SCENARIOS = ["put", "get", "mixed", "list", "delete"]
 SIZES = ["4KiB", "256KiB", "4MiB", "64MiB"]
 
@@ -28,7 +26,7 @@ SIZES = ["4KiB", "256KiB", "4MiB", "64MiB"]
 def own_cluster(cores, count):
     """Starts `count` nodes of the dist build in new directories, which are removed when this script exits. The
     endpoint is the last node, so that another node is the leader."""
-    from support.nodes.dist import use_dist_build
+    from support.nodes.builds import use_dist_build
     from support.nodes.server import Server
 
     use_dist_build()

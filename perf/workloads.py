@@ -7,8 +7,9 @@ import concurrent.futures
 import json
 import subprocess
 
-from servers import BUCKET
 from support.clients import generator
+
+from servers import BUCKET
 from warp_client import Watch
 
 SMALL = {"bucket": f"{BUCKET}-small", "size": 4096, "keys": 4000}

@@ -1,14 +1,16 @@
-"""Counts what nodes do during a workload: with the kernel's tracepoints, through /proc, and under callgrind."""
+"""Counts what nodes do during a workload, with the kernel's tracepoints and through /proc."""
 
-import collections
+import contextlib
+import io
 import json
 import pathlib
 import re
 import subprocess
-import sys
 import tempfile
+import time
 
-from support.clients.generator import command_for, load
+from support.clients.generator import command_for, relay
+from support.nodes.lab import MIB, Lab
 
 # The tracepoints that add up to each count.
 TRACEPOINTS = {
@@ -21,16 +23,6 @@ TRACEPOINTS = {
 # A thread that is only preempted does not sleep.
 FILTERS = {"sched:sched_switch": "prev_state & 3"}
 ATTACH_ATTEMPTS = 5
-ALLOCATORS = re.compile(r"mi_(malloc|zalloc|realloc)_aligned")
-# Valgrind has no SHA-NI, so hashing takes many more instructions there than on a server.
-HASHING = re.compile(r"sha2|sha256|md5|crc", re.IGNORECASE)
-# Timers run these functions, so their share of a request depends on the speed of the machine. None may call another, because
-# callgrind would count again inside the inner one.
-PERIODIC_FUNCTIONS = (
-    "hamster::node::stats::core_stats",
-    "hamster::admin::Admin::monitor_cluster::{{closure}}",
-    "hamster::jobs::start::{{closure}}",
-)
 
 
 def bytes_written(nodes):
@@ -73,61 +65,34 @@ def read_calls(node, thread_name):
     raise LookupError(f"the node has no thread named {thread_name}")
 
 
-def executions_by_function(profile):
-    """Returns how often each instruction in a profile of callgrind ran, as {function: {address: count}}."""
-    executions = collections.defaultdict(collections.Counter)
-    function = None
-    lines = iter(profile.splitlines())
-    for line in lines:
-        if line.startswith("fn="):
-            function = line.removeprefix("fn=")
-        elif line.startswith("calls="):
-            # The next line is the cost of the callee.
-            next(lines)
-        elif cost := re.fullmatch(r"(0x[0-9a-f]+) (\d+)", line):
-            executions[function][int(cost[1], 16)] += int(cost[2])
-    return executions
+@contextlib.contextmanager
+def cluster(nodes, round_trip_ms=None, **shape):
+    """Yields the nodes of a new cluster. The last one is a follower, if there are several."""
+    lab = Lab(**shape)
+    try:
+        for _ in range(nodes):
+            node = lab.node()
+            if round_trip_ms:
+                node.serve_args += ["--advertise", f"{node.host}:{relay(node.host, node.cluster_port, round_trip_ms)}"]
+            node.start(timeout=300)
+        lab.settle()
+        leader = lab.leader()
+        leader.set_up()
+        yield [leader, *(node for node in lab.nodes if node is not leader)]
+    except Exception:
+        lab.close()
+        raise
+    with contextlib.redirect_stdout(io.StringIO()):
+        lab.close()
 
 
-class Callgrind:
-    """Restarts a node under callgrind, which counts instructions also where the CPU's counters are not available."""
+def wait_until_quiet(nodes):
+    """Waits until the nodes have prepared their next segments."""
+    for _ in range(300):
+        before = bytes_written(nodes)
+        time.sleep(1)
+        if bytes_written(nodes) - before < MIB:
+            return
+    raise TimeoutError("the nodes keep writing without any requests")
 
-    def __init__(self, node):
-        self.node = node
-        self.output = node.data_dir.parent / "callgrind.out"
-        self.dumps = 0
-        symbols = subprocess.check_output(["nm", "--demangle", "--just-symbols", f"/proc/{node.pid}/exe"], text=True).splitlines()
-        for function in PERIODIC_FUNCTIONS:
-            if function not in symbols:
-                print(f"warning: the counts include {function}, which has been renamed or inlined", file=sys.stderr)
-        exclusions = [f"--toggle-collect={function}" for function in PERIODIC_FUNCTIONS]
-        command = ["valgrind", "--tool=callgrind", "--fair-sched=yes", "--compress-strings=no", "--max-threads=2000",
-                   "--dump-instr=yes", "--dump-line=no", "--compress-pos=no", *exclusions, "--collect-atstart=yes",
-                   "--instr-atstart=no", f"--callgrind-out-file={self.output}", *node.command()]
-        assert node.stop() == 0
-        node.command = lambda: command
-        node.start(timeout=600)
-        # An instrumented start of many cores is so slow that the node takes its drives for hung.
-        self.control("instrumentation on")
 
-    def control(self, command):
-        subprocess.run(["vgdb", f"--pid={self.node.pid}", command], check=True, capture_output=True, timeout=120)
-
-    def counts(self, operation, **flags):
-        """Runs a workload. Returns the allocations and the instructions per request, without the kernel, hashing and
-        `PERIODIC_FUNCTIONS`."""
-        self.control("zero")
-        requests = load(self.node.user, operation, **flags)["requests"]
-        self.control("dump")
-        self.dumps += 1
-        profile = pathlib.Path(f"{self.output}.{self.dumps}").read_text()
-        allocations = 0
-        instructions = 0
-        for function, executions in executions_by_function(profile).items():
-            if ALLOCATORS.fullmatch(function):
-                # Callgrind counts calls also in excluded functions, so this counts the allocator's first instruction.
-                allocations += executions[min(executions)]
-            if not HASHING.search(function):
-                instructions += executions.total()
-        assert allocations, "the profile names no allocator: the binary must have its symbols"
-        return {"allocations": allocations / requests, "instructions": instructions / requests}
