@@ -26,4 +26,4 @@ jobs:
           fetch-depth: 0
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
       # The tier needs root. sudo would replace PATH and HOME, through which the toolchain is found.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run full
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run full --install

@@ -1,4 +1,4 @@
-# Runs the short tier on every change. The release workflow calls it too.
+# Runs the first two tiers on every change. The release workflow calls it too.
 name: Tests
 
 on:
@@ -21,10 +21,10 @@ env:
 jobs:
   short:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
-      - run: tests/run
+      - run: .ci/run

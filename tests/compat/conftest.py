@@ -1,46 +1,58 @@
-"""Fixtures of the S3 compatibility tests: one cluster per session and a new bucket per test.
+"""Fixtures of the S3 compatibility tests: one cluster per file and a new bucket per test.
 
-The cluster has three nodes, each with two cores and two drives. `server` is the last node, so another one leads. `server`
-and `raw` have the root credentials; `user` and `s3` have a key that may only use S3. HAMSTER_TEST_NODES and
-HAMSTER_TEST_CORES change the numbers, and HAMSTER_TEST_ENCRYPTS=1 enables encryption at rest."""
+The cluster has one node in the quick tier, and otherwise three. Each has two cores and two drives. `server` is the last
+node, so another one leads. `server` and `raw` have the root credentials; `user` and `s3` have a key that may only use S3."""
 
 import contextlib
 import itertools
 import os
-import pathlib
 import shutil
-import sys
 
 import pytest
-
-
 from botocore.exceptions import ClientError
 
 from support.clients.access import new_key
-from support.fixtures import cleanup  # noqa: E402, F401
+from support.clients.wire import RawClient
+from support.nodes import variants
 from support.nodes.lab import Member
 from support.nodes.server import Server, temp_dir
-from support.skips import pytest_sessionfinish  # noqa: E402, F401
-from support.clients.wire import RawClient
 
 _numbers = itertools.count(1)
 
 
-@pytest.fixture(scope="session")
-def servers():
+# The files that move object bytes in every way. Only they are repeated with other builds and ways of I/O.
+DATA_PATH = {"test_checksums", "test_connections", "test_copy", "test_multipart", "test_objects", "test_reads"}
+
+
+def pytest_generate_tests(metafunc):
+    """Puts each test into its tiers. Those of real clients name their own."""
+    path = metafunc.definition.path
+    if path.parent.name == "clients":
+        return
+    is_slow = metafunc.definition.get_closest_marker("slow")
+    tiers = {}
+    if not is_slow:
+        tiers["one_node"] = "quick"
+    if is_slow or "servers" in metafunc.fixturenames:
+        tiers["default"] = "ci"
+    if path.stem in DATA_PATH:
+        tiers.update(dict.fromkeys(("four_cores", "encrypted", "sandbox", "glommio", "release"), "full"))
+    variants.parametrize(metafunc, tiers)
+
+
+@pytest.fixture(scope="module")
+def servers(variant):
     """All nodes."""
     nodes, serve_args = [], []
-    encrypts = os.environ.get("HAMSTER_TEST_ENCRYPTS") == "1"
-    if encrypts:
+    if variant.encrypts:
         key = temp_dir("keys") / "key"
         key.write_bytes(os.urandom(32))
         serve_args = ["--master-key-file", key]
-    cores = int(os.environ.get("HAMSTER_TEST_CORES", "2"))
-    for number in range(int(os.environ.get("HAMSTER_TEST_NODES", "3"))):
+    for number in range(variant.nodes):
         first = nodes[0] if nodes else None
-        nodes.append(Member(name=f"node{number}", first=first, cores=cores, drives=2, serve_args=serve_args))
+        nodes.append(Member(name=f"node{number}", first=first, cores=variant.cores, drives=2, serve_args=serve_args))
         nodes[-1].start()
-    if encrypts:
+    if variant.encrypts:
         nodes[-1].cli("encrypt", "--data-dir", nodes[-1].data_dir)
     yield nodes
     for node in reversed(nodes):
@@ -48,18 +60,18 @@ def servers():
         assert node.stop() == 0, f"SIGTERM must end with 0:\n{node.log_tail()}"
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def server(servers):
     return servers[-1]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def user(server):
     """`server` with the credentials of a key that is no administrator, and whose policy allows the S3 actions."""
     return new_key(server, {"Effect": "Allow", "Action": "s3:*", "Resource": "*"})
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def s3(user):
     return user.boto3()
 

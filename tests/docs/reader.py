@@ -2,16 +2,12 @@
 ports are free."""
 
 import contextlib
-import os
 import shutil
 
 import boto3
-import pytest
 
-from support.faults.network import own_network
 from support.nodes.server import ACCESS_KEY, REGION, SECRET_KEY, temp_dir
 from support.terminal import Terminal
-from support.tools import require
 
 ENDPOINT = "http://127.0.0.1:9000"
 READY = "Ctrl-C stops it"
@@ -49,12 +45,3 @@ class Desk(contextlib.ExitStack):
         """Returns a terminal as the guides assume it: `hamster` finds the node, and the aws CLI has the root credentials."""
         return self.terminal(page, prefix, HAMSTER_DATA_DIR=str(self.folder / "hamster-data"), AWS_ENDPOINT_URL=ENDPOINT,
                              AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY, AWS_DEFAULT_REGION=REGION)
-
-
-@pytest.fixture
-def desk():
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
-    require("ip", "curl")
-    with own_network(), Desk() as desk:
-        yield desk

@@ -1,7 +1,6 @@
 """The machines that the guides for operators speak of, with the names, addresses and disks that they have there."""
 
 import json
-import pathlib
 import re
 import shutil
 import sys
@@ -9,8 +8,6 @@ import sys
 from support.nodes.lab import flaws, until
 from support.nodes.machine import Machine
 from support.nodes.server import binary, temp_dir
-
-
 from support.programs import attempt, build_deb, run
 
 ADDRESSES = {

@@ -8,6 +8,7 @@ import pytest
 
 from support.book import DOCS, read_blocks
 from support.nodes.server import ROOT
+from support.tools import crate
 
 SOURCES = ["git", "grep", "--only-matching", "--no-color", "-I", "-E", r"docs/[A-Za-z0-9/_-]+\.md", "--", ":!docs", ":!tests/docs/test_book.py"]
 
@@ -24,10 +25,12 @@ def run(*command):
     return done.stdout + done.stderr
 
 
+@pytest.mark.ci
 def test_the_summary_lists_every_page():
     assert sorted(re.findall(r"\]\((.+\.md)\)", (DOCS / "SUMMARY.md").read_text())) == pages()
 
 
+@pytest.mark.ci
 def test_every_page_with_commands_is_opened_by_a_test():
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("*.py"))
     for page in pages():
@@ -38,14 +41,16 @@ def test_every_page_with_commands_is_opened_by_a_test():
             assert "sh" not in languages or f'with Page("{page}")' in tests, f"no test runs the commands of {page}"
 
 
+@pytest.mark.ci
 def test_the_documents_that_code_and_messages_name_exist():
     mentions = [line.split(":") for line in run(*SOURCES).splitlines()]
     assert [(source, page) for source, page in mentions if not (ROOT / page).exists()] == []
 
 
+@pytest.mark.serial
 def test_the_book_builds_and_its_links_and_anchors_exist(tmp_path):
     """The built book stands alone, so a link to a file outside of docs/ fails too. Links to other sites are not fetched."""
-    assert "WARN" not in run("mdbook", "build", "docs", "--dest-dir", str(tmp_path / "book"))
+    assert "WARN" not in run(crate("mdbook"), "build", "docs", "--dest-dir", str(tmp_path / "book"))
     built = [str(tmp_path / "book" / page.replace(".md", ".html")) for page in pages()]
-    run("lychee", "--offline", "--include-fragments", "--no-progress", *built, "README.md", "CONTRIBUTING.md", "CHANGELOG.md",
+    run(crate("lychee"), "--offline", "--include-fragments", "--no-progress", *built, "README.md", "CONTRIBUTING.md", "CHANGELOG.md",
         "perf/README.md", "benches/README.md", "tests/sim/README.md")

@@ -5,14 +5,15 @@ import venv
 
 import pytest
 
-from reader import client, desk  # noqa: F401
+from support.book import Page
 from support.clients import sdk
 from support.clients.access import outcome
-from support.book import Page
 from support.nodes.lab import until
 from support.nodes.server import target_dir
 from support.terminal import field
 from support.tools import require
+
+from reader import client
 
 DJANGO_PROGRAM = """
 import urllib.request

@@ -1,25 +1,18 @@
 """Checks docs/how-to/go-version.md: pastes its blocks into shells, runs the Go version's table of operations with single-dash flags,
-and looks up the metrics that it names.
-
-    tests/docs/test_go_version.py
-
-Needs the aws CLI, and root for a network namespace.
-"""
+and looks up the metrics that it names."""
 
 import contextlib
 import json
 import os
 import pathlib
 import re
-import shutil
 import signal
 import subprocess
-import sys
 import urllib.request
 
+import pytest
 
 from support.book import DOCS, Page
-from support.faults.network import enter_network
 from support.nodes.lab import MIB, until
 from support.nodes.server import binary, clean_env, temp_dir
 
@@ -60,7 +53,8 @@ class Terminals(contextlib.ExitStack):
         until(lambda: active_voters(self.folder / directory, self.env) == count, 60, f"{count} voters")
 
     def wait_member(self, name):
-        members = lambda: json.loads(self.run("hamster status -data-dir n1 -json"))["members"]
+        def members():
+            return json.loads(self.run("hamster status -data-dir n1 -json"))["members"]
         until(lambda: any(it["name"] == name and it["state"] == "active" and it["reachable"] for it in members()), 60, name)
 
 
@@ -110,8 +104,8 @@ def operations(terminals, credentials, read, shells):
     read(9000)
 
 
-def main():
-    enter_network()
+@pytest.mark.usefixtures("network")
+def test_the_commands_of_the_go_version_work():
     folder = temp_dir("go-version")
     (folder / "hamster").symlink_to(pathlib.Path(binary()).resolve())
     (folder / "video.mp4").write_bytes(os.urandom(10 * MIB))
@@ -131,11 +125,6 @@ def main():
         terminals.wait_voters("n1", 3)
         terminals.run(use)
         check_names()
-        read = lambda port: terminals.run(f"{client}aws --endpoint-url http://127.0.0.1:{port} s3 cp s3://stash/video.mp4 - | cmp - video.mp4")
+        def read(port):
+            return terminals.run(f"{client}aws --endpoint-url http://127.0.0.1:{port} s3 cp s3://stash/video.mp4 - | cmp - video.mp4")
         operations(terminals, credentials, read, shells)
-    shutil.rmtree(folder)
-    print("go_version: passed")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,11 +1,12 @@
 """Follows the guide to moving from MinIO, with a real MinIO."""
 
-from reader import ENDPOINT, client, desk  # noqa: F401
-from support.clients.access import outcome
 from support.book import Page
+from support.clients.access import outcome
 from support.services.minio import start_minio
 from support.terminal import field
 from support.tools import require
+
+from reader import ENDPOINT, client
 
 GALLERY = ("gallery", "the-gallery-secret")
 

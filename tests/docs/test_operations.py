@@ -9,13 +9,14 @@ import shutil
 
 import pytest
 
-from servers import NODES, Servers, assert_shown, gather_packages, squeeze
 from support.book import Page
+from support.faults.network import own_network
 from support.nodes.lab import until
 from support.nodes.machine import TOOLS
-from support.faults.network import own_network
 from support.nodes.server import binary
 from support.tools import require
+
+from servers import NODES, Servers, assert_shown, gather_packages, squeeze
 from through_proxy import check_proxy
 
 # servers.py makes this module importable.

@@ -5,9 +5,10 @@ import shutil
 import pytest
 import urllib3
 
-from reader import ENDPOINT, client, desk, variables  # noqa: F401
 from support.book import Page
 from support.services.provider import TOOLS, Provider, packages
+
+from reader import ENDPOINT, client, variables
 
 CONSOLE = "http://127.0.0.1:9001/"
 JOB = "repo:example/app:ref:refs/heads/main"

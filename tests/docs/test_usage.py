@@ -6,13 +6,14 @@ import pytest
 import urllib3
 from botocore.exceptions import ClientError
 
-from reader import ENDPOINT, client, desk, variables  # noqa: F401
+from support.book import Page
 from support.clients import sdk
 from support.clients.access import fetch, outcome
-from support.book import Page
 from support.nodes.lab import until
 from support.terminal import field
 from support.tools import require
+
+from reader import ENDPOINT, client, variables
 
 
 def client_for(output):

@@ -3,8 +3,9 @@
 import json
 import shlex
 
-from servers import ADDRESSES, NODES
 from support.nodes.lab import until
+
+from servers import ADDRESSES, NODES
 
 # A retry would hide a request that the proxy has broken.
 CLIENT = "export AWS_PROFILE=hamster AWS_MAX_ATTEMPTS=1\n"

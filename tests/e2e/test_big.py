@@ -1,24 +1,19 @@
 """Uploads a 5 GiB object as 16 parallel parts and as one PUT, and verifies ranged reads. Peak server memory must stay
 under 512 MiB.
 
-Needs about 11 GiB of disk. Not part of the default run.
-
-    tests/e2e/test_big.py [--gib 5] [--cores 2] [--max-mib 512]
+Needs about 6 GiB of disk.
 """
 
-import argparse
-import pathlib
 import random
-import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 
-from support.nodes.server import Server
 from support.clients.session import Session
 from support.clients.values import value
 from support.clients.wire import head_bytes
+from support.nodes.server import Server
 
 BUCKET = "big"
 MIB = 1 << 20
@@ -80,27 +75,14 @@ def ranges_are_right(server, key, size):
         assert reply.body == content(start, min(size, start + 256 * MIB)), f"{key} from {start}"
 
 
-def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--gib", type=float, default=5)
-    options.add_argument("--cores", type=int, default=2)
-    options.add_argument("--max-mib", type=int, default=512)
-    args = options.parse_args()
-    size = int(args.gib * 1024 * MIB)
-    server = Server(cores=args.cores)
+@pytest.mark.long
+@pytest.mark.parametrize("upload, key", [(by_parts, "parts"), (by_one_put, "whole")])
+def test_an_object_of_five_gib_needs_little_memory(upload, key):
+    size = 5 << 30
+    server = Server()
     server.start()
     Session(server).create_bucket(BUCKET)
-    for name, upload, key in (("16 parallel parts", by_parts, "parts"), ("one PUT", by_one_put, "whole")):
-        cpu, began = server.cpu_seconds(), time.monotonic()
-        upload(server, size)
-        took, cpu = time.monotonic() - began, server.cpu_seconds() - cpu
-        ranges_are_right(server, key, size)
-        peak = server.memory_bytes("VmHWM") / MIB
-        print(f"  {args.gib} GiB by {name}: {took:.1f} s, {cpu / (size / 1e9):.2f} CPU-seconds per GB, peak memory {peak:.0f} MiB", flush=True)
-        assert peak < args.max_mib, f"peak memory {peak:.0f} MiB is over {args.max_mib} MiB"
+    upload(server, size)
+    ranges_are_right(server, key, size)
+    assert server.memory_bytes("VmHWM") < 512 * MIB
     assert server.stop() == 0
-    print(f"big: {args.gib} GiB both ways, every byte right, peak memory {peak:.0f} MiB")
-
-
-if __name__ == "__main__":
-    main()

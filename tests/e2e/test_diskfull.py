@@ -1,24 +1,17 @@
 """Fills a small loop-mounted ext4 file system. Uploads must get 507, reads and deletes must keep working, writes must
-resume automatically after deletes, and no acknowledged write may be lost, even across a restart on the full disk.
+resume automatically after deletes, and no acknowledged write may be lost, even across a restart on the full disk."""
 
-Needs root and a loop device. Without them the test is skipped, which is a failure in CI.
-
-    tests/e2e/test_diskfull.py [--mib 3072] [--cores 8]
-"""
-
-import argparse
 import concurrent.futures
 import os
-import pathlib
-import sys
 import threading
 import time
 
+import pytest
 
-from support.faults.disk import MIB, fill, free_bytes, mounted
-from support.nodes.server import Server
 from support.clients.session import Session
 from support.clients.values import describe, value
+from support.faults.disk import MIB, fill, free_bytes, mounted
+from support.nodes.server import Server
 
 BUCKET = "full"
 LARGE, MEDIUM, SMALL = 8 * MIB, 300_000, 4096
@@ -109,13 +102,10 @@ def writes_come_back(keeper, size):
         time.sleep(0.2)
 
 
-def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--mib", type=int, default=3072)
-    options.add_argument("--cores", type=int, default=8)
-    args = options.parse_args()
-    point = mounted("diskfull", args.mib)
-    server = Server(data_dir=point / "data", cores=args.cores)
+@pytest.mark.root
+def test_a_full_disk_refuses_uploads_and_loses_nothing():
+    point = mounted(3072)
+    server = Server(data_dir=point / "data", cores=8)
     server.log_path = point.parent / "server.log"
     server.start()
     pid = server.pid
@@ -137,15 +127,10 @@ def main():
     assert lowest.bytes >= METADATA_STORE_RESERVE, "segments and log must leave room for the metadata store"
     keeper.fill(LARGE)
     server.kill()
-    took = server.start()
+    server.start()
     keeper.session.close()
     keeper.check()
     keeper.delete(list(keeper.held)[::2])
     writes_come_back(keeper, LARGE)
     keeper.check()
     assert server.stop() == 0
-    print(f"diskfull: 507 for new bytes, reads and deletes went on, writes came back, restart on the full disk in {took:.1f} s, nothing lost")
-
-
-if __name__ == "__main__":
-    main()

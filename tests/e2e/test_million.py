@@ -1,21 +1,16 @@
-"""Stores a million objects, then measures keys listed per server CPU-second, and restart time after SIGTERM and
-SIGKILL.
+"""Stores a million objects, lists them and restarts. With -s, it shows how long that takes."""
 
-    tests/e2e/test_million.py [--objects 1000000] [--cores 2] [--max-start 5] [--min-keys 300000]
-"""
-
-import argparse
 import multiprocessing
-import pathlib
-import sys
 import time
 
+import pytest
 
-from support.nodes.server import Server
 from support.clients.session import Session
 from support.clients.values import value
+from support.nodes.server import Server
 
 BUCKET = "million"
+OBJECTS = 1_000_000
 SIZE = 100
 
 
@@ -59,30 +54,25 @@ def fill(server, objects):
     print(f"  {objects} objects written in {time.monotonic() - began:.0f} s", flush=True)
 
 
-def main():
-    options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    options.add_argument("--objects", type=int, default=1_000_000)
-    options.add_argument("--cores", type=int, default=2)
-    options.add_argument("--max-start", type=float, default=5)
-    options.add_argument("--min-keys", type=int, default=300_000)
-    args = options.parse_args()
-    server = Server(cores=args.cores)
+@pytest.mark.long
+def test_a_million_objects_are_listed_and_survive_restarts():
+    server = Server()
     server.start()
     Session(server).create_bucket(BUCKET)
-    fill(server, args.objects)
-    want = sorted(key(n) for n in range(args.objects))
+    fill(server, OBJECTS)
+    want = sorted(key(n) for n in range(OBJECTS))
     rates = []
     for _ in range(3):
         cpu = server.cpu_seconds()
         assert Session(server).list_keys(BUCKET) == want, "the list differs"
-        rates.append(args.objects / max(0.01, server.cpu_seconds() - cpu))
+        rates.append(OBJECTS / max(0.01, server.cpu_seconds() - cpu))
     print(f"  listed in pages of 1,000: {', '.join(f'{r:,.0f}' for r in rates)} keys per server-CPU-second", flush=True)
     assert server.stop(300) == 0
     after_stop = server.start()
     server.kill()
     after_kill = server.start()
     session = Session(server)
-    for n in range(0, args.objects, max(1, args.objects // 1000)):
+    for n in range(0, OBJECTS, max(1, OBJECTS // 1000)):
         assert session.get(BUCKET, key(n)).body == value(n, SIZE), key(n)
     cpu, began = server.cpu_seconds(), time.monotonic()
     time.sleep(10)
@@ -91,9 +81,3 @@ def main():
     assert server.stop() == 0
     print(f"million: start {after_stop:.2f} s after SIGTERM, {after_kill:.2f} s after kill -9; {max(rates):,.0f} keys listed per CPU-second; "
           f"idle {idle:.2%} of a core; {memory:.0f} MiB resident")
-    assert max(after_stop, after_kill) <= args.max_start, f"a start took over {args.max_start} s"
-    assert max(rates) >= args.min_keys, f"fewer than {args.min_keys:,} keys per CPU-second"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,19 +1,15 @@
 """Runs `hamster quickstart`, pastes the lines that it prints into a shell and uses the aws CLI. Also checks that each
 refusal to start is one line.
-
-    tests/e2e/test_quickstart.py
 """
 
 import os
-import pathlib
 import re
-import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 
+import pytest
 
 from support.cleanup import add_cleanup
 from support.nodes.server import HOST, Server, binary, clean_env, free_port, temp_dir
@@ -28,7 +24,7 @@ class Quickstart:
         s3, listen, admin = (f"{HOST}:{p}" for p in ports)
         self.output = folder.parent / "quickstart.out"
         self.admin_port = ports[2]
-        command = [binary(), "quickstart", "--data-dir", folder, "--s3", s3, "--listen", listen, "--admin", admin]
+        command = [binary(), "quickstart", "--data-dir", folder, "--s3", s3, "--listen", listen, "--admin", admin, "--cores", "2"]
         with open(self.output, "wb") as out:
             self.process = subprocess.Popen(command, env=clean_env(), stdout=out, stderr=subprocess.STDOUT, cwd=folder.parent)
         add_cleanup(self.process.kill)
@@ -64,9 +60,18 @@ def shell(exports, script):
     return done.stdout
 
 
-def pasted_lines_put_and_get():
-    if not shutil.which("aws"):
-        raise SystemExit("quickstart: no aws CLI on PATH: tests/run installs it")
+@pytest.mark.variants(default="quick", release="full")
+def test_only_an_unoptimised_server_names_the_fast_build():
+    if binary().parent.parent.name != "under-test":
+        pytest.skip("the profile of this binary is unknown")
+    server = Quickstart(temp_dir("quick") / "hamster-data", [free_port() for _ in range(3)])
+    assert server.stop() == 0
+    lines = [line for line in server.text().splitlines() if "unoptimised" in line and "cargo run --release" in line]
+    assert len(lines) == (1 if binary().parent.name == "dev" else 0)
+
+
+@pytest.mark.quick
+def test_the_pasted_lines_put_and_get_and_a_second_run_keeps_the_data():
     folder = temp_dir("quick") / "hamster-data"
     ports = [free_port() for _ in range(3)]
     first = Quickstart(folder, ports)
@@ -86,7 +91,6 @@ def pasted_lines_put_and_get():
     assert second.exports() == exports, "a second run must keep the credentials"
     shell(second.exports(), f"aws s3 cp s3://{bucket}/file {file}.back && cmp {file} {file}.back")
     assert second.stop() == 0
-    print("  ok: pasted lines put and got an object; a second run kept credentials and data; SIGTERM ended with 0", flush=True)
 
 
 def refused_in_one_line(server, env=None, args=None, *words):
@@ -97,42 +101,36 @@ def refused_in_one_line(server, env=None, args=None, *words):
     assert done.returncode != 0, f"{command} must not start"
     assert said and len(said.splitlines()) == 1, f"one line wanted, got: {done.stdout}{done.stderr}"
     assert not words or any(w in said.lower() for w in words), f"{said!r} names none of {words}"
-    return said
 
 
-def refusals_say_what_to_do():
+@pytest.mark.ci
+def test_refusals_say_what_to_do():
     node = Server(cores=1)
     node.start()
     other = Server(data_dir=node.data_dir, cores=1)
-    print("  second server on the directory:", refused_in_one_line(other, None, None, "in use", "already", "running", "lock", "another"))
+    refused_in_one_line(other, None, None, "in use", "already", "running", "lock", "another")
     for name in ("s3_port", "admin_port", "cluster_port"):
         taken = Server(cores=1)
         taken.init()
         setattr(taken, name, getattr(node, name))
-        print(f"  taken {name}:", refused_in_one_line(taken, None, None, "in use", "taken", "already", "another"))
+        refused_in_one_line(taken, None, None, "in use", "taken", "already", "another")
     no_credentials = Server(cores=1)
     no_credentials.init()
     env = {k: v for k, v in no_credentials.env().items() if not k.startswith("HAMSTER_")}
-    print("  no credentials:", refused_in_one_line(no_credentials, env, None, "hamster_access_key_id"))
+    refused_in_one_line(no_credentials, env, None, "hamster_access_key_id")
     empty = Server(cores=1)
-    print("  no cluster:", refused_in_one_line(empty, None, None, "init", "quickstart"))
+    refused_in_one_line(empty, None, None, "init", "quickstart")
     founded = Server(cores=1)
     founded.init()
-    print("  init twice:", refused_in_one_line(founded, None, [binary(), "init", "--data-dir", founded.data_dir], "already"))
+    refused_in_one_line(founded, None, [binary(), "init", "--data-dir", founded.data_dir], "already")
     assert node.alive() and node.admin("/health/live")[0] == 200
     assert node.stop() == 0
     (node.data_dir / "drives").rename(node.data_dir / "cores")
-    print("  an earlier format:", refused_in_one_line(node, None, None, "earlier version"))
+    refused_in_one_line(node, None, None, "earlier version")
 
 
-def main():
-    pasted_lines_put_and_get()
-    refusals_say_what_to_do()
+@pytest.mark.ci
+def test_the_help_names_the_first_commands():
     done = subprocess.run([binary(), "help"], capture_output=True, text=True)
     for verb in ("init", "serve", "quickstart", "status", "metrics", "version"):
         assert re.search(rf"\b{verb}\b", done.stdout), f"help does not name {verb}"
-    print("quickstart: it works as printed, and every refusal is one line")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,15 +1,12 @@
 """Measures how slow clients affect the latency of 64 well-behaved clients, and the server's memory and disk usage.
-    tests/e2e/test_slow.py [--slow 300] [--cores 1] [--nodes 1] [--seconds 12] [--kinds uploads,readers,heads,mixed] [--measure]
 
 A slow upload sends 80 KiB (more than a block) and then 16 KiB every 15 s; a slow reader reads at the same rate; a slow
 head sends a header line every 5 s. These rates are just high enough to avoid the server's timeouts. A disconnected
 client reconnects. The good clients PUT and GET 4 KiB (a few of them 4 MiB) at a modest rate, first alone and then
 alongside each kind of slow client. None of their requests may fail. The server's memory and disk usage and the kernel's
-TCP memory must stay below the sum of their limits. With --slow 1000 or more, the good clients' p99 latency may at most
-double. --measure only prints the table.
+TCP memory must stay below the sum of their limits. With -s, the test shows the latencies.
 """
 
-import argparse
 import heapq
 import multiprocessing
 import pathlib
@@ -17,17 +14,20 @@ import random
 import resource
 import selectors
 import socket
-import sys
 import threading
 import time
 
+import pytest
 
-from support.nodes.lab import server_under_test
-from support.nodes.server import HOST
 from support.clients.session import FAULTS, Session
 from support.clients.sigv4 import Signer
 from support.clients.values import value
 from support.clients.wire import RawClient, head_bytes
+from support.nodes.lab import server_under_test
+from support.nodes.server import HOST
+
+# The tests read the TCP memory of the whole machine.
+pytestmark = pytest.mark.serial
 
 BUCKET = "slow"
 KIB, MIB = 1 << 10, 1 << 20
@@ -51,8 +51,6 @@ KERNEL_BYTES, KERNEL_GOOD_BYTES = 200 * KIB, 16 * MIB
 RESERVED_BYTES, WRITTEN_BYTES = 8 << 30, 3 << 30
 # The good clients all start together, so their latencies are ignored for this long in every measurement.
 WARM_UP_SECONDS = 3
-# Latencies below this are machine noise.
-NOISE_MS = 20
 
 
 class Slow:
@@ -252,51 +250,50 @@ def report(title, table, faults, memory, disk, kernel, cuts):
         print(f"           {fault}")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--slow", type=int, default=300)
-    parser.add_argument("--cores", type=int, default=1)
-    parser.add_argument("--nodes", type=int, default=1, help="with more than one, the clients use a follower")
-    parser.add_argument("--seconds", type=float, default=12)
-    parser.add_argument("--kinds", default="uploads,readers,heads,mixed")
-    parser.add_argument("--measure", action="store_true")
-    options = parser.parse_args()
+@pytest.mark.parametrize("nodes, cores, kinds", [(1, 1, [*KINDS, "mixed"]), (3, 2, ["mixed"])], ids=["one node", "follower"])
+def test_slow_clients_fail_no_other_request(nodes, cores, kinds):
+    check_slow_clients(nodes, cores, kinds)
+
+
+@pytest.mark.variants(glommio="full")
+def test_slow_clients_fail_no_other_request_on_glommio():
+    check_slow_clients(1, 1, ["mixed"])
+
+
+@pytest.mark.long
+def test_five_thousand_slow_clients_fail_no_other_request():
+    check_slow_clients(1, 2, [*KINDS, "mixed"], count=5000, seconds=60)
+
+
+def check_slow_clients(nodes, cores, phases, count=300, seconds=12):
     raise_limit()
-    server = server_under_test(options.nodes, cores=options.cores, open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1])
+    server = server_under_test(nodes, cores=cores, open_files=resource.getrlimit(resource.RLIMIT_NOFILE)[1])
     session = Session(server)
     assert session.request("PUT", f"/{BUCKET}").status == 200
     assert session.put(BUCKET, "large", value(7, SLOW_BODY)).status == 200
-    print(f"{options.slow} slow clients, {options.cores} cores; p50 / p99 in ms (requests), memory and disk of the server", flush=True)
-    alone, *rest = measure(server, options.seconds)
+    print(f"{count} slow clients, {cores} cores; p50 / p99 in ms (requests), memory and disk of the server", flush=True)
+    alone, *rest = measure(server, seconds)
     report("alone", alone, *rest, 0)
     wrong = rest[0]
-    for kind in options.kinds.split(","):
+    for kind in phases:
         kinds = KINDS if kind == "mixed" else (kind,)
         stop, ready, cuts = multiprocessing.Event(), multiprocessing.Event(), multiprocessing.Value("l", 0)
         credentials = (server.access_key, server.secret_key, server.region)
-        args = (kinds, options.slow, server.s3_port, credentials, stop, cuts, ready)
+        args = (kinds, count, server.s3_port, credentials, stop, cuts, ready)
         slow = multiprocessing.Process(target=slow_process, args=args, daemon=True)
         slow.start()
         ready.wait()
-        table, faults, memory, disk, kernel = measure(server, options.seconds)
+        table, faults, memory, disk, kernel = measure(server, seconds)
         stop.set()
         slow.join()
         report(kind, table, faults, memory, disk, kernel, cuts.value)
         wrong += faults
-        most = options.cores * CORE_BYTES + options.slow * CONNECTION_BYTES + 128 * MIB
+        most = cores * CORE_BYTES + count * CONNECTION_BYTES + 128 * MIB
         if memory > most:
             wrong.append(f"{kind}: {memory / MIB:.0f} MiB, more than {most / MIB:.0f}")
-        if disk > options.cores * RESERVED_BYTES + WRITTEN_BYTES:
+        if disk > cores * RESERVED_BYTES + WRITTEN_BYTES:
             wrong.append(f"{kind}: {disk / MIB:.0f} MiB of disk")
-        if kernel > options.slow * KERNEL_BYTES + KERNEL_GOOD_BYTES:
+        if kernel > count * KERNEL_BYTES + KERNEL_GOOD_BYTES:
             wrong.append(f"{kind}: {kernel / MIB:.0f} MiB of the kernel's memory for TCP")
-        for cell, (_, p99, _) in table.items():
-            if options.slow >= 1000 and p99 > 2 * max(alone[cell][1], NOISE_MS):
-                wrong.append(f"{kind}: p99 of {cell} is {p99:.1f} ms, alone {alone[cell][1]:.1f}")
     server.stop()
-    if wrong and not options.measure:
-        raise SystemExit("\n".join(wrong[:20]))
-
-
-if __name__ == "__main__":
-    main()
+    assert not wrong

@@ -1,189 +1,96 @@
 """The tools of the tests must be able to fail."""
 
-import shlex
+import itertools
+import os
+import random
 import signal
 import subprocess
 import sys
 
 import pytest
+from botocore.exceptions import EndpointConnectionError
 
 from support.cleanup import cleanup_scope
-from support.nodes.server import ROOT, temp_dir
+from support.clients.session import Session
+from support.clients.traffic import Load
+from support.clients.wire import Reply
+from support.faults.crash import CrashTest
+from support.nodes.server import ROOT, Server, temp_dir
 
-pytestmark = pytest.mark.short
-
-PRELUDE = """
-set -euo pipefail
-source tests/support/tools.sh
-source tests/support/parts.sh
-"""
-TIER = """
-define broken '' 'false; true'
-define dependent broken true
-define sound '' true
-run_parts broken dependent sound
-"""
-SKIPPING_TIER = """
-export CI="$1"
-export REASON="$2"
-export PYTHONPATH="$PWD/tests"
-define skipping '' "$3"
-define dependent skipping true
-run_parts dependent
-"""
-SKIPPED_SCRIPT = """
-import os
-from support.skips import skip
-
-skip("script", os.environ["REASON"])
-"""
-SKIPPED_TEST = """
-import os
-import pytest
-
-@pytest.mark.parametrize("number", [1, 2])
-def test_skipped(number):
-    pytest.skip(os.environ["REASON"])
-
-def test_sound():
-    pass
-"""
-# The two ends of a named pipe meet only if their parts run at the same time.
-CONCURRENT_TIER = """
-mkfifo "$1/pipe"
-cd "$1"
-define background '' 'timeout 20 cat pipe; sleep 1; touch ended; false; true'
-define concurrent '' 'echo greeting | tr a-z A-Z | timeout 20 cp /dev/stdin pipe'
-define exclusive '' 'test -e ended'
-BACKGROUND_PART=background
-CONCURRENT_PARTS=(concurrent)
-run_parts "${@:2}"
-"""
-# The background part signals the runner once the next part has begun, and again before it reports.
-INTERRUPTED_TIER = """
-mkfifo "$1/pipe"
-cd "$1"
-PROGRAM="
-import os, signal, time
-try:
-    os.kill($$, $2)
-    time.sleep(30)
-except KeyboardInterrupt:
-    os.kill($$, signal.SIGINT)
-    time.sleep(1)
-    print('summary')
-"
-define background '' 'timeout 20 cat pipe; python3 -c "$PROGRAM"'
-define concurrent '' 'timeout 20 cp /dev/null pipe'
-BACKGROUND_PART=background
-CONCURRENT_PARTS=(concurrent)
-run_parts background concurrent
-"""
-# The background part is ready for an interrupt once the runner waits for it. It blocks the signal, because Python
-# can lose a KeyboardInterrupt while it discards a file.
-WAITING_TIER = """
-mkfifo "$1/pipe"
-cd "$1"
-export TMPDIR="$1"
-PROGRAM="
-import os, signal, time
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-open('pipe').read()
-if signal.sigtimedwait([signal.SIGINT], 30):
-    time.sleep(1)
-    os.remove('pipe')
-    print('summary')
-"
-define background '' 'python3 -c "$PROGRAM"'
-define concurrent '' 'timeout 20 cp /dev/null pipe'
-BACKGROUND_PART=background
-CONCURRENT_PARTS=(concurrent)
-run_parts background concurrent
-"""
+pytestmark = pytest.mark.ci
 
 
-def run_tier(script, *arguments):
-    """Returns the finished process, and the result of each part in its table."""
-    command = ["bash", "-c", PRELUDE + script, "tier", *arguments]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    table = done.stdout.split("seconds  result\n")[1]
-    rows = [line.split(maxsplit=2) for line in table.splitlines() if not line.startswith("tier:")]
-    return done, {name: result for name, _seconds, result in rows}
+def run_pytest(folder, text, *flags):
+    """Runs a file of tests with this project's settings, as CI does."""
+    path = folder / "test_example.py"
+    path.write_text("import pytest, threading, time\n" + text)
+    command = [sys.executable, "-m", "pytest", "-c", ROOT / "tests/pyproject.toml", "-p", "no:cacheprovider", "-v", path, *flags]
+    return subprocess.run(command, env={**os.environ, "CI": "true"}, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("others", [["concurrent"], ["concurrent", "exclusive"]])
-def test_a_part_in_the_background_is_awaited_and_fails_its_tier(tmp_path, others):
-    done, results = run_tier(CONCURRENT_TIER, tmp_path, "background", *others)
-    assert results == {"background": "FAILED (exit code 1)", **dict.fromkeys(others, "passed")}
-    assert "GREETING" in done.stdout
-    assert done.returncode == 1
+@pytest.mark.parametrize(
+    "body, flag, code",
+    [
+        ("pytest.skip('no helm')", "-n0", 0),
+        ("pytest.skip('an unlisted reason')", "-n0", 1),
+        ("pytest.skip('an unlisted reason')", "-n1", 1),
+        ("time.sleep(60)", "--timeout=0.1", 1),
+        ("thread = threading.Thread(target=lambda: 1 / 0); thread.start(); thread.join()", "-n0", 1),
+    ],
+    ids=["listed skip", "unlisted skip", "unlisted skip in a worker", "hang", "exception in a thread"],
+)
+def test_a_test_that_checks_nothing_fails_unless_its_skip_is_listed(tmp_path, body, flag, code):
+    done = run_pytest(tmp_path, f"def test(): {body}", flag)
+    assert "test_example.py" in done.stdout
+    assert done.returncode == code, done.stdout
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["INT", "TERM"])
-def test_an_interrupted_tier_stops_its_background_part_and_prints_its_summary(tmp_path, number):
-    command = ["env", "--default-signal", "bash", "-c", PRELUDE + INTERRUPTED_TIER, "tier", tmp_path, str(number.value)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=90)
-    assert "summary" in done.stdout
-    assert done.returncode != 0
+def test_an_interrupt_leaves_no_process(number):
+    """Regression: six servers outlived a Ctrl-C. This process is in another session, which no signal reaches."""
+    shell = ["sh", "-c", "setsid -f sh -c 'echo $$; exec sleep 600'; exec sleep 600"]
+    script = f"from support.supervisor import supervise; supervise({shell!r})"
+    with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as runner:
+        orphan = int(runner.stdout.readline())
+        runner.send_signal(number)
+    assert runner.returncode == 130
+    assert not os.path.exists(f"/proc/{orphan}")
 
 
-def test_an_interrupted_tier_cleans_up_when_the_reader_of_its_output_is_gone(tmp_path):
-    """Ctrl-C also ends the `tee` of `tests/run full | tee log`."""
-    command = ["env", "--default-signal", "bash", "-c", PRELUDE + WAITING_TIER, "tier", tmp_path]
-    runner = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-    assert any("waiting for its output" in line for line in runner.stdout)
-    runner.stdout.close()
-    runner.send_signal(signal.SIGINT)
-    assert runner.wait(90) == 130
-    assert list(tmp_path.iterdir()) == []
+def test_the_boto3_client_does_not_retry():
+    """Regression: `max_attempts: 1` means one retry, which hid any single 500."""
+    s3 = Server().boto3()
+    attempts = []
+    s3.meta.events.register("before-send.s3", lambda request, **_: attempts.append(request))
+    with pytest.raises(EndpointConnectionError):
+        s3.list_buckets()
+    assert len(attempts) == 1
 
 
-def test_a_tier_goes_on_after_a_failure_and_then_fails():
-    done, results = run_tier(TIER)
-    assert results == {"broken": "FAILED (exit code 1)", "dependent": "not run (needs broken)", "sound": "passed"}
-    assert done.returncode == 1
+@pytest.fixture
+def one_internal_error(monkeypatch):
+    """Answers the tenth PUT of all sessions with 500."""
+    send = Session.request
+    puts = itertools.count(1)
+
+    def request(session, method, *arguments, **named):
+        if method == "PUT" and next(puts) == 10:
+            return Reply(500, {}, b"<Error><Code>InternalError</Code></Error>")
+        return send(session, method, *arguments, **named)
+
+    monkeypatch.setattr(Session, "request", request)
 
 
-@pytest.fixture(params=["shell", "script", "pytest", "xdist"])
-def skipping_command(request, tmp_path):
-    """A shell command that leaves out its check for $REASON, in each of the ways that parts do."""
-    if request.param == "shell":
-        return 'skip "$REASON"'
-    path = tmp_path / "skipped.py"
-    if request.param == "script":
-        path.write_text(SKIPPED_SCRIPT)
-        return shlex.join([sys.executable, str(path)])
-    path.write_text(SKIPPED_TEST)
-    workers = "1" if request.param == "xdist" else "0"
-    return shlex.join([sys.executable, "-m", "pytest", "-n", workers, "-p", "no:cacheprovider", "-p", "support.skips", str(path)])
+def test_the_crash_test_fails_on_one_internal_error(lab, one_internal_error):
+    """Regression: it passed with 296 of 300 writes answered with 500."""
+    with pytest.raises(AssertionError, match="InternalError"):
+        CrashTest(lab.add(), 2, random.Random(1)).kill_after(50)
 
 
-@pytest.mark.parametrize("ci, reason", [("true", "no advisory database"), ("false", "an unlisted reason")])
-@pytest.mark.parametrize(
-    "skipping_command, suffix",
-    [("shell", ""), ("script", ""), ("pytest", " (2 of 3 tests)"), ("xdist", " (2 of 3 tests)")],
-    indirect=["skipping_command"],
-)
-def test_a_tier_reports_a_check_that_it_left_out(skipping_command, suffix, ci, reason):
-    """Regression: without a network, the search for vulnerabilities was listed as passed. skips.txt lists that reason."""
-    # The second skip must not overwrite the first.
-    done, results = run_tier(SKIPPING_TIER, ci, reason, f"{skipping_command}; {skipping_command}")
-    assert results == {"skipping": f"left out: {reason}{suffix}; {reason}{suffix}", "dependent": "passed"}
-    assert done.stdout.endswith("these parts left out checks: skipping\n")
-    assert done.returncode == 0
-
-
-def test_a_tier_fails_in_ci_if_it_leaves_out_a_check_for_an_unlisted_reason(skipping_command):
-    done, results = run_tier(SKIPPING_TIER, "true", "an unlisted reason", skipping_command)
-    assert results == {"skipping": "FAILED (exit code 1)", "dependent": "not run (needs skipping)"}
-    assert done.returncode == 1
-
-
-def test_a_tier_that_leaves_nothing_out_says_that_all_passed():
-    done, results = run_tier("define sound '' true; run_parts sound")
-    assert results == {"sound": "passed"}
-    assert "all passed" in done.stdout
-    assert done.returncode == 0
+def test_the_load_of_the_scenarios_fails_on_one_internal_error(lab, one_internal_error):
+    lab.add()
+    with pytest.raises(AssertionError, match="InternalError"), Load(lab).running():
+        pass
 
 
 def test_a_cleanup_scope_removes_only_its_own_directories(monkeypatch):

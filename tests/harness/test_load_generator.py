@@ -4,17 +4,10 @@ import os
 
 import pytest
 
-from support.clients import generator
 from support.clients.generator import load, relay
 from support.nodes.lab import BUCKET
 
-pytestmark = pytest.mark.short
-
-
-@pytest.fixture(autouse=True)
-def needs_the_generator():
-    if not generator.program().exists():
-        pytest.skip("no load generator: `cargo test` builds it")
+pytestmark = pytest.mark.ci
 
 
 def test_it_writes_reads_and_lists_what_it_reports_and_counts_failures(lab):

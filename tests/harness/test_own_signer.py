@@ -3,7 +3,11 @@
 import base64
 import datetime
 
+import pytest
+
 from support.clients.sigv4 import EMPTY_SHA256, STREAMING, STREAMING_TRAILER, Signer, checksum
+
+pytestmark = pytest.mark.quick
 
 
 def example_signer():

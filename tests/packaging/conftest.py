@@ -1,16 +1,16 @@
 """Fixtures of the tests of packaging/. docs/reference/packages.md says what they run and what they cannot."""
 
-import pathlib
+import os
 import shutil
-import sys
+import subprocess
 
 import pytest
 
+from support.nodes.server import temp_dir
+from support.programs import PACKAGING
+from support.tools import require
 
 from containers import Image, Network
-from support.nodes.server import temp_dir
-from support.skips import pytest_sessionfinish  # noqa: E402, F401
-from support.tools import require
 
 
 @pytest.fixture
@@ -20,13 +20,13 @@ def folder():
     shutil.rmtree(path)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def image():
     require("buildah", "crun", "ip", "nsenter", "unshare", root=True)
     return Image(temp_dir("image"))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def minio_image():
     require("buildah", "crun", "curl", "ip", "nsenter", "unshare", root=True)
     return Image(temp_dir("minio-image"), "minio")
@@ -42,3 +42,10 @@ def minio_network(minio_image, folder):
 def network(image, folder):
     with Network(image, folder) as network:
         yield network
+
+
+@pytest.fixture(scope="session")
+def arm64():
+    """The path of a cross-compiled binary."""
+    require("aarch64-linux-gnu-gcc", "qemu-aarch64")
+    return subprocess.check_output([PACKAGING / "build-arm64", "--dev"], text=True, env={**os.environ, "CARGO_PROFILE_DEV_OPT_LEVEL": "1"}).strip()

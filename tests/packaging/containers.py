@@ -24,10 +24,10 @@ import threading
 import boto3
 from botocore.config import Config
 
-from support.programs import PACKAGING, attempt, run
 from support.book import Page
 from support.nodes.lab import flaws, until
 from support.nodes.server import ACCESS_KEY, REGION, ROOT, SECRET_KEY, binary
+from support.programs import PACKAGING, attempt, run
 from support.tools import require
 
 SECCOMP = PACKAGING / "container" / "seccomp.json"

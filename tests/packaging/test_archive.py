@@ -2,8 +2,8 @@
 
 import platform
 
-from support.programs import run, unpacked_archive
 from support.nodes.server import ROOT, binary
+from support.programs import run, unpacked_archive
 
 
 def test_the_archive_has_one_directory_with_a_binary_that_runs(folder):

@@ -1,4 +1,4 @@
-"""Runs the arm64 binary that HAMSTER_ARM64_BINARY names under qemu-user, which has no io_uring. See `tests/run arm64`."""
+"""Runs a cross-compiled arm64 binary under qemu-user, which has no io_uring."""
 
 import base64
 import hashlib
@@ -8,8 +8,8 @@ import shlex
 import pytest
 from awscrt import checksums
 
-from support.programs import build_deb, run
 from support.nodes.lab import BUCKET, Lab
+from support.programs import build_deb, run
 from support.tools import require
 
 CHECKSUMS = {
@@ -21,12 +21,7 @@ CHECKSUMS = {
 }
 
 
-@pytest.fixture
-def arm64():
-    if "HAMSTER_ARM64_BINARY" not in os.environ:
-        pytest.skip("no HAMSTER_ARM64_BINARY: tests/run arm64 builds one")
-    require("qemu-aarch64")
-    return os.environ["HAMSTER_ARM64_BINARY"]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

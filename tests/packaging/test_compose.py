@@ -4,9 +4,10 @@ import json
 
 import pytest
 
-from containers import CLUSTER_SECRET, check, fill, form_and_lose_the_first_disk
-from support.programs import PACKAGING, parse_compose
 from support.nodes.server import ACCESS_KEY, SECRET_KEY
+from support.programs import PACKAGING, parse_compose
+
+from containers import CLUSTER_SECRET, check, fill, form_and_lose_the_first_disk
 
 FILES = PACKAGING / "compose"
 CREDENTIAL = {"HAMSTER_ACCESS_KEY_ID": ACCESS_KEY, "HAMSTER_SECRET_ACCESS_KEY": SECRET_KEY}

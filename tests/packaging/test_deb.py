@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from support.programs import PACKAGING, attempt, build_deb, run
 from support.book import Page
 from support.nodes.machine import TOOLS, Machine
 from support.nodes.server import binary, temp_dir
+from support.programs import PACKAGING, attempt, build_deb, run
 from support.tools import require
 
 PACKAGE = "~/hamster_*.deb"

@@ -8,13 +8,14 @@ import urllib.request
 import pytest
 import yaml
 
-from containers import documented_example
-from support.programs import parse_compose, run
 from support.book import Page
 from support.faults.network import own_network
 from support.nodes.server import ROOT, temp_dir
+from support.programs import parse_compose, run
 from support.terminal import Terminal
 from support.tools import require
+
+from containers import documented_example
 
 RECORDER = """import json, os, sys
 print(json.dumps({"words": sys.argv[1:], "env": dict(os.environ)}))

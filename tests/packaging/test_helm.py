@@ -6,11 +6,12 @@ import re
 import pytest
 import yaml
 
-from containers import CLUSTER_SECRET, SECCOMP, certificate, check, fill, form_and_lose_the_first_disk, one_cluster
-from support.programs import PACKAGING, attempt, run
 from support.nodes.lab import until
 from support.nodes.server import ACCESS_KEY, ROOT, SECRET_KEY
+from support.programs import PACKAGING, attempt, run
 from support.tools import require
+
+from containers import CLUSTER_SECRET, SECCOMP, certificate, check, fill, form_and_lose_the_first_disk, one_cluster
 
 CHART = PACKAGING / "helm"
 NAMESPACE = "storage"

@@ -6,11 +6,12 @@ import socket
 
 import pytest
 
-from containers import CLUSTER_SECRET, SECCOMP, check, documented_example, fill
-from support.programs import run
 from support.nodes.lab import until
 from support.nodes.server import ACCESS_KEY, ROOT, SECRET_KEY
+from support.programs import run
 from support.tools import require
+
+from containers import CLUSTER_SECRET, SECCOMP, check, documented_example, fill
 
 CREDENTIAL = {"HAMSTER_ACCESS_KEY_ID": ACCESS_KEY, "HAMSTER_SECRET_ACCESS_KEY": SECRET_KEY}
 

@@ -2,8 +2,8 @@
 
 import re
 
-from support.programs import build_deb, run, unpacked_archive
 from support.nodes.server import ROOT, binary
+from support.programs import build_deb, run, unpacked_archive
 from support.tools import require
 
 

@@ -7,11 +7,12 @@ import shutil
 import pytest
 from botocore.exceptions import ClientError
 
-from containers import SECCOMP, bucket_names, certificate, check, documented_example, fill, like_docker
-from support.programs import PACKAGING, run
 from support.nodes.lab import until
 from support.nodes.server import ACCESS_KEY, SECRET_KEY
+from support.programs import PACKAGING, run
 from support.tools import require
+
+from containers import SECCOMP, bucket_names, certificate, check, documented_example, fill, like_docker
 
 CREDENTIAL = {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY}
 SERVER = ["server", "/data"]

@@ -15,10 +15,11 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from botocore.exceptions import ClientError
 
-from containers import bucket_names, check, fill, like_docker
-from support.programs import parse_compose
 from support.nodes.lab import until
+from support.programs import parse_compose
 from support.tools import require
+
+from containers import bucket_names, check, fill, like_docker
 
 STYLES = pathlib.Path(__file__).parent / "minio_styles"
 ORIGIN = "http://localhost:3000"

@@ -1,15 +1,15 @@
-"""Runs packaging/release with binaries that are built already, and on a stand-in for the base image. See `tests/run arm64`."""
+"""Runs packaging/release with binaries that are built already, and on a stand-in for the base image."""
 
 import hashlib
 import json
-import os
 import tarfile
 
 import pytest
 
-from support.programs import PACKAGING, run
 from support.nodes.server import binary
+from support.programs import PACKAGING, run
 from support.tools import require
+
 from test_licences import crates_in_the_binary
 
 
@@ -27,12 +27,11 @@ def test_the_sbom_names_the_crates_in_the_binary():
     assert sbom["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(binary().read_bytes()).hexdigest()
 
 
-def test_one_command_builds_all_artefacts(minio_image, folder):
-    if "HAMSTER_ARM64_BINARY" not in os.environ:
-        pytest.skip("no HAMSTER_ARM64_BINARY: tests/run arm64 builds one")
+@pytest.mark.long
+def test_one_command_builds_all_artefacts(minio_image, folder, arm64):
     require("helm", "dpkg-deb", "qemu-aarch64")
     out = folder / "artefacts"
-    run("unshare", "--mount", PACKAGING / "release", "--out", out, "--amd64", binary(), "--arm64", os.environ["HAMSTER_ARM64_BINARY"],
+    run("unshare", "--mount", PACKAGING / "release", "--out", out, "--amd64", binary(), "--arm64", arm64,
         "--", *minio_image.storage_flags, "--isolation", "chroot", "--pull-never", "--build-context", f"mc={minio_image.mc}",
         env={"DPKG_DEB_COMPRESSOR_LEVEL": "1"})
 

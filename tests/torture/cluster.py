@@ -9,8 +9,8 @@ import time
 
 from support.clients.access import new_key, statement
 from support.clients.changes import root, versioned
-from support.nodes.lab import Member, start_together
 from support.faults.network import NetworkLab, NetworkMember
+from support.nodes.lab import Member, start_together
 from support.nodes.server import temp_dir
 
 from .disks import Disk

@@ -4,7 +4,6 @@ Each disk is an ext4 file system on a loop device. Its image lies on a second fi
 of that one is the disk's volatile write cache, and only a flush of the disk writes it back."""
 
 import contextlib
-import ctypes
 import os
 import subprocess
 
@@ -15,21 +14,11 @@ from support.nodes.server import temp_dir
 
 # The space for the journal and the tables of the outer file system.
 HARDWARE_OVERHEAD_MIB = 256
-CLONE_NEWNS = 0x20000
 
 
 def run(*command):
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, f"{command} failed: {done.stderr}"
-
-
-def enter_mount_namespace():
-    """Hides this process's further mounts from the rest of the machine. Call it before any thread starts.
-
-    A container that starts meanwhile would copy them. It would keep a disk that has lost power mounted, which could then never return."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    assert libc.unshare(CLONE_NEWNS) == 0, os.strerror(ctypes.get_errno())
-    run("mount", "--make-rslave", "/")
 
 
 def create_image(path, mib):

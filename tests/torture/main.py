@@ -18,21 +18,20 @@ import concurrent.futures
 import contextlib
 import itertools
 import os
-import pathlib
 import random
 import shutil
 import signal
-import sys
 import time
 
-
 from support.clients.changes import caught_up, history, root
-from support.nodes.lab import MIB, until
-from support.faults.network import own_network
-from support.nodes.server import target_dir
 from support.clients.traffic import DataSet, needed_bytes
 from support.clients.values import value
-from torture import commands, disks, faults, losses, resources
+from support.faults.disk import enter_mount_namespace
+from support.faults.network import own_network
+from support.nodes.builds import use_build
+from support.nodes.lab import MIB, until
+from support.nodes.server import target_dir
+from torture import commands, faults, losses, resources
 from torture.client import Connections, Load, Violation
 from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster
 from torture.ledger import PlainLedger, VaultLedger
@@ -304,6 +303,7 @@ def main():
     options = parse_options()
     if os.geteuid() != 0:
         raise SystemExit("the torture test mounts file systems and creates networks: run it as root")
+    use_build("checked")
     checker = build_checker()
     # The handlers that thaw and unmount the disks must also run after SIGTERM.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -312,7 +312,7 @@ def main():
     evidence = target_dir() / "torture" / f"{options.nodes}-nodes-seed-{options.seed}"
     shutil.rmtree(evidence, ignore_errors=True)
     evidence.mkdir(parents=True)
-    disks.enter_mount_namespace()
+    enter_mount_namespace()
     with own_network():
         torture(Cluster(evidence, options.cores, options.drives, options.memory), checker, options)
 

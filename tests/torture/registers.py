@@ -11,8 +11,8 @@ import time
 
 from support.clients import sdk
 from support.clients.changes import history, root
-from support.nodes.server import target_dir
 from support.clients.values import describe, value
+from support.nodes.server import target_dir
 
 from .client import Connections, Outcome, Violation
 from .cluster import REGISTERS, VERSIONED_REGISTERS

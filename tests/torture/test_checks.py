@@ -12,12 +12,11 @@ from support.faults.network import own_network
 from torture import client, registers, resources
 from torture.client import Outcome, Violation
 from torture.cluster import Cluster, cut_power, power_on
-from torture.disks import Disk, enter_mount_namespace
+from torture.disks import Disk
 from torture.ledger import PlainLedger
 from torture.registers import ABSENT, Request
 
 PAGE = 4096
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
 
 
 def write(value, began, ended, outcome=Outcome.DONE, expected=None):
@@ -62,7 +61,7 @@ def test_the_checker_rejects(checker, tmp_path, name):
     assert (tmp_path / "history.html").exists()
 
 
-@needs_root
+@pytest.mark.root
 def test_a_power_cut_loses_even_a_direct_write_that_was_not_flushed():
     disk = Disk(64)
     descriptor = os.open(disk.point / "file", os.O_CREAT | os.O_WRONLY | os.O_DIRECT)
@@ -78,9 +77,8 @@ def test_a_power_cut_loses_even_a_direct_write_that_was_not_flushed():
     assert (disk.point / "file").read_bytes() == b"1" * PAGE
 
 
-@needs_root
+@pytest.mark.root
 def test_the_ledger_notices_drives_that_ignore_flushes(tmp_path, monkeypatch):
-    enter_mount_namespace()
     with own_network(), contextlib.closing(Cluster(tmp_path, cores=1, drives=2, drives_ignore_flushes=True)) as cluster:
         cluster.set_up(3)
         control = PlainLedger(cluster, 1, is_balanced=False)

@@ -89,7 +89,7 @@ fn a_blob_is_read_back_whichever_shards_are_lost() {
 
 /// Takes minutes in a debug build.
 #[test]
-#[ignore = "slow: tests/run long runs it optimised"]
+#[ignore = "slow: tests/run full --long runs it optimised"]
 fn a_large_blob_is_read_back_whichever_shards_are_lost() {
     read_back_whichever_shards_are_lost(&[
         1 << 20,

@@ -10,7 +10,7 @@
 //! process. So neither the build profile nor the load of the machine matters. Allocation is that of
 //! all threads, and so includes apply.
 //!
-//! `cargo test --workspace --test cost` runs a fixed set of seeds. `COST_SECONDS=N` runs fresh
+//! `cargo test --test cost` runs a fixed set of seeds. `COST_SECONDS=N` runs fresh
 //! seeds for that long instead, and `COST_SEED=N` replays one.
 
 mod node;

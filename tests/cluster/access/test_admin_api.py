@@ -35,7 +35,7 @@ def s3(node, token, method, body=b"", headers=(), **parameters):
     return send(node, method, "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, **parameters}), body, {**token, **dict(headers)})
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_every_route_refuses_a_caller_without_the_right(node):
     status, document, _ = send(node, "GET", "/api/openapi.json")
     sign_on = {f"/api/console/sso{step}" for step in ("", "/start", "/finish", "/choose")}
@@ -91,7 +91,7 @@ def documented_operations(node):
     return {path.removeprefix("/api/v1/"): methods["post"] for path, methods in paths.items() if path.startswith("/api/v1/")}
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(node):
     """Regression: the root credential removed two of three nodes by force, and with them versions under COMPLIANCE retention."""
     admin = new_key(node, "--admin")
@@ -106,7 +106,7 @@ def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(nod
     until(lambda: any("CreateToken" in line and "denied" in line and admin.key_name in line for line in node.log().splitlines()))
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_openapi_document_states_the_levels(node):
     for operation, route in documented_operations(node).items():
         needs = [(level, request) for level, cases in (("operate", OPERATE), ("local", LOCAL)) for name, request in cases if name == operation]
@@ -116,7 +116,7 @@ def test_the_openapi_document_states_the_levels(node):
         assert ("2XX" in route["responses"]) == (least != "local"), operation
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_read_only_administrator_sees_everything_and_changes_nothing(node):
     name = "observer"
     created = call(node, "create-key", name=name, permissions={"is_read_only_admin": True})[1]
@@ -197,7 +197,7 @@ def test_links_end_with_their_key(node):
     assert send(node, "GET", second)[0] == 401 and fetch(shared) == 403
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_verbs_work_without_a_data_directory(node, tmp_path):
     admin = new_key(node, "--admin")
     for words in ["status", "jobs", "metrics", "damaged", "quota", "tune", "profile", "can-stop", "key list", "key create far"]:
@@ -266,7 +266,7 @@ def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
     assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_metrics_port_serves_metrics_and_health_and_nothing_else(lab):
     port = free_port()
     node = lab.add(extra_env={"HAMSTER_METRICS": f"127.0.0.1:{port}"})
@@ -314,7 +314,7 @@ def in_terminal(node, *words, until_text, rows=50, columns=120, **environment):
         process.wait()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_status_names_the_cause_first_and_suits_its_terminal(lab):
     lab.cluster(3)[0].fill("sample", 3, 1 << 20)
     lost = lab.follower()
@@ -331,7 +331,7 @@ def test_status_names_the_cause_first_and_suits_its_terminal(lab):
     assert "--data-dir" in said and "init" not in said
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_requests_whose_size_multiplies_their_cost_have_limits(node):
     """Regression: a read-only administrator stalled the core that runs Raft by matching 64 KB against wildcards."""
     observer = new_key(node, "--read-only-admin")

@@ -11,10 +11,10 @@ import time
 import pytest
 
 from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, session, statement
-from support.nodes.lab import Lab, until
 from support.clients.wire import RawClient, head_bytes
+from support.nodes.lab import Lab, until
 
-pytestmark = pytest.mark.short
+pytestmark = pytest.mark.ci
 DENIED, UNKNOWN = "AccessDenied", "InvalidAccessKeyId"
 _numbers = itertools.count()
 

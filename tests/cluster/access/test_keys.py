@@ -1,16 +1,15 @@
 """`hamster key`: revocation with nodes that are cut off, rotation, import, a change of the root credential, and the audit log."""
 
 import json
-import os
 import signal
 import time
 
 import pytest
 
-from support.faults import disk
 from support.clients.access import at, caller, fetch, key_verb, new_key, outcome, statement
-from support.nodes.lab import BUCKET, until
 from support.clients.wire import RawClient
+from support.faults import disk
+from support.nodes.lab import BUCKET, until
 
 UNKNOWN = "InvalidAccessKeyId"
 
@@ -19,7 +18,7 @@ def lists(user):
     return outcome(user.boto3().list_objects_v2, Bucket=BUCKET)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
     lab.cluster(3)
     leader, late = lab.leader(), lab.follower()
@@ -47,7 +46,7 @@ def test_a_node_that_missed_a_revocation_does_not_accept_the_key(lab):
     assert {lists(at(node, user)) for node in lab.nodes} == {UNKNOWN}
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
     lab.cluster(3)
     down = lab.leader()
@@ -87,7 +86,7 @@ def test_keys_survive_a_change_of_the_root_credential(lab):
             assert {lists(at(member, user)) for member in nodes} == {"ok"}
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     node = lab.add(serve_args=["--access-log", "json", "--access-log-file", tmp_path / "access"])
     user = new_key(node, "--read", BUCKET, statement("*", f"{BUCKET}/secret/*", effect="Deny", Sid="NoSecrets"))
@@ -103,10 +102,10 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     assert user.key_name in created and node.name in created and "no key has the name" in revoked
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+@pytest.mark.root
 def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appears(lab):
     """Regression: the operation was dropped, a single node went on reading without waiting for it, and then it took effect."""
-    point = disk.mounted("frozen", 2048)
+    point = disk.mounted(2048)
     node = lab.add(data_dir=point / "data", drives=0)
     with disk.frozen(point):
         code, said = node.verb("key", "create", "late", "--admin")
@@ -116,7 +115,7 @@ def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appear
     until(lambda: "late" in node.does("key", "list"))
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab):
     lab.cluster(3)
     node, other = lab.follower(), lab.leader()

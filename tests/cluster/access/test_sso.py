@@ -15,7 +15,7 @@ from support.clients.admin import bearer, call, send
 from support.nodes.lab import BUCKET, Lab, until
 from support.services.provider import TOOLS, Provider, add_node, role_flags
 
-pytestmark = [pytest.mark.short, pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason="no node, npm or openssl")]
+pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason="no node, npm or openssl")
 PEOPLE = {
     "u-ann": {"email": "ann@example.com", "email_verified": True, "preferred_username": "ann", "groups": ["staff"]},
     "u-bob": {"email": "bob@example.com", "email_verified": True, "preferred_username": "bob", "groups": ["staff"]},

@@ -5,8 +5,8 @@ import contextlib
 import pytest
 
 from support.clients.access import caller, new_key
-from support.nodes.lab import BUCKET, until
 from support.clients.wire import RawClient
+from support.nodes.lab import BUCKET, until
 
 # The number of failed authentications that an address may have at once.
 BURST = 100
@@ -33,7 +33,7 @@ def guess_until_throttled(guesser):
     pytest.fail("the guesses were not throttled")
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_guesser_is_throttled_and_a_client_at_its_address_is_served(lab):
     lab.cluster(3)
     node = lab.follower()
@@ -63,7 +63,7 @@ def guesses(owner, guesser):
         yield wires
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_right_guess_of_a_short_secret_is_not_told_from_a_wrong_one(lab, tmp_path):
     node = lab.cluster(1)[0]
     owner, guesser = import_short_secret(node, tmp_path)
@@ -80,7 +80,7 @@ def test_a_right_guess_of_a_short_secret_is_not_told_from_a_wrong_one(lab, tmp_p
     assert node.metric("hamster_auth_failures_total") == codes.count("SignatureDoesNotMatch")
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_throttled_right_guess_does_not_wait_for_a_quorum(lab, tmp_path):
     nodes = lab.cluster(3)
     node = lab.follower()

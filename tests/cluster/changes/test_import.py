@@ -18,10 +18,10 @@ import pytest
 import urllib3
 
 from support.clients.access import fetch, new_key, outcome, policy, statement
-from support.nodes.lab import BUCKET, MIB, Lab, until
-from support.services.minio import run_import, start_import, start_minio
-from support.nodes.server import Server, binary, free_port
 from support.clients.wire import RawClient
+from support.nodes.lab import BUCKET, MIB, Lab, until
+from support.nodes.server import Server, binary, free_port
+from support.services.minio import run_import, start_import, start_minio
 
 LATER = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0) + datetime.timedelta(days=30)
 BUCKETS = ("history", "locked", "plain")
@@ -29,7 +29,7 @@ FIELDS = ("ETag", "ContentLength", "ContentType", "ContentEncoding", "ContentDis
           "ObjectLockMode", "ObjectLockRetainUntilDate")
 
 
-@pytest.fixture(params=[pytest.param("hamster", marks=pytest.mark.short), "minio"])
+@pytest.fixture(params=[pytest.param("hamster", marks=pytest.mark.ci), "minio"])
 def source(request):
     if request.param == "hamster":
         other = Lab()
@@ -232,7 +232,7 @@ def test_pages_of_keys_and_of_versions(lab):
     source.kill()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_only_an_administrator_can_backdate(lab):
     node = lab.add()
 
@@ -285,7 +285,7 @@ def test_a_repeated_import_reads_listings_and_quick_says_what_it_skips(source, l
     assert run_import(source, target)[0]["updated"] == 1
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_listing_shows_tags_only_to_a_caller_who_may_read_them_all(lab):
     node = lab.add()
     node.s3().put_object(Bucket=BUCKET, Key="k", Tagging="a=b")
@@ -316,7 +316,7 @@ def test_a_dry_run_changes_nothing_and_predicts_the_totals(source, lab):
     assert run_import(source, target, "--delete", "--yes") == predicted
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_prefix_and_a_new_name_limit_what_is_copied_and_deleted(lab):
     source, target = Lab().add(), lab.add()
     s3, ours = source.s3(), target.s3()
@@ -358,7 +358,7 @@ def test_a_prefix_and_a_new_name_limit_what_is_copied_and_deleted(lab):
     source.kill()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_bucket_with_a_life_of_its_own_is_not_imported_into_unasked(lab):
     """Regression: its rules expired the copies, its policy published them, and it got a retention that cannot be undone."""
     source, target = Lab().add(), lab.add()
@@ -379,7 +379,7 @@ def test_a_bucket_with_a_life_of_its_own_is_not_imported_into_unasked(lab):
     source.kill()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dropped(lab):
     source, target = Lab().add(), lab.add()
     s3, ours = source.s3(), target.s3()
@@ -420,7 +420,7 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     source.kill()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     """Regression: it skipped the whole public access block if Hamster's had another flag, and it turned ACLs on for all objects."""
     source, target = Lab().add(), lab.add()
@@ -489,7 +489,7 @@ def in_terminal(source, target, *flags, answer=b""):
     return process.wait(30), shown.decode()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_delete_asks_first_and_a_terminal_shows_a_bar(lab):
     source, target = Lab().add(), lab.add(extra_env={"TERM": "xterm"})
     source.fill("k", 4, MIB)

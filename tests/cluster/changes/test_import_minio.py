@@ -18,9 +18,9 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from support.clients.access import caller, fetch, outcome, policy, statement
+from support.clients.wire import RawClient
 from support.nodes.lab import BUCKET, MIB, until
 from support.services.minio import mc, needs_mc, run_import, start_minio
-from support.clients.wire import RawClient
 
 SECRET = "a secret with spaces "
 BUCKETS = ("box", "box2", "public")

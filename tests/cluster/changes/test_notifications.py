@@ -10,16 +10,15 @@ import time
 import pytest
 import urllib3
 
-from support.clients import admin
-from support.clients import sdk
-from support.clients.access import new_key, outcome, statement
 from support.book import Page
-from support.services.broker import PASSWORD, USER, Broker
+from support.clients import admin, sdk
+from support.clients.access import new_key, outcome, statement
 from support.clients.changes import Writers, caught_up, history, overflow, root, rules, versioned
 from support.nodes.lab import BUCKET, MIB, start_together, until
+from support.nodes.server import binary, clean_env, free_port
+from support.services.broker import PASSWORD, USER, Broker
 from support.services.minio import mc, needs_mc
 from support.services.receiver import Receiver, first_arrivals, key_of, notify, sequencer
-from support.nodes.server import binary, clean_env, free_port
 from support.terminal import Terminal, field
 
 ALL_EVENTS = [f"s3:{name}" for name in ("ObjectCreated:*", "ObjectRemoved:*", "LifecycleExpiration:*", "ObjectTagging:*", "ObjectRetention:Put",
@@ -51,7 +50,7 @@ def assert_complete(events, s3, writers):
     assert set(dict(versions_in(events)).items()) == {name for name, facts in stored.items() if facts["IsLatest"]}
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_every_kind_of_change_is_delivered_in_order_and_nothing_else(lab, receiver):
     lab.cluster(3)
     node = lab.follower()
@@ -214,7 +213,7 @@ def test_a_recovery_from_a_backup_is_reported_and_sequencers_still_increase(lab,
     until(lambda: "changes_missed" not in node.checks())
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_restricted_key_chooses_no_address_and_learns_of_no_object_that_it_may_not_list(lab, receiver):
     node = lab.add()
     arn = receiver.add_to(node, "hook")

@@ -12,15 +12,15 @@ import time
 
 import pytest
 
-from support.clients.access import caller, key_verb, new_key, outcome, policy, statement
 from support.book import Page
+from support.clients.access import caller, key_verb, new_key, outcome, policy, statement
 from support.clients.changes import Writers, caught_up, history, overflow, root, versioned
 from support.clients.generator import relay
-from support.nodes.lab import KIB, MIB, Lab, start_together, until
-from support.services.minio import mc, needs_mc, start_minio
-from support.nodes.server import binary, temp_dir
-from support.terminal import Terminal, field
 from support.clients.traffic import DataSet
+from support.nodes.lab import KIB, MIB, Lab, start_together, until
+from support.nodes.server import binary, temp_dir
+from support.services.minio import mc, needs_mc, start_minio
+from support.terminal import Terminal, field
 
 GUIDE = "how-to/replication.md"
 BOX = "photos"
@@ -111,7 +111,7 @@ def in_days(days):
     return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)).replace(microsecond=0)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, remote):
     lab.cluster(3)
     node, site = lab.follower(), remote.add()

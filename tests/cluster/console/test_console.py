@@ -15,13 +15,13 @@ from playwright.sync_api import expect
 
 from support.clients.access import caller, fetch, key_verb, new_key, outcome, policy, statement
 from support.clients.changes import root
-from support.clients.console import Console, chromium, needs_browser, tab, three_nodes
+from support.clients.console import Console, chromium, tab, three_nodes
 from support.nodes.lab import BUCKET, MIB, until
+from support.nodes.server import free_port
 from support.services.provider import Provider, add_node, role_flags
 from support.services.receiver import Receiver, notify
-from support.nodes.server import free_port
 
-pytestmark = needs_browser
+pytestmark = pytest.mark.browser
 PEOPLE = {"u-ann": {"preferred_username": "ann", "groups": ["staff"]}, "u-olga": {"preferred_username": "olga", "groups": ["ops", "staff"]}}
 _numbers = itertools.count(1)
 

@@ -16,15 +16,15 @@ from playwright.sync_api import expect
 
 from support.clients.access import fetch, new_key, outcome, policy, statement
 from support.clients.admin import url
-from support.clients.console import chromium, needs_browser, tab, three_nodes
+from support.clients.console import chromium, tab, three_nodes
 from support.nodes.lab import MIB, until
 
-pytestmark = needs_browser
+pytestmark = pytest.mark.browser
 HOSTILE = ["<img src=x onerror=alert(1)>", "a\"'&amp;<b>.html", "../x", "#?%2F+ x", "gpj.\u202eexe", "new\nline"]
 _numbers = itertools.count(1)
 
 
-@pytest.fixture(scope="module", params=["healthy", "one-down", pytest.param("restricted", marks=pytest.mark.short)])
+@pytest.fixture(scope="module", params=["healthy", "one-down", "restricted"])
 def cluster(request):
     with three_nodes(request.param) as lab:
         yield lab

@@ -1,31 +1,26 @@
 """Each way in which a drive half works, on a real file system, under checked load: on one node with four drives and on three nodes
-with two each, on io_uring and on epoll."""
+with two each. The faults that block or fail a write are repeated on epoll and on glommio."""
 
 import contextlib
-import os
 import time
 
 import pytest
 
+from support.clients.traffic import Load
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
 from support.nodes.server import temp_dir
-from support.clients.traffic import Load
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+pytestmark = pytest.mark.root
 
 
 class Victim:
     """The drive that gets the fault. Its image lies on another file system, which stands for its hardware."""
 
     def __init__(self):
-        self.hardware = mount(1600)
-        self.point = mount(1400, on=self.hardware)
+        self.hardware = disk.mounted(1600)
+        self.point = disk.mounted(1400, on=self.hardware)
         self.node = None
-
-
-def mount(mib, on=None):
-    return disk.mounted("a faulty drive", mib, on)
 
 
 @contextlib.contextmanager
@@ -87,16 +82,30 @@ def drive_warnings(node):
 
 
 @pytest.mark.parametrize("fault", [hung, frozen, slow, read_only, failing_writes, full, corrupting])
-@pytest.mark.parametrize("io", ["uring", "epoll"])
 @pytest.mark.parametrize("nodes, drives", [(1, 4), (3, 2)])
-def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, nodes, drives, io, fault):
+def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, nodes, drives, fault):
+    check_fault(lab, nodes, drives, fault)
+
+
+@pytest.mark.parametrize("fault", [hung, frozen, slow, read_only])
+def test_a_drive_that_half_works_costs_no_request_on_epoll(lab, fault):
+    check_fault(lab, 1, 4, fault, serve_args=["--io", "epoll"])
+
+
+@pytest.mark.variants(glommio="full")
+@pytest.mark.parametrize("fault", [hung, frozen, read_only])
+def test_a_drive_that_half_works_costs_no_request_on_glommio(lab, fault):
+    check_fault(lab, 1, 4, fault)
+
+
+def check_fault(lab, nodes, drives, fault, **settings):
     victim = Victim()
     for number in range(nodes):
-        node = lab.node(drives=drives, serve_args=["--io", "epoll"] if io == "epoll" else [])
+        node = lab.node(drives=drives, **settings)
         if number == nodes - 1:
             victim.node, node.drives[-1] = node, victim.point
         # Equal weights give the small file system its share of the shards.
-        node.drives = [path if path == victim.point else mount(1400) for path in node.drives]
+        node.drives = [path if path == victim.point else disk.mounted(1400) for path in node.drives]
         node.start()
         if number == 0:
             node.set_up()
@@ -104,7 +113,7 @@ def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, nodes, drive
     asked = lab.nodes[0]
     objects = {**asked.fill("small", 20, 5000), **asked.fill("large", 30, 300_000)}
     others = {*objects, "without retries", *(f"during{number}" for number in range(6))}
-    with Load(lab).running(others):
+    with Load(lab, has_disk_faults=True).running(others):
         with fault(victim) as check:
             until(lambda: any(it["name"] == check for it in drive_warnings(asked)), 60, check)
             # `status` asks the drive's node, while writes learn of the fault with the next ping.
@@ -128,10 +137,10 @@ def test_a_drive_that_half_works_is_named_and_costs_no_request(lab, nodes, drive
 
 def test_a_stop_copies_the_removed_logs_of_a_drive_while_the_data_directory_hangs(lab):
     """Regression: the node exited as soon as it saw the hang, which closed the only handles of the logs."""
-    system = mount(1400)
+    system = disk.mounted(1400)
     node = lab.node(data_dir=system / "data", cores=2, drives=0)
     node.log_path = temp_dir("log") / "node.log"
-    node.drives.append(mount(1400))
+    node.drives.append(disk.mounted(1400))
     node.start()
     node.set_up()
     objects = node.fill("small", 200, 100_000)

@@ -1,7 +1,6 @@
 """A node with several drives: they are added, drained and replaced, and one that fails is named and skipped."""
 
 import contextlib
-import os
 import shutil
 import socket
 import subprocess
@@ -9,11 +8,9 @@ import time
 
 import pytest
 
+from support.clients.traffic import Load
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
-from support.clients.traffic import Load
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
 
 
 def mixed(node, prefix):
@@ -39,7 +36,7 @@ def check_without(node, path, objects):
     node.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_missing_drive_is_skipped_and_then_replaced(lab):
     node = lab.add(drives=3)
     objects, lost = mixed(node, "before"), node.drives[1]
@@ -168,7 +165,7 @@ def test_the_number_of_cores_can_change(lab, drives):
     assert lab.healed()["healthy"]["blobs"] == len(objects) and not node.job("repair")["done_blobs"]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_directory_of_the_previous_format_is_refused_and_not_changed(lab):
     node = lab.add()
     node.stop()
@@ -181,7 +178,7 @@ def test_a_directory_of_the_previous_format_is_refused_and_not_changed(lab):
 def node_with_own_disk(lab):
     """Returns a node with three drives on three file systems, and the last of them, which is a mount point."""
     node = lab.node(drives=1)
-    node.drives += [disk.mounted("a faulty drive", 1024) for _ in range(2)]
+    node.drives += [disk.mounted(1024) for _ in range(2)]
     node.start()
     node.set_up()
     return node, node.drives[-1]
@@ -233,7 +230,7 @@ def hung_at_the_start(node, point):
         yield ("missing",)
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize("fault", [hung, read_only, unmounted, unmounted_at_the_start, read_only_at_the_start, hung_at_the_start])
 def test_a_faulty_drive_is_named_and_skipped_until_it_works_again(lab, fault):
     node, point = node_with_own_disk(lab)
@@ -251,7 +248,7 @@ def test_a_faulty_drive_is_named_and_skipped_until_it_works_again(lab, fault):
     check_without(node, node.drives[0], objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_a_full_drive_is_named_and_skipped(lab):
     node, point = node_with_own_disk(lab)
     objects, ballast = mixed(node, "before"), disk.fill(point, 20 * MIB)
@@ -275,7 +272,7 @@ def refuses_connections(node):
     return all(map(refuses, (node.s3_port, node.admin_port, node.cluster_port)))
 
 
-@needs_root
+@pytest.mark.root
 def test_a_shutdown_gives_up_on_a_hung_drive(lab):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "before")
@@ -325,7 +322,7 @@ def test_a_drive_whose_stores_are_deleted_gets_no_more_writes(lab):
     check_without(node, node.drives[1], objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_the_only_shards_on_a_drive_that_is_read_only_at_the_start_are_read(lab):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "k")
@@ -338,7 +335,7 @@ def test_the_only_shards_on_a_drive_that_is_read_only_at_the_start_are_read(lab)
     node.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_mistyped_drive_is_refused_and_not_created(lab):
     node = lab.add(drives=3)
     node.stop()
@@ -410,7 +407,7 @@ def test_damaged_gives_no_all_clear_while_shards_are_not_verified(lab):
     assert "no object" not in listing
 
 
-@needs_root
+@pytest.mark.root
 def test_a_slow_drive_with_bad_blocks_does_not_stop_the_scrub(lab):
     node, point = node_with_own_disk(lab)
     objects = node.fill("k", 8, 300_000)
@@ -422,10 +419,10 @@ def test_a_slow_drive_with_bad_blocks_does_not_stop_the_scrub(lab):
     check_without(node, node.drives[0], objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_fullness_is_computed_and_a_large_refusal_does_not_block_small_writes(lab):
     node = lab.node(drives=0)
-    node.drives = [disk.mounted("a full drive", 2048) for _ in range(2)]
+    node.drives = [disk.mounted(2048) for _ in range(2)]
     node.start()
     node.set_up()
     point, s3 = node.drives[0], node.s3()
@@ -479,7 +476,7 @@ def new_directory(node):
     return path
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     node = lab.add(drives=0)
     objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
@@ -561,7 +558,7 @@ def test_a_replaced_drive_is_taken_back_at_the_path_of_its_dead_replacement(lab)
     node.check(objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_a_removed_drive_can_be_unmounted(lab):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "k")
@@ -573,11 +570,11 @@ def test_a_removed_drive_can_be_unmounted(lab):
     assert numbers(node.status()) == [1, 2, 4] and not list(point.iterdir())
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize("nodes", [1, 4])
 def test_a_drain_passes_over_a_drive_that_has_room_only_for_small_shards(lab, nodes):
     """The other drive with room belongs to the same node, or to another."""
-    points = [disk.mounted("a full drive", 1024) for _ in range(4)]
+    points = [disk.mounted(1024) for _ in range(4)]
     for drives in [points] if nodes == 1 else [[point] for point in points]:
         node = lab.node(drives=0, cores=1)
         node.drives = drives
@@ -594,7 +591,7 @@ def test_a_drain_passes_over_a_drive_that_has_room_only_for_small_shards(lab, no
     node.check(objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_the_shards_of_a_drive_whose_cable_is_pulled_are_not_called_corrupt(lab):
     node, point = node_with_own_disk(lab)
     objects = node.fill("k", 40, 300_000)
@@ -613,20 +610,20 @@ def test_the_shards_of_a_drive_whose_cable_is_pulled_are_not_called_corrupt(lab)
     assert node.drive(point)["counts"]["corrupt_shards"] == 0
 
 
-@needs_root
+@pytest.mark.root
 def test_a_small_second_disk_needs_consent_and_limits_the_usable_space(lab):
     node = lab.add(drives=6)
-    point = disk.mounted("a small drive", 520)
+    point = disk.mounted(520)
     assert "from 4+2 to 1+1" in node.refuses("drive", "add", point)
     node.does("drive", "add", point, "--yes")
     assert node.status()["data"]["usable_bytes"] < 520 * MIB - 256 * MIB
 
 
-@needs_root
+@pytest.mark.root
 def test_a_replacement_that_is_too_small_needs_consent_and_can_be_taken_back(lab):
     node, point = node_with_own_disk(lab)
     objects = node.fill("k", 10, 20 * MIB)
-    small = disk.mounted("a small drive", 340)
+    small = disk.mounted(340)
     assert "the old drive holds" in node.refuses("drive", "replace", point, small)
     node.does("drive", "replace", point, small, "--yes")
     assert "hamster drive add" in node.refuses("undrain", "--node", node.name, "--drive", point)
@@ -637,11 +634,11 @@ def test_a_replacement_that_is_too_small_needs_consent_and_can_be_taken_back(lab
     check_without(node, node.drives[0], objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_a_copy_that_is_mounted_over_a_drive_is_noticed(lab):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "before")
-    copy = disk.mounted("a copied drive", 1024)
+    copy = disk.mounted(1024)
     subprocess.run(["cp", "-a", f"{point}/.", copy], check=True)
     subprocess.run(["mount", "--bind", copy, point], check=True)
     try:

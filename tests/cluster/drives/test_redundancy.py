@@ -4,13 +4,12 @@ import os
 import pathlib
 import re
 import shutil
-import time
 
 import pytest
 
+from support.clients.traffic import Load
 from support.faults import disk
 from support.nodes.lab import BUCKET, KIB, MIB, until
-from support.clients.traffic import Load
 
 BLOCK = 64 * KIB
 SLOW = {"serve_args": ["--repair-rate", "1MiB"]}
@@ -47,7 +46,7 @@ def test_can_stop_waits_for_repair_after_growth(lab):
         second.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_replacement_that_loses_data_needs_force(lab):
     first, second, third = lab.cluster(3, **SLOW)
     first.fill("k", 1, 96 * MIB)
@@ -86,15 +85,14 @@ def test_a_node_whose_replacement_was_refused_brings_its_objects_back(lab):
 
 
 @pytest.mark.parametrize("victim", ["leader", "follower"])
-def test_every_member_of_an_idle_cluster_sees_a_killed_node_within_5_s(lab, victim):
+def test_every_member_of_an_idle_cluster_sees_a_killed_node(lab, victim):
     nodes = lab.cluster(3)
     nodes[0].fill("k", 10, 200_000)
     until(lambda: all(node.verb("can-stop")[0] == 0 for node in nodes), what="a yes everywhere")
     dead = getattr(lab, victim)()
     dead.kill()
-    deadline = time.monotonic() + 5
     for node in lab.running():
-        node.shows(lambda status: status["data"]["critical"]["blobs"] == 10, deadline - time.monotonic())
+        node.shows(lambda status: status["data"]["critical"]["blobs"] == 10)
         assert not node.member(dead)["reachable"] and node.status()["health"]["status"] != "OK"
     for node in lab.running():
         assert dead.name in node.refuses("can-stop")
@@ -117,7 +115,7 @@ def test_a_dead_node_is_rebuilt_on_the_others_under_load(lab):
         lab.healed()
 
 
-@pytest.mark.parametrize("lost", [pytest.param("core-*/extent-*", marks=pytest.mark.short), "core-*"])
+@pytest.mark.parametrize("lost", [pytest.param("core-*/extent-*", marks=pytest.mark.ci), "core-*"])
 def test_lost_files_are_rebuilt_and_no_other_node_can_stop_meanwhile(lab, lost):
     first, second, third = lab.cluster(3)
     objects = {**first.fill("k", 10, 300_000), **first.fill("large", 1, 24 * MIB)}

@@ -8,8 +8,6 @@ import pytest
 from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, until
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
-
 
 def lose_drive(asked, owner, path):
     (path / "drive").unlink()
@@ -69,10 +67,10 @@ def test_elections_do_not_restart_the_out_delay(lab):
     pytest.fail("the dead node was never marked out")
 
 
-@needs_root
+@pytest.mark.root
 def test_a_small_write_whose_drive_fails_goes_to_another(lab):
     node = lab.node(drives=1)
-    node.drives += [disk.mounted("a failing drive", 1024) for _ in range(2)]
+    node.drives += [disk.mounted(1024) for _ in range(2)]
     node.start()
     node.set_up()
     s3 = node.s3()
@@ -99,11 +97,11 @@ def test_a_repair_overtakes_rebalancing(lab):
     assert node.job("repair")["done_blobs"] and status["data"]["pending"]["rebalance"]["blobs"]
 
 
-@needs_root
+@pytest.mark.root
 def test_no_node_can_stop_if_the_only_other_one_with_room_would_be_alone(lab):
     first, second = lab.cluster(2, drives=1)
     full = lab.node(drives=0)
-    full.drives = [disk.mounted("a full drive", 1024)]
+    full.drives = [disk.mounted(1024)]
     full.start()
     lab.settle()
     first.does("can-stop")
@@ -116,10 +114,10 @@ def test_no_node_can_stop_if_the_only_other_one_with_room_would_be_alone(lab):
     second.does("can-stop", "--node", full.name)
 
 
-@needs_root
+@pytest.mark.root
 def test_drives_that_are_full_for_clients_still_take_a_drain_and_deletes(lab):
     node = lab.node(drives=0)
-    node.drives = [disk.mounted("a full drive", 4096) for _ in range(4)]
+    node.drives = [disk.mounted(4096) for _ in range(4)]
     node.start()
     node.set_up()
     objects = node.fill("k", 12, 300_000)
@@ -137,11 +135,11 @@ def test_drives_that_are_full_for_clients_still_take_a_drain_and_deletes(lab):
     node.check(objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_a_drain_waits_for_room_rather_than_put_two_copies_on_one_node(lab):
     for drives in (1, 1, 2, 1):
         node = lab.node(drives=0, cores=1)
-        node.drives = [disk.mounted("a full drive", 1024) for _ in range(drives)]
+        node.drives = [disk.mounted(1024) for _ in range(drives)]
         node.start()
     node.set_up()
     lab.settle()

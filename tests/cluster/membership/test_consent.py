@@ -8,7 +8,7 @@ from support.clients.access import at, new_key
 from support.clients.admin import call
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_no_zone_is_given_up_without_consent(lab):
     """Regression: only a lower profile needed consent, so an S3 credential could drain the only node of a zone."""
     first, second, third, fourth, fifth = [lab.add(zone=zone, drives=0) for zone in "aabcc"]

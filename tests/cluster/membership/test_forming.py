@@ -31,7 +31,7 @@ def has_identity(node):
     return (node.data_dir / "identity").exists()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(lab):
     (first, second, third), objects = formed(lab, 3)
     cluster, lost = second.status()["cluster_id"], second.member(first)["node_id"]
@@ -52,7 +52,7 @@ def test_the_first_node_returns_with_an_empty_disk_and_founds_no_second_cluster(
         first.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_start_on_a_bare_mount_point_evicts_nobody(lab):
     """Regression: the empty node replaced the member of its name, whose intact volume was then refused for good."""
     # The whole node is on one volume. Drives that remained would identify it.
@@ -146,7 +146,7 @@ def test_a_namesake_at_another_address_evicts_nobody_and_pauses_between_attempts
     third.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_node_whose_drives_are_mounted_but_not_its_data_directory_waits(lab):
     """Regression: it was readmitted with its metadata in the bare mount point, and its intact volume was then refused."""
     (first, _, third), objects = formed(lab, 3, drives=1)
@@ -166,7 +166,7 @@ def test_a_node_whose_drives_are_mounted_but_not_its_data_directory_waits(lab):
     third.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_an_empty_node_with_another_name_at_the_address_of_a_member_waits(lab):
     """Regression: a container with a new host name joined as a further member, and stored shards in the bare mount point."""
     (first, _, third), objects = formed(lab, 3, drives=0)

@@ -6,9 +6,9 @@ import shutil
 
 import pytest
 
+from support.clients.traffic import DataSet, Load, needed_bytes
 from support.faults import disk
 from support.nodes.lab import until
-from support.clients.traffic import DataSet, Load, needed_bytes
 
 
 class Story:

@@ -1,7 +1,6 @@
 """Cluster membership: joining, authentication between members, and address changes."""
 
 import contextlib
-import os
 import socket
 import time
 import uuid
@@ -9,15 +8,15 @@ import uuid
 import pytest
 
 from support.clients import peer
-from support.nodes.lab import BUCKET, start_together, until
 from support.clients.peer import Peer, Refused
+from support.nodes.lab import BUCKET, start_together, until
 
 
 def token(node):
     return node.cli("token", "--data-dir", node.data_dir).strip()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_joiner_that_never_serves_stops_no_writes(lab):
     a, b = lab.add(), lab.node()
     b.extra_env["HAMSTER_TOKEN"] = token(a)
@@ -87,7 +86,7 @@ def test_a_peer_that_calls_all_nodes_stale_stops_none(lab, claim):
         node.fill("k", 1, 1)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_idle_unauthenticated_connections_do_not_block_the_cluster_and_admin_ports(lab):
     node = lab.add()
     with contextlib.ExitStack() as stack:
@@ -117,7 +116,7 @@ def test_a_removed_node_loses_its_connections_its_tokens_and_the_use_of_the_ca_k
     assert "removed" in c.refusal()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_leader_refuses_a_command_of_an_unknown_kind(lab):
     nodes = lab.cluster(3)
     leader = lab.leader()
@@ -141,7 +140,7 @@ def test_a_node_that_was_down_follows_members_that_joined_meanwhile(lab):
     assert [entry["Key"] for entry in c.s3(6).list_objects_v2(Bucket=BUCKET)["Contents"]] == list(objects)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a private hosts file needs root")
+@pytest.mark.root
 def test_members_with_host_names_find_each_other_after_all_addresses_change(lab, tmp_path):
     hosts = tmp_path / "hosts"
     private = ["unshare", "--mount", "sh", "-c", f'mount --bind {hosts} /etc/hosts && exec "$@"', "sh"]

@@ -13,10 +13,10 @@ import time
 import pytest
 from botocore.exceptions import ClientError
 
+from support.clients.traffic import DataSet, Load
 from support.faults import disk
 from support.nodes.lab import BUCKET, start_together, until
 from support.nodes.server import binary, temp_dir
-from support.clients.traffic import DataSet, Load
 
 # A node takes a snapshot when its Raft log has more segments than this: see raft/consensus/compaction.rs.
 MAX_LOG_SEGMENTS = 4
@@ -51,7 +51,7 @@ def orphans_deleted(node):
     return node.metric("hamster_orphans_deleted_total")
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_readmitted(lab):
     first, second = lab.cluster(2)
     objects = mixed(first)
@@ -165,7 +165,7 @@ def advertised_entry(node, *flags):
     return int(term), int(index)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_one(lab):
     """Regression: a recovery begins a new term, so the worse copy looked like the later one, and the advice went in a circle."""
     lab.cluster(3)
@@ -228,7 +228,7 @@ def test_an_interrupted_recovery_is_repeated(lab):
     second.check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_shards_until_confirmed(lab):
     # The key is derived from the passphrase and the cluster's id, which the backup must bring back.
     (passphrase := temp_dir("keys") / "passphrase").write_text(os.urandom(16).hex())
@@ -261,7 +261,7 @@ def contents(directories):
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for directory in directories for path in directory.rglob("*")}
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(lab):
     """Regression: the scratch node took the drives at the paths in the backup, and deleted the shards of newer objects."""
     real = lab.add()
@@ -294,7 +294,8 @@ def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
     kept.add(nodes[1], "a")
     deleted = nodes[0].fill("deleted", 1, 300_000)
     lab.follower().does("tune", "--backup-interval", "1s")
-    backups = lambda: stored_backups(nodes[2])
+    def backups():
+        return stored_backups(nodes[2])
     first = until(backups)[0]
     until(lambda: not first.exists() and len(backups()) == 4)
     nodes[0].does("tune", "--backup-interval", "default")
@@ -344,7 +345,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.parametrize("kind, index", [pytest.param("log", 0, marks=pytest.mark.short), ("no-log", 1), ("store", 0), ("store", 2)])
+@pytest.mark.parametrize("kind, index", [pytest.param("log", 0, marks=pytest.mark.ci), ("no-log", 1), ("store", 0), ("store", 2)])
 def test_a_node_with_damaged_metadata_resynchronises_and_keeps_its_shards(lab, kind, index):
     nodes = lab.cluster(3)
     objects, node, other = mixed(nodes[0]), nodes[index], nodes[index - 1]
@@ -407,7 +408,8 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
 def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
     first = lab.add()
     objects = mixed(first)
-    backups = lambda: stored_backups(first)
+    def backups():
+        return stored_backups(first)
     first.does("tune", "--backup-interval", "1s")
     until(backups)
     first.does("tune", "--backup-interval", "default")
@@ -474,7 +476,7 @@ def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snap
     assert late.log().count("installing a metadata snapshot") == 1
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_restored_directory_takes_no_drive_from_the_environment_of_the_service(lab):
     """Regression: `recover` promised to leave the drives untouched, and `serve` then took those in HAMSTER_DRIVE."""
     real = lab.add(drives=2)
@@ -506,7 +508,7 @@ def ranking(node):
     return [(int(term), int(index)) for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.verb("recover")[1])]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_after_a_recovery_of_an_unconfirmed_recovery_all_advice_leads_to_the_better_survivor(lab):
     """Regression: only the first recovery was remembered, so the advice was to give up the writes of the better survivor."""
     first, *others = lab.cluster(3)

@@ -8,9 +8,9 @@ import time
 
 import pytest
 
+from support.clients.traffic import DataSet, Load
 from support.nodes.lab import start_together, until
 from support.nodes.server import binary, temp_dir
-from support.clients.traffic import DataSet, Load
 
 
 def trusted(node):
@@ -31,7 +31,7 @@ def check_rotated(lab, before):
     assert len({(node.data_dir / "identity/ca.key").read_bytes() for node in lab.running()}) == 1
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_rotation_locks_out_the_old_certificates_and_tokens(lab):
     first, second = lab.cluster(2)
     old = first.data_dir.with_name("old")
@@ -40,7 +40,8 @@ def test_a_rotation_locks_out_the_old_certificates_and_tokens(lab):
     shutil.copy(first.data_dir / "addresses", old)
     late = lab.node()
     late.init()
-    with_old_identity = lambda: subprocess.run([binary(), "status", "--data-dir", old], capture_output=True).returncode
+    def with_old_identity():
+        return subprocess.run([binary(), "status", "--data-dir", old], capture_output=True).returncode
     assert with_old_identity() == 0
     rotate(lab, lab.follower())
     assert with_old_identity() == 3 and "rotate-ca" in late.refusal()

@@ -32,7 +32,7 @@ def restore(node, backup, in_place=False):
     backup.rename(node.data_dir)
 
 
-@pytest.mark.parametrize("index", [pytest.param(0, id="founder", marks=pytest.mark.short), pytest.param(2, id="joiner")])
+@pytest.mark.parametrize("index", [pytest.param(0, id="founder", marks=pytest.mark.ci), pytest.param(2, id="joiner")])
 def test_a_node_with_only_its_identity_is_refused_and_can_be_replaced(lab, index):
     nodes = lab.cluster(3)
     objects, emptied = nodes[1].fill("k", 5, 200_000), nodes[index]
@@ -43,7 +43,7 @@ def test_a_node_with_only_its_identity_is_refused_and_can_be_replaced(lab, index
     lab.replace(emptied).check(objects)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 @pytest.mark.parametrize("stopped, in_place", [(True, False), (False, False), (False, True)], ids=["cold", "live", "in-place"])
 def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped, in_place):
     a, b, c = lab.cluster(3)

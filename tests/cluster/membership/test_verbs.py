@@ -1,6 +1,5 @@
 """The operator's verbs, given at a follower, and also while a node is down."""
 
-import os
 import pty
 import re
 import signal
@@ -14,8 +13,6 @@ from support.faults import disk
 from support.nodes.lab import BUCKET, MIB, start_together, until
 from support.nodes.server import binary
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
-
 
 def mixed(node, prefix="k"):
     return {**node.fill(f"{prefix}-small", 10, 5000), **node.fill(f"{prefix}-large", 20, 300_000)}
@@ -25,7 +22,7 @@ def names(node):
     return [member["name"] for member in node.status()["members"] if member["state"] != "removed"]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_dead_node_is_drained_and_removed(lab):
     objects, dead = mixed(lab.cluster(4)[0]), lab.follower()
     dead.kill()
@@ -102,10 +99,10 @@ def test_a_drain_goes_on_when_nobody_watches_and_after_a_restart(lab):
         asked.check(objects)
 
 
-@needs_root
+@pytest.mark.root
 def test_a_drain_says_beforehand_that_space_is_short(lab):
     node = lab.node(drives=1)
-    node.drives.append(point := disk.mounted("a small drive", 1024))
+    node.drives.append(point := disk.mounted(1024))
     node.start()
     node.set_up()
     node.does("profile", "1+0", "--yes")

@@ -12,14 +12,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from support.clients.wire import RawClient
 from support.faults import disk
 from support.faults.disk import frozen
 from support.nodes.lab import BUCKET, KIB, MIB, until
-from support.clients.wire import RawClient
 
 # More than `LINK_CALLS` in engine/limits.rs.
 CROWD = 300
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
 
 
 @pytest.fixture
@@ -47,7 +46,7 @@ def paused(node):
         node.process.send_signal(signal.SIGCONT)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_more_range_reads_than_link_channels_do_not_deadlock(follower):
     """Regression: each read held one of 256 channels and waited for ever for a second."""
     body, raw = follower.fill("big", 1, 4 * MIB)["big0"], RawClient(follower.user)
@@ -101,7 +100,7 @@ def test_stalled_uploads_block_nobody_and_complete(follower):
     follower.check({f"up{n}": body for n in range(0, CROWD, 10)})
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_read_waits_for_the_last_copy_when_it_is_late(lab):
     """Regression: the hedged read went to a node that was down, and the read of the live copy was dropped."""
     nodes = lab.cluster(4)
@@ -146,7 +145,7 @@ def failing(node):
 
 
 def add_node_with_own_disk(lab):
-    point = disk.mounted("a faulty disk", 2048)
+    point = disk.mounted(2048)
     node = lab.node(data_dir=point / "data", drives=0)
     node.log_path = point.parent / "node.log"
     if node.first:
@@ -174,7 +173,7 @@ def put_statuses(node):
         return set(pool.map(put, [5000, 300_000, 3 * MIB] * 4))
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize("fault", [hung, failing])
 def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
     """Regression: one hung disk blocked the PUTs on all nodes for ever."""
@@ -201,7 +200,7 @@ def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
     until(lambda: sick.metric("hamster_index_entries") > stored, what="new shards on the disk")
 
 
-@needs_root
+@pytest.mark.root
 @pytest.mark.parametrize("fault", [hung, failing])
 def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
     sick = add_node_with_own_disk(lab)
@@ -215,11 +214,11 @@ def test_a_leader_with_a_faulty_disk_gives_up_leadership(lab, fault):
     sick.check(writer.fill("after", 2, 300_000))
 
 
-@needs_root
+@pytest.mark.root
 def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
     """Regression: only segments and the log were monitored, so the leader stayed and its peers' proposal slots ran
     out."""
-    sick, point = lab.node(), disk.mounted("a hung metadata store", 1024)
+    sick, point = lab.node(), disk.mounted(1024)
     sick.init()
     (point / "meta").mkdir()
     (sick.data_dir / "meta").symlink_to(point / "meta")
@@ -234,7 +233,7 @@ def test_a_leader_whose_metadata_store_hangs_gives_up_leadership(lab):
     sick.wait_ready()
 
 
-@needs_root
+@pytest.mark.root
 def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
     busy = add_node_with_own_disk(lab)
     busy.set_up()
@@ -249,7 +248,7 @@ def test_a_busy_disk_keeps_its_leadership_and_its_writes(lab):
     assert "down for writes" not in busy.log() + writer.log() and "hands leadership" not in busy.log()
 
 
-@needs_root
+@pytest.mark.root
 def test_a_node_with_a_hung_disk_aborts_its_shutdown(lab):
     node = add_node_with_own_disk(lab)
     node.set_up()
@@ -260,7 +259,7 @@ def test_a_node_with_a_hung_disk_aborts_its_shutdown(lab):
     assert node.process.wait(30) == 1
 
 
-@needs_root
+@pytest.mark.root
 def test_a_single_node_refuses_writes_and_serves_reads_while_its_disk_is_frozen(lab):
     node = add_node_with_own_disk(lab)
     node.set_up()

@@ -17,11 +17,10 @@ import pytest
 
 from support.clients.access import key_verb, new_key, statement
 from support.clients.admin import call
-from support.nodes.lab import BUCKET, MIB, start_together, until
-from support.faults.network import NetworkLab, own_network
 from support.clients.session import FAULTS, Session
 from support.clients.sigv4 import UNSIGNED
 from support.clients.wire import Wire, head_bytes
+from support.nodes.lab import BUCKET, MIB, start_together, until
 
 # The attempts of boto3's default retry mode.
 SDK_ATTEMPTS = 5
@@ -29,15 +28,6 @@ FAKETIME = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
 # A command that is not cancelled is proposed for this long.
 COMMAND_DEADLINE_S = 5
 HANDOVER = "hands leadership to member"
-
-
-@pytest.fixture
-def network():
-    """A lab whose links can be broken."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
-    with own_network(), contextlib.closing(NetworkLab()) as lab:
-        yield lab
 
 
 def leader_first(lab, count):
@@ -134,7 +124,7 @@ def test_the_failed_deletes_of_a_key_do_not_run_after_it_is_revoked(network):
         node.check(newer)
 
 
-@pytest.mark.short
+@pytest.mark.ci
 @pytest.mark.parametrize("operation", ["DeleteObject", "DeleteObjects"])
 def test_a_write_is_no_longer_proposed_once_its_client_has_disconnected(lab, operation):
     """Regression: DeleteObjects went on to propose its keys for minutes. The client closes only its sending half, so that it

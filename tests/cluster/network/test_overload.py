@@ -16,10 +16,10 @@ import urllib.parse
 
 import pytest
 
-from support.faults import disk
 from support.clients.access import new_key
-from support.nodes.lab import BUCKET, MIB, until
 from support.clients.wire import RawClient
+from support.faults import disk
+from support.nodes.lab import BUCKET, MIB, until
 
 # The number of requests of one class that a core works on.
 WORKING = 256
@@ -67,7 +67,8 @@ def shed(node, **labels):
 def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
     nodes = lab.cluster(3)
     nodes[0].fill("large", 1, MIB)
-    put = lambda node: (node, request(node.user, "put", "small", bytes(4096)))
+    def put(node):
+        return (node, request(node.user, "put", "small", bytes(4096)))
     with flood([put(nodes[1])] * WORKING) as statuses:
         time.sleep(5)
     assert set(statuses) == {200} and shed(nodes[1]) == 0
@@ -84,7 +85,7 @@ def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
     assert not any(" is down" in node.log()[start:] for node, start in zip(nodes, logs))
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_sdk(lab):
     # The flood and the SDKs must share one queue. They use the root credentials, because without a quorum any other key is
     # refused at the read barrier, before it queues.
@@ -130,7 +131,7 @@ def read_from(point):
 def test_a_slow_drive_shows_in_health_and_reads_avoid_it(lab):
     owner, other = lab.add(), lab.add()
     slow = lab.node(drives=0)
-    slow.drives.append(point := disk.mounted("a slow drive", 2048))
+    slow.drives.append(point := disk.mounted(2048))
     slow.start()
     lab.settle()
     # A small drive would get only parity shards, which no read needs.

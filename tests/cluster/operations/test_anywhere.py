@@ -13,9 +13,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from botocore.exceptions import ClientError
 
-from support.faults import disk
-from support.faults import sandbox
 from support.cleanup import add_cleanup
+from support.faults import disk, sandbox
 from support.nodes.lab import BUCKET, until
 from support.nodes.server import binary, temp_dir
 
@@ -46,7 +45,7 @@ def overlayfs():
     return point
 
 
-@pytest.mark.parametrize("file_system", [pytest.param(tmpfs, marks=pytest.mark.short), overlayfs])
+@pytest.mark.parametrize("file_system", [pytest.param(tmpfs, marks=pytest.mark.ci), overlayfs])
 def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     folder = file_system()
     # Another user may not be able to reach the build directory.
@@ -83,7 +82,7 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     assert done.returncode == 2 and "`hamster serve` to join" in done.stderr
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+@pytest.mark.root
 def test_a_file_system_that_is_too_small_is_refused_with_the_size_needed(lab):
     """On Docker's /dev/shm, a node waited for ever, and blamed a missing quorum."""
     point = tmpfs()
@@ -113,7 +112,7 @@ def test_io_can_be_forced_and_flags_override_variables(lab):
     assert "--io epoll was given" in node.verb("status")[1]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
     a = lab.add()
     b, c = (sandboxed(lab.node(), EVERYTHING) for _ in range(2))
@@ -127,7 +126,7 @@ def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
     c.check({**objects, **c.fill("later", 2, 300_000)})
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+@pytest.mark.root
 def test_a_full_disk_recovers_without_fallocate(lab):
     """Ranges that could not be punched counted as holes, so their reuse needed free space. Sparse growth also ate the reserve."""
     point = tmpfs()
@@ -167,10 +166,10 @@ def test_a_full_disk_recovers_without_fallocate(lab):
     node.check(objects)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+@pytest.mark.root
 def test_reads_on_epoll_go_on_while_writes_hang(lab):
     """One pool of threads served reads and writes."""
-    point = disk.mounted("frozen", 2048)
+    point = disk.mounted(2048)
     node = lab.add(data_dir=point / "data", drives=0, serve_args=["--io", "epoll"])
     objects, s3 = node.fill("k", 1, 3 << 20), node.s3()
     node.check(objects)
@@ -186,7 +185,7 @@ def test_reads_on_epoll_go_on_while_writes_hang(lab):
             subprocess.run(["fsfreeze", "--unfreeze", point], check=True)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system needs root")
+@pytest.mark.root
 def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
     cpus = os.sched_getaffinity(0)
     assert len(cpus) > 1
@@ -207,7 +206,7 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
     assert all(os.sched_getaffinity(int(thread)) == cpus for thread in threads)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+@pytest.mark.root
 def test_the_kernel_does_not_pick_a_port_of_a_starting_node_again(lab):
     """A node released the port that it got for port 0 until it listened there. With few ports, it got the same one twice."""
     few_ports = 'ip link set lo up && echo 40000 40003 >/proc/sys/net/ipv4/ip_local_port_range && exec "$@"'

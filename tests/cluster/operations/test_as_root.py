@@ -11,7 +11,7 @@ import pytest
 from support.nodes.lab import Member
 from support.nodes.server import binary
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = pytest.mark.root
 SERVICE = 54321
 
 

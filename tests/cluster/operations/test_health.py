@@ -10,7 +10,7 @@ from botocore.exceptions import ClientError
 from support.nodes.lab import start_together, until
 
 
-@pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.short), "follower"])
+@pytest.mark.parametrize("role", [pytest.param("leader", marks=pytest.mark.ci), "follower"])
 def test_a_node_without_a_quorum_is_not_ready(lab, role):
     nodes = lab.cluster(3)
     leader = lab.leader()
@@ -26,7 +26,7 @@ def test_a_node_without_a_quorum_is_not_ready(lab, role):
     assert alone.metric("hamster_raft_leader_known") == 1
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_node_that_waits_for_a_quorum_is_live_and_exits_on_sigterm(lab):
     a, b = lab.cluster(2, serve_args=["--s3-health", "/-/health"])
     a.kill()

@@ -29,7 +29,7 @@ def label_values(text):
     return found
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_every_label_value_that_a_query_selects_exists(lab):
     node = lab.add()
     s3 = node.s3()

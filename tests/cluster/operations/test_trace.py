@@ -26,7 +26,7 @@ def traced(process):
     return [json.loads(line) for line in process.communicate(timeout=60)[0].splitlines()]
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_a_trace_shows_the_matching_requests_of_all_nodes_with_their_stages(lab):
     nodes = lab.cluster(3)
     asked = lab.follower()

@@ -13,7 +13,7 @@ from botocore.exceptions import ClientError
 from support.nodes.lab import Lab
 from support.nodes.server import temp_dir
 
-pytestmark = pytest.mark.short
+pytestmark = pytest.mark.ci
 SSE_C = {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32}
 
 

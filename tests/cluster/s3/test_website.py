@@ -13,7 +13,7 @@ from support.clients.access import new_key, outcome, policy, statement
 from support.nodes.lab import MIB, Lab, until
 from support.nodes.server import free_port
 
-pytestmark = pytest.mark.short
+pytestmark = pytest.mark.ci
 DOMAIN = "sites.example"
 INDEX = {"IndexDocument": {"Suffix": "index.html"}}
 _numbers = itertools.count(1)

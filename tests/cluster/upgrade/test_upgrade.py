@@ -7,15 +7,15 @@ import subprocess
 
 import pytest
 
-from support.nodes import next_release
 from support.clients.access import caller, key_verb
-from support.nodes.lab import BUCKET, until
-from support.services.receiver import Receiver, key_of
-from support.nodes.server import ROOT, binary
 from support.clients.traffic import DataSet, Load
+from support.nodes import next_release
+from support.nodes.lab import BUCKET, until
+from support.nodes.server import ROOT, binary
+from support.services.receiver import Receiver, key_of
 
 
-@pytest.mark.short
+@pytest.mark.ci
 def test_the_stand_in_for_the_next_release_can_be_made_from_these_sources():
     assert next_release.edited()
 
@@ -34,6 +34,7 @@ def contents(node):
     return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
 
 
+@pytest.mark.serial
 def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     old, new = binary(), next_release.build()
     lab.cluster(3)
@@ -70,7 +71,7 @@ def check_notification(node, target, key, signing_key):
     receiver.stop()
 
 
-@pytest.mark.short
+@pytest.mark.ci
 @pytest.mark.parametrize("source", ["directory", "backup"])
 @pytest.mark.parametrize("fixture", sorted((ROOT / "tests/fixtures").glob("*.tar.xz")), ids=lambda path: path.name)
 def test_the_data_of_each_release_is_read(lab, fixture, source):

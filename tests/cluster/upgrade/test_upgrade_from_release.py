@@ -10,18 +10,18 @@ import pytest
 import urllib3
 from botocore.exceptions import ClientError
 
-from support.nodes import previous_release
 from support.clients.access import ACCOUNT, at, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.clients.admin import call
 from support.clients.changes import history, root, versioned
-from support.nodes.lab import MIB, Member, until
-from support.services.receiver import Receiver, notify
-from support.nodes.server import binary, temp_dir
-from support.services.tokens import public_key, token
 from support.clients.traffic import DataSet, Load
 from support.clients.values import value
+from support.nodes import previous_release
+from support.nodes.lab import MIB, Member, until
+from support.nodes.server import binary, temp_dir
+from support.services.receiver import Receiver, notify
+from support.services.tokens import public_key, token
 
-pytestmark = pytest.mark.skipif(not previous_release.is_in_history(), reason="no history: the previous release is built from a commit")
+pytestmark = [pytest.mark.serial, pytest.mark.skipif(not previous_release.is_in_history(), reason="no history: the previous release is built from a commit")]
 
 ISSUER = "https://id.example"
 SETTINGS = ["get_public_access_block", *(f"get_bucket_{name}" for name in (

@@ -181,6 +181,7 @@ def test_a_missing_bucket_comes_before_a_condition(s3, refused):
             call()
 
 
+@pytest.mark.slow
 def test_one_of_a_hundred_racing_writers_wins_each_round(s3, servers, bucket):
     """The writers use all nodes: If-None-Match in the first round, then If-Match with the last winner's ETag."""
     condition, clients = {"if-none-match": "*"}, [RawClient(servers[number % len(servers)]) for number in range(100)]

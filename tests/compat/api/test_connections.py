@@ -9,9 +9,9 @@ import time
 
 import pytest
 
-from support.nodes.server import HOST, free_port
-from support.clients.wire import RawClient, Wire, head_bytes
 from compat.security.test_tls import certificate
+from support.clients.wire import RawClient, Wire, head_bytes
+from support.nodes.server import HOST, free_port
 
 PROXY = "127.0.0.2"
 """The proxy address that these tests trust. HOST is untrusted."""
@@ -29,7 +29,8 @@ def by_core(node, name):
 def moved_since(node, before, least):
     """Returns the body bytes that each core has received since `before`, excluding bytes that arrived with a head.
     Waits until they total `least` and every core has published its metrics, which it does once a second."""
-    moved = lambda: [now - then for now, then in zip(by_core(node, "hamster_received_bytes_total"), before)]
+    def moved():
+        return [now - then for now, then in zip(by_core(node, "hamster_received_bytes_total"), before)]
     wait_for(lambda: sum(moved()) >= least, True)
     time.sleep(1.5)
     return moved()
@@ -44,6 +45,7 @@ def wait_for(what, wanted):
 
 # Regression: the kernel chose the core by a hash of addresses and ports, so in one run of eight all four connections
 # went to the same one of two cores.
+@pytest.mark.slow
 def test_connections_of_a_burst_are_spread_evenly_over_the_cores(own_server):
     node = own_server(cores=2)
     raw = RawClient(node)
@@ -68,6 +70,7 @@ def test_connections_of_a_burst_are_spread_evenly_over_the_cores(own_server):
     wait_for(lambda: by_core(node, "hamster_connections"), [15, 15])
 
 
+@pytest.mark.slow
 def test_idle_connections_do_not_keep_a_core_from_getting_new_ones(own_server):
     node = own_server(cores=2)
     raw = RawClient(node)
@@ -204,6 +207,7 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
         assert status in (400, 505) and client == HOST
 
 
+@pytest.mark.slow
 def test_a_proxy_header_that_is_malformed_or_never_ends_closes_the_connection(own_server):
     node = own_server(serve_args=["--trust-proxy", f"{PROXY}/32"])
     raw = RawClient(node)

@@ -7,9 +7,9 @@ import time
 import pytest
 
 from support.clients import sigv4
-from support.nodes.server import HOST
 from support.clients.values import value
 from support.clients.wire import Closed, RawClient, head_bytes
+from support.nodes.server import HOST
 
 BODY = value(5, 100_000)
 

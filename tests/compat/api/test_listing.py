@@ -98,6 +98,7 @@ def test_odd_keys_are_listed_as_they_were_put(s3, bucket):
     assert page["EncodingType"] == "url" and keys(page) == ["sp%20ace"]
 
 
+@pytest.mark.slow
 def test_more_than_a_thousand_keys_are_paged(s3, bucket):
     from concurrent.futures import ThreadPoolExecutor
 

@@ -8,10 +8,10 @@ import pytest
 import urllib3
 from botocore.exceptions import ClientError
 
-from support.clients.access import ACCOUNT, caller, fetch, key_verb, new_key, outcome, policy, session, statement
-from support.nodes.server import binary
-from support.clients.wire import RawClient
 from compat.security.test_signing import streamed
+from support.clients.access import ACCOUNT, caller, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.wire import RawClient
+from support.nodes.server import binary
 
 DENIED = "AccessDenied"
 

@@ -180,6 +180,7 @@ def result_of(reply):
 
 
 @pytest.mark.parametrize("asked", [{}, {"ChecksumAlgorithm": "SHA256"}, {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}])
+@pytest.mark.slow
 def test_a_repeated_complete_gets_the_first_answer_even_after_a_restart(own_server, refused, bodies, asked):
     """Regression: a retry after a lost response got 404, so the client uploaded everything again."""
     node = own_server()
@@ -436,6 +437,7 @@ def test_a_part_with_a_wrong_md5_is_refused(s3, bucket, refused):
     assert "Parts" not in upload.list()
 
 
+@pytest.mark.slow
 def test_sixteen_parts_at_once(s3, bucket):
     parts = [value(100 + n, PART) for n in range(16)]
     upload = Upload(s3, bucket, "k")
@@ -445,6 +447,7 @@ def test_sixteen_parts_at_once(s3, bucket):
     assert read(s3, bucket, "k") == b"".join(parts)
 
 
+@pytest.mark.slow
 def test_transfer_manager_round_trip(s3, bucket, tmp_path):
     body = value(5, 37 * MIB + 11)
     (tmp_path / "up").write_bytes(body)
@@ -460,6 +463,7 @@ def test_a_bucket_with_a_live_upload_or_after_it_can_be_emptied(s3, bucket):
     s3.delete_bucket(Bucket=bucket)
 
 
+@pytest.mark.slow
 def test_a_download_goes_on_while_its_object_is_replaced(own_server):
     server = own_server()
     s3 = server.boto3()

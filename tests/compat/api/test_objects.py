@@ -41,6 +41,7 @@ def test_every_size_reads_back_with_its_md5_as_etag(s3, bucket, size):
 
 @pytest.mark.parametrize("size", [0, 1, 3 * MIB // 2, 2 * MIB, 8 * MIB, 64 * MIB - 1, 64 * MIB, 64 * MIB + 1])
 @pytest.mark.parametrize("way", ["signed", "chunked", "presigned"])
+@pytest.mark.slow
 def test_every_way_to_sign_takes_every_size(s3, raw, bucket, way, size):
     body, path = value(size, size), f"/{bucket}/k"
     if way == "signed":
@@ -115,6 +116,7 @@ def test_a_range_that_s3_does_not_know_is_ignored(s3, bucket, text):
     assert data == bytes(10) and reply["ResponseMetadata"]["HTTPStatusCode"] == 200
 
 
+@pytest.mark.slow
 def test_random_ranges_of_a_large_object_over_an_extent_border(s3, bucket):
     size = EXTENT + 3 * MIB + 17
     body = value(42, size)
@@ -293,6 +295,7 @@ def test_the_longest_key_is_taken_and_a_longer_one_refused(s3, bucket, refused):
             s3.put_object(Bucket=bucket, Key=key, Body=b"x")
 
 
+@pytest.mark.slow
 def test_many_writers_and_readers_see_their_own_writes(s3, bucket):
     def work(n):
         for turn in range(15):

@@ -3,7 +3,6 @@
 import filecmp
 import json
 import os
-import shutil
 import subprocess
 import urllib.error
 import urllib.request
@@ -12,7 +11,6 @@ import pytest
 
 from support.clients.values import value
 
-pytestmark = [pytest.mark.clients, pytest.mark.skipif(not shutil.which("aws"), reason="no aws CLI on PATH: tests/run installs it")]
 MIB = 1 << 20
 
 
@@ -34,7 +32,7 @@ def write(path, size):
     return path
 
 
-@pytest.mark.parametrize("size", [0, 1, 5 * MIB, 1024 * MIB], ids=["0B", "1B", "5MiB", "1GiB"])
+@pytest.mark.parametrize("size", [0, 1, pytest.param(5 * MIB, marks=pytest.mark.ci), 1024 * MIB], ids=["0B", "1B", "5MiB", "1GiB"])
 def test_cp_both_ways_keeps_every_byte(aws, bucket, tmp_path_disk, size):
     up, down = write(tmp_path_disk / "up", size), tmp_path_disk / "down"
     aws("s3", "cp", up, f"s3://{bucket}/file")
@@ -65,6 +63,7 @@ def test_a_tree_of_two_thousand_files_is_synced_and_removed(aws, s3, bucket, tmp
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 
+@pytest.mark.ci
 def test_ls_mv_mb_rb_and_streams(aws, bucket, user):
     env = user.client_env()
     subprocess.run(["aws", "s3", "cp", "-", f"s3://{bucket}/from-stdin"], input=b"piped", env=env, check=True, capture_output=True)
@@ -79,6 +78,7 @@ def test_ls_mv_mb_rb_and_streams(aws, bucket, user):
     assert aws("s3", "ls", f"s3://{bucket}", ok=False).returncode != 0
 
 
+@pytest.mark.ci
 def test_a_large_object_is_copied_on_the_server(aws, bucket, tmp_path_disk):
     up = write(tmp_path_disk / "up", 20 * MIB + 5)
     aws("s3", "cp", up, f"s3://{bucket}/a")
@@ -87,6 +87,7 @@ def test_a_large_object_is_copied_on_the_server(aws, bucket, tmp_path_disk):
     assert filecmp.cmp(up, tmp_path_disk / "down", shallow=False)
 
 
+@pytest.mark.ci
 def test_presigned_urls_work_without_credentials(aws, bucket, s3):
     s3.put_object(Bucket=bucket, Key="dir/k e+y", Body=b"presigned body")
     url = aws("s3", "presign", f"s3://{bucket}/dir/k e+y").stdout.strip()
@@ -97,6 +98,7 @@ def test_presigned_urls_work_without_credentials(aws, bucket, s3):
     assert caught.value.code == 403
 
 
+@pytest.mark.ci
 def test_s3api_reads_and_writes(aws, bucket, tmp_path):
     (tmp_path / "f").write_bytes(b"s3api body")
     aws("s3api", "put-object", "--bucket", bucket, "--key", "k", "--body", tmp_path / "f", "--metadata", "a=b", "--checksum-algorithm", "CRC64NVME")
@@ -106,6 +108,7 @@ def test_s3api_reads_and_writes(aws, bucket, tmp_path):
     assert '"VersionId": "null"' in out
 
 
+@pytest.mark.ci
 def test_a_locked_upload_outlives_rm_and_a_copy_keeps_its_tags(aws, s3, bucket, tmp_path_disk):
     rule = "ObjectLockEnabled=Enabled,Rule={DefaultRetention={Mode=COMPLIANCE,Days=1}}"
     aws("s3api", "put-bucket-versioning", "--bucket", bucket, "--versioning-configuration", "Status=Enabled")

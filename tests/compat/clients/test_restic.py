@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from support.nodes.server import clean_env
 from support.clients.values import value
+from support.nodes.server import clean_env
 
-pytestmark = [pytest.mark.clients, pytest.mark.skipif(not shutil.which("restic"), reason="no restic: tests/run installs it")]
+pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="no restic")
 MIB = 1 << 20
 
 

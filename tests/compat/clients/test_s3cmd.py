@@ -5,10 +5,10 @@ import subprocess
 
 import pytest
 
-from support.nodes.server import HOST, clean_env
 from support.clients.values import value
+from support.nodes.server import HOST, clean_env
 
-pytestmark = [pytest.mark.clients, pytest.mark.skipif(not shutil.which("s3cmd"), reason="no s3cmd: tests/run installs it")]
+pytestmark = pytest.mark.skipif(not shutil.which("s3cmd"), reason="no s3cmd")
 MIB = 1 << 20
 
 

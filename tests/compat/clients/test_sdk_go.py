@@ -4,13 +4,13 @@ import pytest
 
 from support.clients import sdk
 
-pytestmark = pytest.mark.clients
+pytestmark = pytest.mark.serial
+
 # This also pins the compiler's version: a distribution's is too old for these modules.
 
 
 @pytest.fixture(scope="module")
 def programs():
-    sdk.want("go")
     place = sdk.sources("go")
     (place / "bin").mkdir(exist_ok=True)
     sdk.build([sdk.wheel(sdk.GO, "go"), "build", "-mod=readonly", "-buildvcs=false", "-o", "bin/", "./aws", "./minio"], place, GOTOOLCHAIN="local", GOFLAGS="")

@@ -3,13 +3,14 @@
 import pytest
 
 from support.clients import sdk
+from support.tools import require
 
-pytestmark = pytest.mark.clients
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
 def command():
-    sdk.want("java", "java", "mvn")
+    require("java", "mvn")
     place = sdk.sources("java")
     sdk.build(["mvn", "-B", "-q", "compile", "dependency:build-classpath", "-Dmdep.outputFile=classpath"], place)
     return ["java", "-cp", f"{place / 'target' / 'classes'}:{(place / 'classpath').read_text()}", "Main"]

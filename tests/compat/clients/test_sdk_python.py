@@ -6,12 +6,9 @@ import pytest
 
 from support.clients import sdk
 
-pytestmark = pytest.mark.clients
-
 
 @pytest.fixture(scope="module")
 def python():
-    sdk.want("python")
     place = sdk.sources("python")
     # A separate virtual environment: s3fs needs a different botocore version from the tests.
     venv.create(place / "venv", with_pip=True)

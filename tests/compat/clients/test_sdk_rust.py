@@ -4,12 +4,11 @@ import pytest
 
 from support.clients import sdk
 
-pytestmark = pytest.mark.clients
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
 def command():
-    sdk.want("rust", "cargo")
     place = sdk.sources("rust")
     # A separate target directory: sharing the project's would mix two lock files.
     sdk.build(["cargo", "build", "--locked", "--quiet"], place, CARGO_TARGET_DIR=str(place / "target"))

@@ -5,8 +5,8 @@ import json
 import urllib.parse
 
 from support.clients.access import caller, outcome
-from support.nodes.lab import until
 from support.clients.wire import RawClient
+from support.nodes.lab import until
 
 
 def test_the_log_names_every_object_and_every_claimed_key(own_server, tmp_path):

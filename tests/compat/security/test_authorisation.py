@@ -9,8 +9,8 @@ import time
 import pytest
 
 from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, statement
-from support.nodes.server import ROOT
 from support.clients.wire import RawClient
+from support.nodes.server import ROOT
 
 ROW = re.compile(r'^ +(\w+) (Service|Bucket|Object|Any) (\w+) \[(.*?)\] "(.+?)" \w+ \[', re.MULTILINE)
 TABLE = (ROOT / "s3/operation.rs").read_text()
@@ -200,6 +200,7 @@ def test_a_condition_sees_every_line_of_a_grant(server, s3, raw, bucket):
     assert raw.plain("PUT", f"/{bucket}/k", {**lines, "X-Amz-Grant-Read": group + "AllUsers"}).status == 403
 
 
+@pytest.mark.slow
 def test_a_withheld_body_keeps_no_permission(server, s3, bucket):
     user = new_key(server, "--admin")
     client, public = RawClient(user), policy(statement("*", f"{bucket}/*", Principal="*")).encode()

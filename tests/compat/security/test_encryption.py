@@ -40,7 +40,7 @@ def encrypt(node):
 
 
 @pytest.fixture(scope="module")
-def node():
+def node(variant):
     """A node that encrypts at rest and accepts SSE-C keys without TLS."""
     from support.nodes.server import Server
 
@@ -222,6 +222,7 @@ def on_disk(node, text):
     return subprocess.run(["grep", "-rqaF", text, node.data_dir]).returncode == 0
 
 
+@pytest.mark.slow
 def test_nothing_that_arrives_after_encrypt_lies_on_the_disk_in_plain_text(own_server, refused):
     node = own_server(serve_args=["--master-key-file", key_file(KEY)])
     s3 = node.boto3()
@@ -285,6 +286,7 @@ def check(s3, bodies):
 
 
 @pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.slow
 def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, count):
     old, new, nodes = ["--master-key-file", key_file(KEY)], key_file(OTHER), []
     for number in range(count):

@@ -6,9 +6,9 @@ import xml.etree.ElementTree as ElementTree
 
 import pytest
 
-from support.nodes.lab import until
 from support.clients.sigv4 import quote, quote_path
 from support.clients.wire import RawClient, head_bytes
+from support.nodes.lab import until
 
 BREAKS = ["a\r\nx-injected: b", "a\nx-injected: b", "a\rx-injected: b", "a\x00b", "a\x0b\x0cb", "a\x1b[2Jb\x7f", "a\r\n\r\n<x/>", "\r\nx-injected: b"]
 OVERRIDES = ["content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires"]

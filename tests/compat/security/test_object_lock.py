@@ -125,6 +125,7 @@ def test_a_legal_hold_is_lifted_by_hand_alone(s3, locking, refused):
     s3.delete_object(**named)
 
 
+@pytest.mark.slow
 def test_a_retention_ends(s3, locking, refused):
     version = put(s3, locking, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=later(seconds=3))
     named = {"Bucket": locking, "Key": "k", "VersionId": version}

@@ -9,8 +9,8 @@ import time
 import pytest
 
 from support.clients import sigv4
-from support.nodes.server import Server, binary, clean_env, temp_dir
 from support.clients.wire import RawClient, head_bytes
+from support.nodes.server import Server, binary, clean_env, temp_dir
 
 TOKEN = "session-token-that-must-not-be-shown"
 CLIENT_KEY = "client-key-that-must-not-be-shown"
@@ -54,6 +54,7 @@ def run(node, *arguments):
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
+@pytest.mark.slow
 def test_no_secret_is_in_a_log_a_reply_the_status_or_the_metrics(own_server, tmp_path_disk, form):
     log = tmp_path_disk / "access.log"
     node = own_server(cores=1, serve_args=["--access-log", form, "--access-log-file", str(log)])
@@ -112,6 +113,7 @@ def reachable_by_others(top):
     return found
 
 
+@pytest.mark.slow
 def test_data_is_closed_to_other_users_even_in_an_open_directory():
     """The metadata store creates world-readable files, which in a data directory of mode 755 would expose every key."""
     top = temp_dir("open") / "data"

@@ -30,8 +30,8 @@ def test_a_session_has_what_its_key_and_its_policy_allow_and_ends_with_the_key(s
     assert outcome(assume, user=limited, name=user.key_name) == outcome(limited.boto3("sts").get_session_token) == DENIED
     url = limited.boto3(signature_version="s3v4").generate_presigned_url("get_object", {"Bucket": bucket, "Key": "a"})
     assert fetch(url) == 200
-    for token in (None, assume(user).session_token, limited.session_token[:-4] + "AAAA"):
-        assert outcome(caller(server, limited.access_key, limited.secret_key, token).boto3().get_object, Bucket=bucket, Key="b") != "ok"
+    for wrong in (None, assume(user).session_token, limited.session_token[:-4] + "AAAA"):
+        assert outcome(caller(server, limited.access_key, limited.secret_key, wrong).boto3().get_object, Bucket=bucket, Key="b") != "ok"
     key_verb(server, "revoke", user.key_name)
     assert outcome(client.get_object, Bucket=bucket, Key="a") == "InvalidAccessKeyId" and fetch(url) == 403
 

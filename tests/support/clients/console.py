@@ -6,14 +6,12 @@ import contextlib
 import os
 import shutil
 
-import pytest
 from playwright.sync_api import expect, sync_playwright
 
 from support.clients.admin import url
 from support.nodes.lab import MIB, Lab
-from support.services.provider import TOOLS, packages
+from support.services.provider import packages
 
-needs_browser = pytest.mark.skipif(not all(map(shutil.which, ("chromium", *TOOLS))), reason="no chromium, node, npm or openssl")
 expect.set_options(timeout=30_000)
 SERIOUS_FINDINGS = """async () => (await axe.run({iframes: false})).violations
     .filter((finding) => ["serious", "critical"].includes(finding.impact))

@@ -4,8 +4,8 @@ import re
 import select
 import socket
 
-from support.nodes.server import HOST
 from support.clients.sigv4 import UNSIGNED, Signer, query_string
+from support.nodes.server import HOST
 
 
 class Closed(Exception):

@@ -1,17 +1,21 @@
 """Small loop-mounted file systems that tests can fill or freeze, and damage to stored shards."""
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import struct
 import subprocess
 import threading
 
+import pytest
+
 from support.cleanup import add_cleanup
 from support.nodes.server import temp_dir
-from support.skips import skip
+from support.tools import require
 
 MIB = 1 << 20
+CLONE_NEWNS = 0x20000
 EXT4_IOC_SHUTDOWN = 0x8004587D
 EXT4_GOING_FLAGS_LOGFLUSH = 1
 EXT4_GOING_FLAGS_NOLOGFLUSH = 2
@@ -21,24 +25,29 @@ def quiet(*command):
     return subprocess.run(command, capture_output=True, text=True)
 
 
-def mounted(test, mib, on=None):
+def enter_mount_namespace():
+    """Hides the further mounts of this thread and its children from the rest of the machine. They end with the last of them.
+
+    A container that starts meanwhile would copy them, and keep a disk mounted that its test has unmounted."""
+    if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNS):
+        raise OSError(ctypes.get_errno(), "cannot create a mount namespace")
+    subprocess.run(["mount", "--make-rslave", "/"], check=True)
+
+
+def mounted(mib, on=None):
     """Mounts a new ext4 file system of `mib` MiB and returns its mount point. The cleanup unmounts it.
 
     Its image lies in the directory `on`, if that is given."""
-    if os.geteuid() != 0:
-        skip(test, "mounting a file system needs root")
+    require("mkfs.ext4", "mount", root=True)
     folder = temp_dir("loop")
     image, point = (on or folder) / "image", folder / "mnt"
     point.mkdir()
     with open(image, "wb") as out:
         out.truncate(mib * MIB)
     for command in (["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], ["mount", "-o", "loop", str(image), str(point)]):
-        try:
-            done = quiet(*command)
-        except FileNotFoundError:
-            skip(test, f"{command[0]} is not installed")
+        done = quiet(*command)
         if done.returncode != 0:
-            skip(test, f"{command[0]} is not possible here: {done.stderr.strip()}")
+            pytest.skip(f"{command[0]} is not possible here: {done.stderr.strip()}")
     add_cleanup(quiet, "umount", "-l", str(point))
     return point
 

@@ -7,7 +7,6 @@ import ctypes
 import os
 import signal
 import subprocess
-import sys
 import time
 
 from support.cleanup import add_cleanup
@@ -28,14 +27,6 @@ def own_network():
             yield
         finally:
             assert libc.setns(original.fileno(), CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
-
-
-def enter_network():
-    """Re-executes this script in a new network namespace and creates a bridge for the nodes."""
-    if "HAMSTER_TEST_NETWORK" not in os.environ:
-        os.environ["HAMSTER_TEST_NETWORK"] = "own"
-        os.execvp("unshare", ["unshare", "--net", sys.executable, *sys.argv])
-    create_bridge()
 
 
 def create_bridge():
@@ -126,7 +117,7 @@ class NetworkMember(Member):
 
 
 class NetworkLab(Lab):
-    """Use it inside `own_network`, or after `enter_network`. Clients reach every node, whatever is dropped between the nodes."""
+    """Use it inside `own_network`. Clients reach every node, whatever is dropped between the nodes."""
 
     def node(self, **settings):
         first = next(iter(self.running()), None)

@@ -350,9 +350,7 @@ class Lab:
 
 
 def server_under_test(nodes, **settings):
-    """Starts `nodes` nodes and returns the only one, or a follower with the restricted key.
-
-    The nodes are killed when this process exits."""
+    """Starts `nodes` nodes and returns the only one, or a follower with the restricted key."""
     if nodes == 1:
         server = Server(**settings)
         server.start()

@@ -7,10 +7,10 @@ import pty
 import signal
 import subprocess
 
-from support.faults import disk
 from support.cleanup import add_cleanup
-from support.nodes.lab import until
+from support.faults import disk
 from support.faults.network import ip
+from support.nodes.lab import until
 
 TOOLS = ("systemd-nspawn", "nsenter", "unshare", "findmnt", "mkfs.ext4", "curl", "adduser")
 ENVIRONMENT = {
@@ -64,7 +64,7 @@ class Machine:
 
     def __init__(self, name, shared):
         self.name = name
-        self.folder = disk.mounted("machine", DISK_MIB)
+        self.folder = disk.mounted(DISK_MIB)
         self.log = self.folder / "log"
         self.pid = None
         self.loops = []

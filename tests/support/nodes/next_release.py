@@ -58,5 +58,5 @@ def build():
     copy_sources(copy, edited())
     # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
     env = {**os.environ, "CARGO_TARGET_DIR": str(target_dir()), "RUSTC_WORKSPACE_WRAPPER": shutil.which("env")}
-    subprocess.run(["cargo", "build", "--quiet"], cwd=copy, env=env, check=True)
-    return target_dir() / "debug/hamster-next"
+    subprocess.run(["cargo", "build", "--quiet", "--profile=checked"], cwd=copy, env=env, check=True)
+    return target_dir() / "checked/hamster-next"

@@ -8,8 +8,8 @@ import kafka
 import kafka.admin
 import pytest
 
-from support.clients import sdk
 from support.cleanup import add_cleanup
+from support.clients import sdk
 from support.nodes.lab import until
 from support.nodes.server import HOST, ROOT, free_port, target_dir, temp_dir
 

@@ -12,8 +12,8 @@ import urllib.error
 import urllib.parse
 import urllib.request
 
-from support.clients import sdk
 from support.cleanup import add_cleanup
+from support.clients import sdk
 from support.nodes.lab import until
 from support.nodes.server import HOST, ROOT, free_port, target_dir, temp_dir
 
