@@ -31,7 +31,9 @@ COPIED_BYTES = 128 << 10
 def enter_network():
     if "HAMSTER_PERF_NETWORK" not in os.environ:
         os.environ["HAMSTER_PERF_NETWORK"] = "own"
-        os.execvp("unshare", ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else []), sys.executable, *sys.argv])
+        os.execvp(
+            "unshare", ["unshare", "--net", *(["--map-root-user"] if os.geteuid() else []), sys.executable, *sys.argv]
+        )
     for command in ("link set lo up", f"address add {servers.ADDRESS}/32 dev lo"):
         subprocess.run(["ip", *command.split()], check=True)
 
@@ -41,14 +43,21 @@ def contenders(args):
     for nodes in args.nodes:
         yield "Hamster", nodes, functools.partial(servers.hamster, binary(), nodes)
         if args.memory and nodes == 1:
-            yield f"Hamster, `--memory {args.memory}`", nodes, functools.partial(servers.hamster, binary(), nodes, "--memory", args.memory)
+            yield (
+                f"Hamster, `--memory {args.memory}`",
+                nodes,
+                functools.partial(servers.hamster, binary(), nodes, "--memory", args.memory),
+            )
         if args.before:
             yield "Hamster, earlier build", nodes, functools.partial(servers.hamster, args.before, nodes)
         if args.minio:
             yield "MinIO", nodes, functools.partial(servers.minio, args.minio, nodes)
         if args.rustfs:
             yield "RustFS", nodes, functools.partial(servers.rustfs, args.rustfs, nodes)
-        for name, start, program in (("SeaweedFS", servers.seaweedfs, args.seaweedfs), ("Garage", servers.garage, args.garage)):
+        for name, start, program in (
+            ("SeaweedFS", servers.seaweedfs, args.seaweedfs),
+            ("Garage", servers.garage, args.garage),
+        ):
             if program and nodes == 1:
                 yield name, nodes, functools.partial(start, program)
 
@@ -65,13 +74,24 @@ def floors(size, all_nodes):
             "get": cost.read + cost.checksum + cost.send + (1 - copies / nodes) * cost.forward,
         }
         for operation, each in seconds.items():
-            yield {"server": "floor", "nodes": nodes, "operation": operation, "size": size, "connections": CONNECTIONS[size],
-                   "cpu_s_per_1000": each * 1000, "cpu_s_per_gb": each / size_bytes(size) * 1e9, "steps": vars(cost)}
+            yield {
+                "server": "floor",
+                "nodes": nodes,
+                "operation": operation,
+                "size": size,
+                "connections": CONNECTIONS[size],
+                "cpu_s_per_1000": each * 1000,
+                "cpu_s_per_gb": each / size_bytes(size) * 1e9,
+                "steps": vars(cost),
+            }
 
 
 def run_workloads(args):
-    secured = [("Hamster", servers.secured_hamster, binary()), ("Hamster, earlier build", servers.secured_hamster, args.before),
-               ("MinIO", servers.secured_minio, args.minio)]
+    secured = [
+        ("Hamster", servers.secured_hamster, binary()),
+        ("Hamster, earlier build", servers.secured_hamster, args.before),
+        ("MinIO", servers.secured_minio, args.minio),
+    ]
     for nodes in args.nodes:
         for name, start, program in secured:
             if not program:
@@ -92,7 +112,14 @@ def run(args):
                 warp(args, endpoint, "put", "warm-up", CONNECTIONS[size], 2, size, "--noclear")
                 for operation in ("put", "get"):
                     result = measure(args, endpoint, Plan(operation, size, CONNECTIONS[size], args))
-                    yield {**result, "server": name, "nodes": nodes, "operation": operation, "size": size, "connections": CONNECTIONS[size]}
+                    yield {
+                        **result,
+                        "server": name,
+                        "nodes": nodes,
+                        "operation": operation,
+                        "size": size,
+                        "connections": CONNECTIONS[size],
+                    }
                     # Otherwise a server that does not sync would disturb the next measurement.
                     os.sync()
 
@@ -102,14 +129,20 @@ def main():
     for name in ("minio", "rustfs", "seaweedfs", "garage"):
         options.add_argument(f"--{name}", type=os.path.abspath, metavar="PATH", help="its binary")
     options.add_argument("--before", type=os.path.abspath, metavar="PATH", help="another build of Hamster")
-    options.add_argument("--memory", default="128MiB", help="also run one node with this --memory (128MiB); empty for none")
+    options.add_argument(
+        "--memory", default="128MiB", help="also run one node with this --memory (128MiB); empty for none"
+    )
     options.add_argument("--nodes", nargs="+", type=int, choices=(1, 4), default=[1, 4])
     options.add_argument("--sizes", nargs="*", choices=CONNECTIONS, default=list(CONNECTIONS))
-    options.add_argument("--fill", type=int, default=10_000, help="objects in the filled store (10000); 0 leaves out its workloads")
+    options.add_argument(
+        "--fill", type=int, default=10_000, help="objects in the filled store (10000); 0 leaves out its workloads"
+    )
     options.add_argument("--duration", type=int, default=5, help="seconds per measurement (5)")
     options.add_argument("--rounds", type=int, default=1, help="repeat everything, and report medians (1)")
     options.add_argument("--json", metavar="FILE", help="write all measurements there too")
-    options.add_argument("--publish", action="store_true", help="replace the tables in docs/explanation/benchmarks.md, and the chart")
+    options.add_argument(
+        "--publish", action="store_true", help="replace the tables in docs/explanation/benchmarks.md, and the chart"
+    )
     options.set_defaults(list_objects=0, delete_objects=0)
     args = options.parse_args()
     args.warp = find_warp()

@@ -41,7 +41,10 @@ def full_rate(node, bucket, seconds):
     result = load(node.user, "put", bucket=bucket, keys=10_000_000, seconds=seconds, signing="unsigned")
     ended = time.monotonic()
     caught_up(node, 600)
-    print(f"{bucket}: {result['requests'] / seconds:.0f} PUTs a second, caught up {time.monotonic() - ended:.1f} s later", flush=True)
+    print(
+        f"{bucket}: {result['requests'] / seconds:.0f} PUTs a second, caught up {time.monotonic() - ended:.1f} s later",
+        flush=True,
+    )
 
 
 def measure(source, site, seconds):
@@ -52,14 +55,27 @@ def measure(source, site, seconds):
     versioned(root(replica), "replicated")
     notify(root(node), "notified", receiver.add_to(node, "hook", "--batch", "500"))
     (secret := replica.data_dir.with_name("secret")).write_text(replica.secret_key)
-    node.does("target", "add", "site", "--s3", replica.endpoint, "--access-key-id", replica.access_key, "--secret-file", secret)
+    node.does(
+        "target",
+        "add",
+        "site",
+        "--s3",
+        replica.endpoint,
+        "--access-key-id",
+        replica.access_key,
+        "--secret-file",
+        secret,
+    )
     rule = {"Status": "Enabled", "Prefix": "", "Destination": {"Bucket": "arn:aws:s3:::replicated"}}
     root(node).put_bucket_replication(Bucket="replicated", ReplicationConfiguration={"Role": "site", "Rules": [rule]})
     time.sleep(3)
     copies = root(replica)
     report_delays("a PUT alone", delays(node, "plain", lambda key: True))
     report_delays("until its notification", delays(node, "notified", lambda key: key in receiver.arrivals))
-    report_delays("until its replica", delays(node, "replicated", lambda key: copies.list_objects_v2(Bucket="replicated", Prefix=key)["KeyCount"]))
+    report_delays(
+        "until its replica",
+        delays(node, "replicated", lambda key: copies.list_objects_v2(Bucket="replicated", Prefix=key)["KeyCount"]),
+    )
     for bucket in ("plain", "notified", "replicated"):
         full_rate(node, bucket, seconds)
 

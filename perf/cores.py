@@ -17,7 +17,9 @@ def measure(args, signing, cores):
     """Returns the upload throughput, in bytes per second, of a server with `cores` cores."""
     server = Server(cores=cores)
     server.start()
-    report = load(server, "put", size=args.size_mib << 20, connections=args.connections, seconds=args.seconds, signing=signing)
+    report = load(
+        server, "put", size=args.size_mib << 20, connections=args.connections, seconds=args.seconds, signing=signing
+    )
     server.stop()
     return report["bytes"] / report["seconds"]
 
@@ -37,7 +39,9 @@ def main():
             # The order alternates, so that a machine that becomes slower favours neither.
             rates = {cores: measure(args, signing, cores) for cores in ((1, 2) if number % 2 else (2, 1))}
             ratios.append(rates[2] / rates[1])
-            print(f"{signing:<10}{rates[1] / 1e9:6.2f} and {rates[2] / 1e9:.2f} GB/s: {ratios[-1]:.2f} times", flush=True)
+            print(
+                f"{signing:<10}{rates[1] / 1e9:6.2f} and {rates[2] / 1e9:.2f} GB/s: {ratios[-1]:.2f} times", flush=True
+            )
         print(f"{signing:<10}median of {args.rounds}: {statistics.median(ratios):.2f} times", flush=True)
 
 

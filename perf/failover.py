@@ -22,6 +22,7 @@ EVENTS = {
 KEY = "always-there"
 CLIENTS = {}
 
+
 def boto3_put_and_get(node, bucket):
     if node.name not in CLIENTS:
         CLIENTS[node.name] = node.user.boto3(retries={"mode": "standard"})

@@ -33,7 +33,16 @@ def start_cluster(lab):
 
 
 def run(node, args, operation, seconds):
-    return load(node.user, operation, may_fail=True, bucket=BUCKET, size=args.size_kib << 10, keys=200, rate=args.rate, seconds=seconds)
+    return load(
+        node.user,
+        operation,
+        may_fail=True,
+        bucket=BUCKET,
+        size=args.size_kib << 10,
+        keys=200,
+        rate=args.rate,
+        seconds=seconds,
+    )
 
 
 def main():
@@ -55,7 +64,10 @@ def main():
             after = {operation: run(node, args, operation, args.seconds) for operation in ("get", "put")}
         for operation in before:
             old, new = before[operation]["p99_ms"], after[operation]["p99_ms"]
-            print(f"{operation}: p99 {old:.1f} ms, then {new:.1f} ms: {new / old:.2f} times; failed: {after[operation]['errors']}", flush=True)
+            print(
+                f"{operation}: p99 {old:.1f} ms, then {new:.1f} ms: {new / old:.2f} times; failed: {after[operation]['errors']}",
+                flush=True,
+            )
         node.shows(lambda status: status["health"]["status"] == "OK", 600)
         time.sleep(2)
     for member in lab.nodes:

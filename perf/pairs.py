@@ -32,11 +32,19 @@ def restricted(root):
     key = json.loads(root.server.cli("key", "create", "pairs", "--json", "--data-dir", root.server.data_dir))
     local = {"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}
     statements = [
-        {"Effect": ("Deny", "Allow")[number % 2], "Principal": {"AWS": key["arn"]}, "Action": ["s3:GetObject", "s3:PutObject"],
-         "Resource": "arn:aws:s3:::pairs/" + (f"other{number}/*" if number < 9 else "*"), "Condition": local}
+        {
+            "Effect": ("Deny", "Allow")[number % 2],
+            "Principal": {"AWS": key["arn"]},
+            "Action": ["s3:GetObject", "s3:PutObject"],
+            "Resource": "arn:aws:s3:::pairs/" + (f"other{number}/*" if number < 9 else "*"),
+            "Condition": local,
+        }
         for number in range(10)
     ]
-    assert root.request("PUT", "/pairs", [("policy", "")], body=json.dumps({"Statement": statements}).encode()).status == 204
+    assert (
+        root.request("PUT", "/pairs", [("policy", "")], body=json.dumps({"Statement": statements}).encode()).status
+        == 204
+    )
     caller = copy.copy(root.server)
     caller.access_key, caller.secret_key = key["access_key_id"], key["secret_access_key"]
     return caller
@@ -56,7 +64,13 @@ class Side:
         client = RawClient(self.server)
         assert client.request("PUT", "/pairs").status == 200
         self.caller = restricted(client) if has_policy else self.server
-        self.flags = {"bucket": "pairs", "size": size, "connections": connections, "requests": requests, "signing": "unsigned"}
+        self.flags = {
+            "bucket": "pairs",
+            "size": size,
+            "connections": connections,
+            "requests": requests,
+            "signing": "unsigned",
+        }
 
     def batch(self, method):
         load(self.caller, method.lower(), **self.flags)
@@ -91,7 +105,10 @@ def main():
     options.add_argument("--seconds", type=float, default=2, help="of each measurement")
     args = options.parse_args()
     use_dist_build()
-    programs = [(args.before or binary(), False, False, []), (binary(), args.encrypted, args.policy, ["--io", "epoll"] if args.epoll else [])]
+    programs = [
+        (args.before or binary(), False, False, []),
+        (binary(), args.encrypted, args.policy, ["--io", "epoll"] if args.epoll else []),
+    ]
     for size in args.sizes:
         ratios = {"PUT": [], "GET": []}
         for number in range(args.rounds):
@@ -105,7 +122,10 @@ def main():
                 side.close()
         for method, found in ratios.items():
             error = statistics.stdev(found) / len(found) ** 0.5
-            print(f"{method} {size}: {statistics.geometric_mean(found):.3f} ± {error:.3f} times the CPU, {len(found)} rounds", flush=True)
+            print(
+                f"{method} {size}: {statistics.geometric_mean(found):.3f} ± {error:.3f} times the CPU, {len(found)} rounds",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

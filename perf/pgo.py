@@ -29,7 +29,19 @@ def ask_rustc(what):
 def build(flag):
     """Builds the server with a flag of rustc. With an explicit target, build scripts do not get the flag."""
     target = ask_rustc("host-tuple")
-    command = ["cargo", "build", "--quiet", "--profile", "dist", "--bin", "hamster", "--target", target, "--target-dir", DIRECTORY]
+    command = [
+        "cargo",
+        "build",
+        "--quiet",
+        "--profile",
+        "dist",
+        "--bin",
+        "hamster",
+        "--target",
+        target,
+        "--target-dir",
+        DIRECTORY,
+    ]
     subprocess.run(command, cwd=ROOT, env=os.environ | {"CARGO_ENCODED_RUSTFLAGS": flag}, check=True)
     return DIRECTORY / target / "dist/hamster"
 

@@ -1,9 +1,9 @@
 """Measures how Hamster scales, with the load generator of perf/load. See docs/explanation/scaling.md.
 
-    perf/run scale objects      request costs and memory from 100,000 to ten million objects, a crash, and a new node
-    perf/run scale delay        large and small requests on four nodes, without and with delay between them
-    perf/run scale raft         the leader's CPU time per write, by thread, for several sizes of cluster
-    perf/run scale ceiling      the same for real objects: new and overwritten, warm and cold
+perf/run scale objects      request costs and memory from 100,000 to ten million objects, a crash, and a new node
+perf/run scale delay        large and small requests on four nodes, without and with delay between them
+perf/run scale raft         the leader's CPU time per write, by thread, for several sizes of cluster
+perf/run scale ceiling      the same for real objects: new and overwritten, warm and cold
 """
 
 import argparse
@@ -40,12 +40,15 @@ def cost(node, operation, **flags):
 
 def summary(report):
     failed = f", failed: {report['errors']}" if report["errors"] else ""
-    return (f"{report['cpu_us']:,.0f} µs, {report['requests'] / report['seconds']:,.0f}/s, "
-            f"p99 {report['p99_ms']:.1f} ms, max {report['max_ms']:,.0f} ms{failed}")
+    return (
+        f"{report['cpu_us']:,.0f} µs, {report['requests'] / report['seconds']:,.0f}/s, "
+        f"p99 {report['p99_ms']:.1f} ms, max {report['max_ms']:,.0f} ms{failed}"
+    )
 
 
 def settle(node):
     """Waits until background work has ended."""
+
     def is_idle():
         before = node.cpu_seconds()
         time.sleep(1)
@@ -73,7 +76,9 @@ def objects(args):
         for count in [count for count in (100_000, 1_000_000) if count < args.objects] + [args.objects]:
             # The last tenth is measured, together with the compaction that it causes.
             for end in (count - max(count // 10, min(count, 100_000)), count):
-                put = cost(node, "put", keys=count, requests=end - stored, **{"first-key": stored}, connections=256, **flags)
+                put = cost(
+                    node, "put", keys=count, requests=end - stored, **{"first-key": stored}, connections=256, **flags
+                )
                 stored = end
             peak = mib(node, "VmHWM")
             node.kill()
@@ -83,11 +88,21 @@ def objects(args):
             evict_metadata(node)
             # Few of these requests repeat a key, even with the fewest objects.
             cold = cost(node, "get", keys=count, requests=30_000, **flags)
-            warm, listing = cost(node, "get", keys=count, seconds=10, **flags), cost(node, "list", keys=count, seconds=5, connections=4)
+            warm, listing = (
+                cost(node, "get", keys=count, seconds=10, **flags),
+                cost(node, "list", keys=count, seconds=5, connections=4),
+            )
             peak = max(peak, mib(node, "VmHWM"), key=lambda text: int(text.replace(",", "")))
-            say(f"{count:,}", *map(summary, (put, cold, warm, listing)), f"{mib(node, 'VmRSS')}, {peak}", f"{took:.1f} s")
-        print(f"\nThe data directory takes {sum(path.stat().st_blocks for path in node.data_dir.rglob('*')) * 512 / 1e9:.1f} GB, of which the "
-              f"metadata store has {sum(path.stat().st_size for path in node.data_dir.rglob('tables/*')) / 1e9:.2f} GB.")
+            say(
+                f"{count:,}",
+                *map(summary, (put, cold, warm, listing)),
+                f"{mib(node, 'VmRSS')}, {peak}",
+                f"{took:.1f} s",
+            )
+        print(
+            f"\nThe data directory takes {sum(path.stat().st_blocks for path in node.data_dir.rglob('*')) * 512 / 1e9:.1f} GB, of which the "
+            f"metadata store has {sum(path.stat().st_size for path in node.data_dir.rglob('tables/*')) / 1e9:.2f} GB."
+        )
         catch_up(nodes, args)
 
 
@@ -98,15 +113,23 @@ def catch_up(nodes, args):
         began = time.monotonic()
         joined = pool.submit(lambda: (add_node(nodes), time.monotonic() - began))
         while not joined.done():
-            for operation, running in [(it, pool.submit(load, nodes[0], it, keys=args.objects, **flags)) for it in ("put", "get")]:
+            for operation, running in [
+                (it, pool.submit(load, nodes[0], it, keys=args.objects, **flags)) for it in ("put", "get")
+            ]:
                 reports[operation].append(running.result())
         new, took = joined.result()
-    print(f"A new node served after {took:.0f} s, with a peak of {mib(new, 'VmHWM')} MiB; the leader's was {mib(nodes[0], 'VmHWM')} MiB.")
+    print(
+        f"A new node served after {took:.0f} s, with a peak of {mib(new, 'VmHWM')} MiB; the leader's was {mib(nodes[0], 'VmHWM')} MiB."
+    )
     for operation, found in reports.items():
-        print(f"{operation.upper()} meanwhile: {sum(it['requests'] for it in found):,} succeeded, "
-              f"{sum(sum(it['errors'].values()) for it in found)} failed, worst p99 of 5 s {max(it['p99_ms'] for it in found):.0f} ms.")
+        print(
+            f"{operation.upper()} meanwhile: {sum(it['requests'] for it in found):,} succeeded, "
+            f"{sum(sum(it['errors'].values()) for it in found)} failed, worst p99 of 5 s {max(it['p99_ms'] for it in found):.0f} ms."
+        )
     report = load(new, "get", keys=args.objects, size=args.size, seconds=20, rate=500, may_fail=True)
-    print(f"GET at the new node: {report['requests']:,} succeeded, {sum(report['errors'].values())} failed, p99 {report['p99_ms']:.0f} ms.")
+    print(
+        f"GET at the new node: {report['requests']:,} succeeded, {sum(report['errors'].values())} failed, p99 {report['p99_ms']:.0f} ms."
+    )
 
 
 def delay(args):
@@ -115,10 +138,19 @@ def delay(args):
     for round_trip in [0, *args.ms]:
         with hamster_nodes(4, advertise=lambda port: relay("127.0.0.1", port, round_trip)) as nodes:
             time.sleep(1)  # The links measure their round trips.
-            large = [load(nodes[-1], operation, size=512 << 20, connections=1, keys=4, requests=count) for operation, count in (("put", 4), ("get", 8))]
-            busy, steady = (load(nodes[-1], "put", bucket="small", keys=1 << 30, seconds=4, **more) for more in ({}, {"rate": 500}))
-            say(f"{round_trip:g} ms", *(f"{it['bytes'] / it['seconds'] / 1e6:.0f} MB/s" for it in large),
-                f"{busy['requests'] / busy['seconds']:,.0f}/s", f"median {steady['p50_ms']:.1f} ms")
+            large = [
+                load(nodes[-1], operation, size=512 << 20, connections=1, keys=4, requests=count)
+                for operation, count in (("put", 4), ("get", 8))
+            ]
+            busy, steady = (
+                load(nodes[-1], "put", bucket="small", keys=1 << 30, seconds=4, **more) for more in ({}, {"rate": 500})
+            )
+            say(
+                f"{round_trip:g} ms",
+                *(f"{it['bytes'] / it['seconds'] / 1e6:.0f} MB/s" for it in large),
+                f"{busy['requests'] / busy['seconds']:,.0f}/s",
+                f"median {steady['p50_ms']:.1f} ms",
+            )
 
 
 def thread_seconds(node):
@@ -143,14 +175,22 @@ def raft(args):
     for count in args.nodes:
         with hamster_nodes(count, cores=1, serve_args=["--memory", "256MiB"]) as nodes:
             leader = leader_of(nodes)
-            client, before = next(node for node in reversed(nodes) if node is not leader), sum(node.cpu_seconds() for node in nodes)
+            client, before = (
+                next(node for node in reversed(nodes) if node is not leader),
+                sum(node.cpu_seconds() for node in nodes),
+            )
             time.sleep(5)
             idle, before = (sum(node.cpu_seconds() for node in nodes) - before) / 5 / count, thread_seconds(leader)
             # Empty objects at a follower leave nearly only consensus to the leader's core 0.
             report = load(client, "put", size=0, keys=1 << 30, connections=256, seconds=args.seconds, may_fail=True)
             used = thread_seconds(leader) - before
-            say(count, f"{idle:.1%} of a CPU", f"{report['requests'] / report['seconds']:,.0f}" + (f", failed: {report['errors']}" if report["errors"] else ""),
-                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "fjall")))
+            say(
+                count,
+                f"{idle:.1%} of a CPU",
+                f"{report['requests'] / report['seconds']:,.0f}"
+                + (f", failed: {report['errors']}" if report["errors"] else ""),
+                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "fjall")),
+            )
 
 
 def ceiling(args):
@@ -177,9 +217,11 @@ def ceiling(args):
             before = thread_seconds(leader)
             load(client, "put", first_key=first_key, requests=requests, **flags)
             used = thread_seconds(leader) - before
-            say(f"{'new' if is_new else 'overwritten'}, {'cold' if is_cold else 'warm'}",
+            say(
+                f"{'new' if is_new else 'overwritten'}, {'cold' if is_cold else 'warm'}",
                 *(f"{used[role] / requests * 1e6:.1f} µs" for role in (*serial, "prefetch")),
-                f"{round(requests / max(used['apply'], used['store']), -3):,.0f}/s")
+                f"{round(requests / max(used['apply'], used['store']), -3):,.0f}/s",
+            )
 
 
 def main():

@@ -18,8 +18,12 @@ ADDRESS = "10.99.0.1"
 BUCKET = "bench"
 # The credentials and the policy of the restricted key.
 USER = ("BENCHMARKUSERAAAAAAA", "benchmark-user-secret-0123456789abcdefgh")
-POLICY = {"Version": "2012-10-17",
-          "Statement": [{"Effect": "Allow", "Action": ["s3:*"], "Resource": [f"arn:aws:s3:::{BUCKET}-*", f"arn:aws:s3:::{BUCKET}-*/*"]}]}
+POLICY = {
+    "Version": "2012-10-17",
+    "Statement": [
+        {"Effect": "Allow", "Action": ["s3:*"], "Resource": [f"arn:aws:s3:::{BUCKET}-*", f"arn:aws:s3:::{BUCKET}-*/*"]}
+    ],
+}
 
 
 def eventually(what, check, seconds=120):
@@ -36,7 +40,9 @@ def add_node(nodes, program=None, advertise=None, **settings):
     """Starts a node of Hamster and appends it to its cluster. `advertise` maps its cluster port to the port that others dial."""
     node = Server(name=f"node{len(nodes)}", first=nodes[0] if nodes else None, **{"cores": os.cpu_count(), **settings})
     node.binary = program or node.binary
-    node.cli = lambda *command: subprocess.run([node.binary, *command], env=node.env(), capture_output=True, text=True, check=True).stdout
+    node.cli = lambda *command: (
+        subprocess.run([node.binary, *command], env=node.env(), capture_output=True, text=True, check=True).stdout
+    )
     if advertise:
         node.serve_args += ["--advertise", f"{node.host}:{advertise(node.cluster_port)}"]
     nodes.append(node)
@@ -51,7 +57,9 @@ def hamster_nodes(count, **settings):
     try:
         for _ in range(count):
             add_node(nodes, **settings)
-        eventually("forming the cluster", lambda: all(member["state"] == "active" for member in nodes[-1].status()["members"]))
+        eventually(
+            "forming the cluster", lambda: all(member["state"] == "active" for member in nodes[-1].status()["members"])
+        )
         yield nodes
     finally:
         for node in nodes:
@@ -60,7 +68,9 @@ def hamster_nodes(count, **settings):
 
 
 def endpoint(port, processes, key=ACCESS_KEY, secret=SECRET_KEY):
-    return Endpoint(f"server=http://127.0.0.1:{port},{key},{secret},pid={'+'.join(str(process.pid) for process in processes)}")
+    return Endpoint(
+        f"server=http://127.0.0.1:{port},{key},{secret},pid={'+'.join(str(process.pid) for process in processes)}"
+    )
 
 
 @contextlib.contextmanager
@@ -79,8 +89,19 @@ def secured_hamster(program, count):
     (directory / "secret").write_text(secret_key)
     (directory / "policy").write_text(json.dumps(POLICY))
     with hamster_nodes(count, program=program, serve_args=["--tls-cert", certificate, "--tls-key", key]) as nodes:
-        nodes[0].cli("key", "import", "user", "--access-key-id", access_key, "--secret-file", directory / "secret",
-                     "--policy", directory / "policy", "--data-dir", nodes[0].data_dir)
+        nodes[0].cli(
+            "key",
+            "import",
+            "user",
+            "--access-key-id",
+            access_key,
+            "--secret-file",
+            directory / "secret",
+            "--policy",
+            directory / "policy",
+            "--data-dir",
+            nodes[0].data_dir,
+        )
         yield endpoint(nodes[-1].s3_port, nodes, *USER), certificate
 
 
@@ -118,8 +139,16 @@ def minio_nodes(program, count, scheme, *flags):
     commands = [[program, "server", "--quiet", "--address", f":{port}", *flags, *drives] for port in ports]
     # MINIO_CI_CD allows drives on the root file system. EC:1 tolerates one failure, as Hamster's 2+1 does.
     parity = {"MINIO_STORAGE_CLASS_STANDARD": "EC:1"} if count > 1 else {}
-    with running(directory, commands, MINIO_ROOT_USER=ACCESS_KEY, MINIO_ROOT_PASSWORD=SECRET_KEY, MINIO_CI_CD="on", MINIO_BROWSER="off",
-                 MINIO_UPDATE="off", **parity) as processes:
+    with running(
+        directory,
+        commands,
+        MINIO_ROOT_USER=ACCESS_KEY,
+        MINIO_ROOT_PASSWORD=SECRET_KEY,
+        MINIO_CI_CD="on",
+        MINIO_BROWSER="off",
+        MINIO_UPDATE="off",
+        **parity,
+    ) as processes:
         yield ports, processes
 
 
@@ -137,10 +166,21 @@ def secured_minio(program, count):
     certificate, _ = make_certificate(directory, ADDRESS)
     (directory / "policy").write_text(json.dumps(POLICY))
     with minio_nodes(program, count, "https", "--certs-dir", directory) as (ports, processes):
+
         def administer(*words):
-            command = [os.path.join(os.path.dirname(program), "mc"), "--insecure", "--config-dir", directory / "mc", "admin", *words]
+            command = [
+                os.path.join(os.path.dirname(program), "mc"),
+                "--insecure",
+                "--config-dir",
+                directory / "mc",
+                "admin",
+                *words,
+            ]
             environment = clean_env(MC_HOST_it=f"https://{ACCESS_KEY}:{SECRET_KEY}@127.0.0.1:{ports[-1]}")
-            eventually(f"mc admin {words[0]} {words[1]}", lambda: subprocess.run(command, env=environment, capture_output=True).returncode == 0)
+            eventually(
+                f"mc admin {words[0]} {words[1]}",
+                lambda: subprocess.run(command, env=environment, capture_output=True).returncode == 0,
+            )
 
         administer("user", "add", "it", *USER)
         administer("policy", "create", "it", "user", directory / "policy")
@@ -154,12 +194,20 @@ def rustfs(program, count):
     ports = [free_port() for _ in range(count)]
     for port in ports:
         (directory / str(port)).mkdir()
-    drives = [f"http://{ADDRESS}:{port}{directory}/{port}" for port in ports] if count > 1 else [directory / str(ports[0])]
+    drives = (
+        [f"http://{ADDRESS}:{port}{directory}/{port}" for port in ports] if count > 1 else [directory / str(ports[0])]
+    )
     commands = [[program, "server", "--address", f"0.0.0.0:{port}", *drives] for port in ports]
     # As with MinIO, the drives share one disk, and the cluster tolerates one failure.
     cluster = {"RUSTFS_STORAGE_CLASS_STANDARD": "EC:1", "RUSTFS_UNSAFE_BYPASS_DISK_CHECK": "true"} if count > 1 else {}
-    with running(directory, commands, RUSTFS_ACCESS_KEY=ACCESS_KEY, RUSTFS_SECRET_KEY=SECRET_KEY, RUSTFS_CONSOLE_ENABLE="false",
-                 **cluster) as processes:
+    with running(
+        directory,
+        commands,
+        RUSTFS_ACCESS_KEY=ACCESS_KEY,
+        RUSTFS_SECRET_KEY=SECRET_KEY,
+        RUSTFS_CONSOLE_ENABLE="false",
+        **cluster,
+    ) as processes:
         eventually("starting RustFS", lambda: all(status_of(port, "/health/ready") == 200 for port in ports))
         yield endpoint(ports[-1], processes)
 
@@ -168,8 +216,18 @@ def rustfs(program, count):
 def seaweedfs(program):
     directory, port = temp_dir("seaweedfs"), 8333
     # With volumes of the default 30 GB, a small disk has too few for a bucket.
-    command = [program, "server", f"-dir={directory}", f"-ip={ADDRESS}", "-ip.bind=0.0.0.0", "-s3", f"-s3.port={port}",
-               "-master.volumeSizeLimitMB=1024", "-volume.max=64", "-master.telemetry=false"]
+    command = [
+        program,
+        "server",
+        f"-dir={directory}",
+        f"-ip={ADDRESS}",
+        "-ip.bind=0.0.0.0",
+        "-s3",
+        f"-s3.port={port}",
+        "-master.volumeSizeLimitMB=1024",
+        "-volume.max=64",
+        "-master.telemetry=false",
+    ]
     with running(directory, [command], AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY) as processes:
         eventually("starting SeaweedFS", lambda: status_of(port, "/status") == 200)
         yield endpoint(port, processes)

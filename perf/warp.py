@@ -54,18 +54,31 @@ def plans(args):
 
 
 COLUMNS = [
-    ("req/s", "req_per_s", "{:,.0f}"), ("GB/s", "gb_per_s", "{:.3f}"), ("p50 ms", "p50_ms", "{:.2f}"), ("p99 ms", "p99_ms", "{:.2f}"),
-    ("CPU s/1000", "cpu_s_per_1000", "{:.4f}"), ("CPU s/GB", "cpu_s_per_gb", "{:.2f}"), ("peak MiB", "peak_mib", "{:,.0f}"),
-    ("objects/s", "objects_per_s", "{:,.0f}"), ("errors", "errors", "{}"),
+    ("req/s", "req_per_s", "{:,.0f}"),
+    ("GB/s", "gb_per_s", "{:.3f}"),
+    ("p50 ms", "p50_ms", "{:.2f}"),
+    ("p99 ms", "p99_ms", "{:.2f}"),
+    ("CPU s/1000", "cpu_s_per_1000", "{:.4f}"),
+    ("CPU s/GB", "cpu_s_per_gb", "{:.2f}"),
+    ("peak MiB", "peak_mib", "{:,.0f}"),
+    ("objects/s", "objects_per_s", "{:,.0f}"),
+    ("errors", "errors", "{}"),
 ]
 
 
 def print_head():
-    print(f"{'scenario':<20}{'endpoint':<14}" + "".join(f"{title:>12}" for title, _, _ in COLUMNS) + "   to the first: req/s, CPU", flush=True)
+    print(
+        f"{'scenario':<20}{'endpoint':<14}"
+        + "".join(f"{title:>12}" for title, _, _ in COLUMNS)
+        + "   to the first: req/s, CPU",
+        flush=True,
+    )
 
 
 def print_row(result, first):
-    cells = "".join(f"{form.format(result[key]) if result.get(key) is not None else '-':>12}" for _, key, form in COLUMNS)
+    cells = "".join(
+        f"{form.format(result[key]) if result.get(key) is not None else '-':>12}" for _, key, form in COLUMNS
+    )
     ratio = ""
     if first is not None and first is not result:
         ratio = f"   {result['req_per_s'] / first['req_per_s']:.2f}"
@@ -111,8 +124,12 @@ def listed(text):
 def parse():
     options = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     options.add_argument("endpoints", nargs="*", type=Endpoint, metavar="NAME=URL,KEY,SECRET[,pid=PID[+PID...]]")
-    options.add_argument("--hamster", action="store_true", help="start this repository's dist build as the first endpoint")
-    options.add_argument("--nodes", type=listed, default=["1"], help="one endpoint for each number of nodes, such as 1,3 (1)")
+    options.add_argument(
+        "--hamster", action="store_true", help="start this repository's dist build as the first endpoint"
+    )
+    options.add_argument(
+        "--nodes", type=listed, default=["1"], help="one endpoint for each number of nodes, such as 1,3 (1)"
+    )
     options.add_argument("--cores", type=int, default=os.cpu_count(), help="cores of each of these nodes")
     options.add_argument("--scenarios", type=listed, default=SCENARIOS, help=f"of {','.join(SCENARIOS)}")
     options.add_argument("--sizes", type=listed, default=SIZES, help=f"for put and get, such as {','.join(SIZES)}")

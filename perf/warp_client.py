@@ -25,7 +25,9 @@ class Endpoint:
     def __init__(self, text):
         found = re.fullmatch(r"([\w.-]+)=(https?)://([^,/]+)/?,([^,]+),([^,]+)((?:,\w+=[^,]*)*)", text)
         if not found:
-            raise argparse.ArgumentTypeError(f"{text!r} is not NAME=URL,ACCESS_KEY,SECRET_KEY[,pid=PID][,region=REGION]")
+            raise argparse.ArgumentTypeError(
+                f"{text!r} is not NAME=URL,ACCESS_KEY,SECRET_KEY[,pid=PID][,region=REGION]"
+            )
         self.name, scheme, self.host, self.access_key, self.secret_key, rest = found.groups()
         extra = dict(item.split("=", 1) for item in rest.split(",") if item)
         self.tls, self.region = scheme == "https", extra.get("region", "us-east-1")
@@ -58,7 +60,7 @@ class Watch(threading.Thread):
     def at(self, moment):
         """CPU seconds spent until a moment, interpolated between samples."""
         n = min(max(bisect.bisect_left(self.times, moment), 1), len(self.times) - 1)
-        (t0, t1), (c0, c1) = self.times[n - 1:n + 1], self.cpu[n - 1:n + 1]
+        (t0, t1), (c0, c1) = self.times[n - 1 : n + 1], self.cpu[n - 1 : n + 1]
         share = min(max((moment - t0) / (t1 - t0), 0), 1) if t1 > t0 else 1
         return c0 + (c1 - c0) * share
 
@@ -84,7 +86,9 @@ class Plan:
         self.operations = {"put": {"PUT"}, "get": {"GET"}, "list": {"LIST"}, "delete": {"DELETE"}}.get(name)
         few = max(concurrency, min(2500, (2 << 30) // size_bytes(size)))
         self.options = {
-            "put": [], "get": ["--list-existing"], "mixed": ["--objects", str(few)],
+            "put": [],
+            "get": ["--list-existing"],
+            "mixed": ["--objects", str(few)],
             "list": ["--objects", str(args.list_objects), "--max-keys", "1000"],
             "delete": ["--objects", str(max(args.delete_objects, 400 * concurrency)), "--batch", "100"],
         }[name]
@@ -93,9 +97,29 @@ class Plan:
 
 def warp(args, endpoint, verb, bucket, concurrency, seconds, size, *options):
     command = [
-        args.warp, verb, "--no-color", "--host", endpoint.host, "--access-key", endpoint.access_key,
-        "--secret-key", endpoint.secret_key, "--region", endpoint.region, "--bucket", bucket, "--lookup", "path",
-        "--concurrent", str(concurrency), "--duration", f"{seconds}s", "--obj.size", size, "--full", *options,
+        args.warp,
+        verb,
+        "--no-color",
+        "--host",
+        endpoint.host,
+        "--access-key",
+        endpoint.access_key,
+        "--secret-key",
+        endpoint.secret_key,
+        "--region",
+        endpoint.region,
+        "--bucket",
+        bucket,
+        "--lookup",
+        "path",
+        "--concurrent",
+        str(concurrency),
+        "--duration",
+        f"{seconds}s",
+        "--obj.size",
+        size,
+        "--full",
+        *options,
     ]
     if endpoint.tls:
         command += ["--tls", "--insecure"]
@@ -125,7 +149,17 @@ def measure(args, endpoint, plan):
     if watch:
         watch.start()
     try:
-        rows = warp(args, endpoint, plan.name, plan.bucket, plan.concurrency, args.duration, plan.size, "--noclear", *plan.options)
+        rows = warp(
+            args,
+            endpoint,
+            plan.name,
+            plan.bucket,
+            plan.concurrency,
+            args.duration,
+            plan.size,
+            "--noclear",
+            *plan.options,
+        )
     finally:
         peak = watch.stop() if watch else None
     first_get = min((moment(r["start"]) for r in rows if r["op"] == "GET"), default=0)
@@ -136,14 +170,21 @@ def measure(args, endpoint, plan):
     errors = sum(bool(r["error"]) for r in rows)
     good = [r for r in rows if not r["error"]]
     if not good:
-        raise RuntimeError(f"{plan.title} at {endpoint.name}: no request succeeded: {rows[0]['error'] if rows else 'nothing ran'}")
+        raise RuntimeError(
+            f"{plan.title} at {endpoint.name}: no request succeeded: {rows[0]['error'] if rows else 'nothing ran'}"
+        )
     start, end = min(moment(r["start"]) for r in good), max(moment(r["end"]) for r in good)
     durations = sorted(int(r["duration_ns"]) / 1e6 for r in good)
     sent = sum(int(r["bytes"]) for r in good)
     result = {
-        "scenario": plan.title, "endpoint": endpoint.name, "requests": len(good), "errors": errors,
-        "req_per_s": len(good) / (end - start), "gb_per_s": sent / 1e9 / (end - start),
-        "p50_ms": percentile(durations, 0.5), "p99_ms": percentile(durations, 0.99),
+        "scenario": plan.title,
+        "endpoint": endpoint.name,
+        "requests": len(good),
+        "errors": errors,
+        "req_per_s": len(good) / (end - start),
+        "gb_per_s": sent / 1e9 / (end - start),
+        "p50_ms": percentile(durations, 0.5),
+        "p99_ms": percentile(durations, 0.99),
     }
     if plan.name in ("list", "delete"):
         result["objects_per_s"] = sum(int(r["n_objects"]) for r in good) / (end - start)

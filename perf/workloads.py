@@ -19,11 +19,20 @@ UPLOADS = {"bucket": f"{BUCKET}-uploads", "size": 4 << 20, "connections": 4}
 
 def run(endpoint, certificate, objects, seconds):
     """Fills a server with `objects` of 100 kB, and yields the result of each workload."""
+
     def load(operation, **flags):
         options = [f"--{name}={value}" for name, value in flags.items()]
         # Over HTTPS, the SDKs do not sign the body.
-        command = [generator.program(), operation, endpoint.host, f"--access-key={endpoint.access_key}",
-                   f"--secret-key={endpoint.secret_key}", f"--tls-cert={certificate}", "--signing=unsigned", *options]
+        command = [
+            generator.program(),
+            operation,
+            endpoint.host,
+            f"--access-key={endpoint.access_key}",
+            f"--secret-key={endpoint.secret_key}",
+            f"--tls-cert={certificate}",
+            "--signing=unsigned",
+            *options,
+        ]
         done = subprocess.run(command, capture_output=True, text=True)
         if not done.stdout or not json.loads(done.stdout)["requests"]:
             raise RuntimeError(f"no {operation} has succeeded: {done.stdout}{done.stderr}")
@@ -36,10 +45,15 @@ def run(endpoint, certificate, objects, seconds):
         peak_mib = watch.stop()
         cpu_seconds = watch.cpu[-1] - watch.cpu[0]
         return {
-            "workload": title, "is_large": report["bytes"] / report["requests"] >= 1 << 20,
-            "errors": sum(report["errors"].values()), "p99_ms": report["p99_ms"], "peak_mib": peak_mib,
-            "req_per_s": report["requests"] / report["seconds"], "gb_per_s": report["bytes"] / report["seconds"] / 1e9,
-            "cpu_s_per_1000": cpu_seconds / report["requests"] * 1000, "cpu_s_per_gb": cpu_seconds / max(1, report["bytes"]) * 1e9,
+            "workload": title,
+            "is_large": report["bytes"] / report["requests"] >= 1 << 20,
+            "errors": sum(report["errors"].values()),
+            "p99_ms": report["p99_ms"],
+            "peak_mib": peak_mib,
+            "req_per_s": report["requests"] / report["seconds"],
+            "gb_per_s": report["bytes"] / report["seconds"] / 1e9,
+            "cpu_s_per_1000": cpu_seconds / report["requests"] * 1000,
+            "cpu_s_per_gb": cpu_seconds / max(1, report["bytes"]) * 1e9,
         }
 
     filling = {"bucket": f"{BUCKET}-filling", "size": 100_000, "keys": objects}

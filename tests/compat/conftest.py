@@ -118,7 +118,9 @@ def _refused(status, *codes, message=None):
         yield caught
     answer = caught.value.response
     got = (answer["ResponseMetadata"]["HTTPStatusCode"], answer["Error"]["Code"])
-    assert got[0] == status and (not codes or got[1] in codes), f"{got} {answer['Error'].get('Message')!r}, expected {status} {codes}"
+    assert got[0] == status and (not codes or got[1] in codes), (
+        f"{got} {answer['Error'].get('Message')!r}, expected {status} {codes}"
+    )
     if message:
         assert message.lower() in answer["Error"]["Message"].lower()
 

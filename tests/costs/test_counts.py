@@ -107,7 +107,12 @@ def share_of_waiting_puts(nodes, size):
             wait_until_quiet(nodes)
             nodes[-1].process.send_signal(signal.SIGSTOP)
             keys = range(at_once * turn, at_once * (turn + 1))
-            puts = [pool.submit(load, nodes[1].user, "put", size=size, keys=20, first_key=key, requests=1, signing="unsigned") for key in keys]
+            puts = [
+                pool.submit(
+                    load, nodes[1].user, "put", size=size, keys=20, first_key=key, requests=1, signing="unsigned"
+                )
+                for key in keys
+            ]
             time.sleep(0.7)
             waited += sum(not put.done() for put in puts)
             nodes[-1].process.send_signal(signal.SIGCONT)

@@ -42,7 +42,9 @@ def test_requests_stay_within_their_instructions_and_allocations(lab, node):
     assert [finding for row in MEASURED for finding in excess(callgrind, row, TOLERANCE)] == []
 
 
-@pytest.mark.parametrize("bucket, tolerance", [("other", TOLERANCE), (BUCKET, 1.4)], ids=["other bucket", "same bucket"])
+@pytest.mark.parametrize(
+    "bucket, tolerance", [("other", TOLERANCE), (BUCKET, 1.4)], ids=["other bucket", "same bucket"]
+)
 def test_a_notification_rule_costs_only_the_puts_to_its_bucket(lab, node, bucket, tolerance):
     """The webhook is down, so the PUTs pay for their events but not for a delivery."""
     node.s3().create_bucket(Bucket="other")

@@ -59,7 +59,7 @@ def test_a_range_request_reads_only_its_blocks(lab):
         for _ in range(count):
             start = rng.randrange(size - length)
             reply = session.get(lab.bucket, "large", (start, start + length))
-            assert reply.status == 206 and reply.body == content[start:start + length], reply
+            assert reply.status == 206 and reply.body == content[start : start + length], reply
         read = (disk_bytes(lab)[0] - before) / count
         assert read <= limit, f"a range of {length} bytes"
 

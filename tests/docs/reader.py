@@ -15,8 +15,14 @@ READY = "Ctrl-C stops it"
 
 def client(access_key=ACCESS_KEY, secret_key=SECRET_KEY, token=None):
     """Returns a boto3 client of the node, by default with the root credentials."""
-    return boto3.client("s3", endpoint_url=ENDPOINT, region_name=REGION, aws_access_key_id=access_key,
-                        aws_secret_access_key=secret_key, aws_session_token=token)
+    return boto3.client(
+        "s3",
+        endpoint_url=ENDPOINT,
+        region_name=REGION,
+        aws_access_key_id=access_key,
+        aws_secret_access_key=secret_key,
+        aws_session_token=token,
+    )
 
 
 def variables(text):
@@ -38,10 +44,19 @@ class Desk(contextlib.ExitStack):
 
     def serve(self, page, **settings):
         """Starts a node without buckets at the default ports. `settings` are its environment variables."""
-        terminal = self.terminal(page, HAMSTER_ACCESS_KEY_ID=ACCESS_KEY, HAMSTER_SECRET_ACCESS_KEY=SECRET_KEY, **settings)
+        terminal = self.terminal(
+            page, HAMSTER_ACCESS_KEY_ID=ACCESS_KEY, HAMSTER_SECRET_ACCESS_KEY=SECRET_KEY, **settings
+        )
         terminal.start("hamster quickstart --no-bucket").wait_for(READY)
 
     def administrator(self, page, prefix=()):
         """Returns a terminal as the guides assume it: `hamster` finds the node, and the aws CLI has the root credentials."""
-        return self.terminal(page, prefix, HAMSTER_DATA_DIR=str(self.folder / "hamster-data"), AWS_ENDPOINT_URL=ENDPOINT,
-                             AWS_ACCESS_KEY_ID=ACCESS_KEY, AWS_SECRET_ACCESS_KEY=SECRET_KEY, AWS_DEFAULT_REGION=REGION)
+        return self.terminal(
+            page,
+            prefix,
+            HAMSTER_DATA_DIR=str(self.folder / "hamster-data"),
+            AWS_ENDPOINT_URL=ENDPOINT,
+            AWS_ACCESS_KEY_ID=ACCESS_KEY,
+            AWS_SECRET_ACCESS_KEY=SECRET_KEY,
+            AWS_DEFAULT_REGION=REGION,
+        )

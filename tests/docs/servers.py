@@ -11,8 +11,13 @@ from support.nodes.server import binary, temp_dir
 from support.programs import attempt, build_deb, run
 
 ADDRESSES = {
-    "node-1": "192.0.2.1", "node-2": "192.0.2.2", "node-3": "192.0.2.3", "node-4": "192.0.2.4",
-    "proxy": "192.0.2.10", "monitor": "192.0.2.20", "workstation": "192.0.2.100",
+    "node-1": "192.0.2.1",
+    "node-2": "192.0.2.2",
+    "node-3": "192.0.2.3",
+    "node-4": "192.0.2.4",
+    "proxy": "192.0.2.10",
+    "monitor": "192.0.2.20",
+    "workstation": "192.0.2.100",
 }
 NODES = ("node-1", "node-2", "node-3")
 HOSTS = "127.0.0.1 localhost\n" + "".join(f"{address} {name}\n" for name, address in ADDRESSES.items())
@@ -38,8 +43,18 @@ def gather_packages():
     folder.chmod(0o755)
     build_deb(binary(), folder)
     (folder / "debian" / "partial").mkdir(parents=True)
-    download = ["apt-get", "install", "--yes", "--download-only", "--no-install-recommends", "--option", "Debug::NoLocking=true",
-                "--option", f"Dir::Cache::archives={folder / 'debian'}", *DEBIAN_PACKAGES]
+    download = [
+        "apt-get",
+        "install",
+        "--yes",
+        "--download-only",
+        "--no-install-recommends",
+        "--option",
+        "Debug::NoLocking=true",
+        "--option",
+        f"Dir::Cache::archives={folder / 'debian'}",
+        *DEBIAN_PACKAGES,
+    ]
     if attempt(*download).returncode != 0:
         run("apt-get", "update")
         run(*download)

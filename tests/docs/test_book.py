@@ -10,7 +10,18 @@ from support.book import DOCS, read_blocks
 from support.nodes.server import ROOT
 from support.tools import crate
 
-SOURCES = ["git", "grep", "--only-matching", "--no-color", "-I", "-E", r"docs/[A-Za-z0-9/_-]+\.md", "--", ":!docs", ":!tests/docs/test_book.py"]
+SOURCES = [
+    "git",
+    "grep",
+    "--only-matching",
+    "--no-color",
+    "-I",
+    "-E",
+    r"docs/[A-Za-z0-9/_-]+\.md",
+    "--",
+    ":!docs",
+    ":!tests/docs/test_book.py",
+]
 
 
 def pages():
@@ -37,7 +48,9 @@ def test_every_page_with_commands_is_opened_by_a_test():
         if page.startswith(("tutorial/", "how-to/")):
             text = (DOCS / page).read_text()
             languages = {block.language for block in read_blocks(text)}
-            assert not languages & {"", "bash", "shell", "console"}, f"{page}: commands are marked as sh, and output as text"
+            assert not languages & {"", "bash", "shell", "console"}, (
+                f"{page}: commands are marked as sh, and output as text"
+            )
             assert "sh" not in languages or f'with Page("{page}")' in tests, f"no test runs the commands of {page}"
 
 
@@ -52,5 +65,16 @@ def test_the_book_builds_and_its_links_and_anchors_exist(tmp_path):
     """The built book stands alone, so a link to a file outside of docs/ fails too. Links to other sites are not fetched."""
     assert "WARN" not in run(crate("mdbook"), "build", "docs", "--dest-dir", str(tmp_path / "book"))
     built = [str(tmp_path / "book" / page.replace(".md", ".html")) for page in pages()]
-    run(crate("lychee"), "--offline", "--include-fragments", "--no-progress", *built, "README.md", "CONTRIBUTING.md", "CHANGELOG.md",
-        "perf/README.md", "benches/README.md", "tests/sim/README.md")
+    run(
+        crate("lychee"),
+        "--offline",
+        "--include-fragments",
+        "--no-progress",
+        *built,
+        "README.md",
+        "CONTRIBUTING.md",
+        "CHANGELOG.md",
+        "perf/README.md",
+        "benches/README.md",
+        "tests/sim/README.md",
+    )

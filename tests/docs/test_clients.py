@@ -35,8 +35,9 @@ def test_each_client_stores_a_file_with_the_settings_of_the_guide(desk):
     with Page("how-to/clients.md") as page:
         desk.serve(page)
         client().create_bucket(Bucket="photos")
-        desk.administrator(page).run("hamster key import app --access-key-id YOUR_KEY_ID --read photos --write photos",
-                                     typed="YOUR_SECRET")
+        desk.administrator(page).run(
+            "hamster key import app --access-key-id YOUR_KEY_ID --read photos --write photos", typed="YOUR_SECRET"
+        )
         (desk.folder / "cat.jpg").write_bytes(b"a cat")
         # A terminal for each, so that none relies on the other's variables.
         for block in page.blocks("aws CLI"):
@@ -68,7 +69,10 @@ def machine_of(desk, page, setup, prefix=()):
     """Runs a recipe's first block, and returns a terminal that knows only the key which it has created."""
     created = desk.administrator(page).run(setup)
     terminal = desk.terminal(page, prefix)
-    terminal.replacements = {"YOUR_KEY_ID": field(created, "access key id"), "YOUR_SECRET": field(created, "secret access key")}
+    terminal.replacements = {
+        "YOUR_KEY_ID": field(created, "access key id"),
+        "YOUR_SECRET": field(created, "secret access key"),
+    }
     return terminal
 
 
@@ -81,13 +85,17 @@ def back_up_with_restic(desk, page):
     terminal.run(back_up)
     assert (desk.folder / "restored" / "documents" / "letter.txt").read_text() == "Dear Ann"
     (snapshot,) = (key for key in keys_in("backups") if key.startswith("snapshots/"))
-    assert outcome(client(*terminal.replacements.values()).delete_object, Bucket="backups", Key=snapshot) == "AccessDenied"
+    assert (
+        outcome(client(*terminal.replacements.values()).delete_object, Bucket="backups", Key=snapshot) == "AccessDenied"
+    )
 
     terminal.save("documents/letter.txt", "Dear Bob")
     terminal.run("restic backup documents")
     pruner = desk.administrator(page).run("hamster key create pruner --read backups --write backups")
-    terminal.run(f"AWS_ACCESS_KEY_ID={field(pruner, 'access key id')} AWS_SECRET_ACCESS_KEY={field(pruner, 'secret access key')} "
-                 "restic forget --keep-last 1 --prune")
+    terminal.run(
+        f"AWS_ACCESS_KEY_ID={field(pruner, 'access key id')} AWS_SECRET_ACCESS_KEY={field(pruner, 'secret access key')} "
+        "restic forget --keep-last 1 --prune"
+    )
     assert snapshot not in keys_in("backups")
 
 

@@ -34,7 +34,9 @@ class Terminals(contextlib.ExitStack):
 
     def start(self, script):
         with open(self.folder / "log", "a") as log:
-            shell = subprocess.Popen(["bash", "-ec", script], cwd=self.folder, env=self.env, stdout=log, stderr=log, start_new_session=True)
+            shell = subprocess.Popen(
+                ["bash", "-ec", script], cwd=self.folder, env=self.env, stdout=log, stderr=log, start_new_session=True
+            )
         self.callback(self.kill, shell)
         return shell
 
@@ -45,7 +47,15 @@ class Terminals(contextlib.ExitStack):
         shell.wait()
 
     def run(self, script, code=0):
-        done = subprocess.run(["bash", "-ec", script], cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180)
+        done = subprocess.run(
+            ["bash", "-ec", script],
+            cwd=self.folder,
+            env=self.env,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=180,
+        )
         assert done.returncode == code, f"{script} exited with {done.returncode}: {done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
@@ -55,7 +65,12 @@ class Terminals(contextlib.ExitStack):
     def wait_member(self, name):
         def members():
             return json.loads(self.run("hamster status -data-dir n1 -json"))["members"]
-        until(lambda: any(it["name"] == name and it["state"] == "active" and it["reachable"] for it in members()), 60, name)
+
+        until(
+            lambda: any(it["name"] == name and it["state"] == "active" and it["reachable"] for it in members()),
+            60,
+            name,
+        )
 
 
 def check_names():
@@ -71,7 +86,9 @@ def check_names():
 def operations(terminals, credentials, read, shells):
     def join(number, flags=""):
         ports = f"-listen 127.0.0.1:79{number + 3}6 -s3 127.0.0.1:900{number - 1} -admin 127.0.0.1:910{number - 1}"
-        shells[number] = terminals.start(f'{credentials}hamster serve -data-dir n{number} -node n{number} {ports} -token "$(hamster token -data-dir n1)" {flags}')
+        shells[number] = terminals.start(
+            f'{credentials}hamster serve -data-dir n{number} -node n{number} {ports} -token "$(hamster token -data-dir n1)" {flags}'
+        )
         terminals.wait_member(f"n{number}")
 
     run = terminals.run
@@ -125,6 +142,10 @@ def test_the_commands_of_the_go_version_work():
         terminals.wait_voters("n1", 3)
         terminals.run(use)
         check_names()
+
         def read(port):
-            return terminals.run(f"{client}aws --endpoint-url http://127.0.0.1:{port} s3 cp s3://stash/video.mp4 - | cmp - video.mp4")
+            return terminals.run(
+                f"{client}aws --endpoint-url http://127.0.0.1:{port} s3 cp s3://stash/video.mp4 - | cmp - video.mp4"
+            )
+
         operations(terminals, credentials, read, shells)

@@ -27,14 +27,20 @@ def test_an_application_keeps_its_objects_and_its_credentials(desk):
     with Page("how-to/migrate-from-minio.md") as page:
         desk.serve(page)
         terminal = desk.administrator(page)
-        terminal.run(f"mc alias set minio {minio.endpoint} {minio.access_key} {minio.secret_key}\n"
-                     f"mc admin user add minio {' '.join(GALLERY)}\n"
-                     "mc admin policy attach minio readwrite --user gallery")
+        terminal.run(
+            f"mc alias set minio {minio.endpoint} {minio.access_key} {minio.secret_key}\n"
+            f"mc admin user add minio {' '.join(GALLERY)}\n"
+            "mc admin policy attach minio readwrite --user gallery"
+        )
         importer = terminal.follow("1. Prepare Hamster")
         terminal.replacements = {
-            "IMPORTER_KEY_ID": field(importer, "access key id"), "IMPORTER_SECRET": field(importer, "secret access key"),
-            "MINIO_KEY_ID": minio.access_key, "MINIO_SECRET": minio.secret_key, "minioadmin": minio.access_key,
-            "https://minio.example.com:9000": minio.endpoint, "https://s3.example.com": ENDPOINT,
+            "IMPORTER_KEY_ID": field(importer, "access key id"),
+            "IMPORTER_SECRET": field(importer, "secret access key"),
+            "MINIO_KEY_ID": minio.access_key,
+            "MINIO_SECRET": minio.secret_key,
+            "minioadmin": minio.access_key,
+            "https://minio.example.com:9000": minio.endpoint,
+            "https://s3.example.com": ENDPOINT,
         }
         credentials, dry_run, copy = page.blocks("2. Copy the buckets")
         terminal.run(credentials)

@@ -92,7 +92,9 @@ def install_and_uninstall_other_machines(servers, page):
     # Without disks and without --listen, as the page allows for a trial.
     servers.boot("node-4")
     machine = servers["node-4"]
-    shutil.move(run(PACKAGING / "build-archive", "--binary", binary(), "--out", servers.packages), machine.path("/root"))
+    shutil.move(
+        run(PACKAGING / "build-archive", "--binary", binary(), "--out", servers.packages), machine.path("/root")
+    )
     run_section(servers, page, "Install from the archive", on=["node-4"])
     run_section(servers, page, "3. Create the root credentials", on=["node-4"])
     machine.run(page.blocks("4. Start the node")[0].text.replace(" --listen 192.0.2.1:7946", ""))
@@ -112,7 +114,9 @@ def one_server(packages):
             start, status = page.blocks("4. Start the node")
             servers.run(start, on=["node-1"])
             servers.wait_healthy(["node-1"])
-            assert_shown(page, servers.run(status, on=["node-1"]), "health OK", "this is a single node", "2 /mnt/disk2 active")
+            assert_shown(
+                page, servers.run(status, on=["node-1"]), "health OK", "this is a single node", "2 /mnt/disk2 active"
+            )
             assert_shown(page, run_section(servers, page, "5. Store an object", on=["node-1"]), "Hello, Hamster")
             run_section(servers, page, "Change a setting", on=["node-1"])
             servers.wait_healthy(["node-1"])
@@ -181,7 +185,10 @@ def site(https):
             servers.run(install)
             servers["proxy"].path(path).write_text(page.blocks(name, language)[0].text)
             servers.run(load)
-            until(lambda: servers["workstation"].succeeds("curl --insecure --connect-to ::proxy: https://s3.example.com"), 60)
+            until(
+                lambda: servers["workstation"].succeeds("curl --insecure --connect-to ::proxy: https://s3.example.com"),
+                60,
+            )
             assert_shown(page, run_section(servers, page, "4. Send clients to the proxy"), "the same")
             check_proxy(servers, name)
             assert_shown(page, run_section(servers, page, "5. Try it with a node down"), "the same")
@@ -197,7 +204,9 @@ def test_the_checklist_finds_the_new_cluster_sound(site):
     with Page("how-to/production-checklist.md") as page:
         wait_all_ready(site)
         printed = run_section(site, page, "Ask the cluster", on=["node-1"])
-        assert_shown(page, printed, "health OK", FULL_TOLERANCE, "on io_uring", "YES: node-1", "the scrub found no damage")
+        assert_shown(
+            page, printed, "health OK", FULL_TOLERANCE, "on io_uring", "YES: node-1", "the scrub found no damage"
+        )
 
 
 def test_prometheus_scrapes_all_nodes_and_notices_one_that_is_down(site):
@@ -215,7 +224,9 @@ def test_prometheus_scrapes_all_nodes_and_notices_one_that_is_down(site):
         site.run(load)
         site.wait_healthy()
         until(lambda: query("hamster_ready").count("=> 1 ") == 3, 180, "three ready nodes")
-        assert_shown(page, run_section(site, page, "3. Check that it works"), '{instance="192.0.2.3:9002", job="hamster"} => 1')
+        assert_shown(
+            page, run_section(site, page, "3. Check that it works"), '{instance="192.0.2.3:9002", job="hamster"} => 1'
+        )
         site.wait_healthy()
         assert run_section(site, page, "Monitor without Prometheus").split() == ["ready", "OK"]
     site["node-1"].run("jq .panels /usr/share/doc/hamster/packaging/grafana-dashboard.json")
@@ -230,7 +241,9 @@ def test_drives_are_replaced_added_and_removed(site):
     with Page("how-to/drives.md") as page:
         site["node-2"].break_disk("/dev/sdc")
         until(lambda: "failing or read-only" in site.checks() and "degraded" in site.checks(), 120, "the drive to fail")
-        assert_shown(page, run_section(site, page, "1. Find the drive"), "drive 2 of node-2 (/mnt/disk2", "1 drive, 0 nodes")
+        assert_shown(
+            page, run_section(site, page, "1. Find the drive"), "drive 2 of node-2 (/mnt/disk2", "1 drive, 0 nodes"
+        )
         assert_objects_intact(site)
         assert_shown(page, run_section(site, page, "2. Unmount the old disk"), "node-2 2 /mnt/disk2 missing")
         site["node-2"].insert_disk("/dev/sdc")
@@ -255,7 +268,9 @@ def test_drives_are_replaced_added_and_removed(site):
         node.run(add.text.partition("hamster drive add")[0].replace("disk3", "disk4").replace("sdd", "sde"))
         run_section(site, page, "Replace a drive that still works")
         until(lambda: "/mnt/disk3" not in node.run("hamster drive list"), 180, "the old drive to go")
-        assert_shown(page, run_section(site, page, "Remove a drive"), "drive 4 of node-1 is drained", "of node-1 was removed")
+        assert_shown(
+            page, run_section(site, page, "Remove a drive"), "drive 4 of node-1 is drained", "of node-1 was removed"
+        )
     for path in ("/mnt/disk3", "/mnt/disk4"):
         until(lambda: node.succeeds(f"umount {path}"), 60, f"{path} to be closed")
     site.wait_healthy()
@@ -283,7 +298,11 @@ def test_nodes_are_restarted_added_removed_and_replaced(site):
         site.wait_healthy([*NODES, "node-4"])
         site.run(drain)
         assert_shown(page, site.run(remove), "node-4 was removed: its process exits")
-        until(lambda: site["node-4"].service("ActiveState") in ("inactive", "failed"), 120, "the removed node to stay down")
+        until(
+            lambda: site["node-4"].service("ActiveState") in ("inactive", "failed"),
+            120,
+            "the removed node to stay down",
+        )
         site.destroy("node-4")
         site.wait_healthy()
 
@@ -302,7 +321,9 @@ def test_the_profile_and_the_rates_change_and_return(site):
         until(lambda: "loss of 3 drives" in site["node-1"].run("hamster status"), 300, "the objects to be re-encoded")
         assert_shown(page, site.run(unpin, on=["node-1"], typed="y\n"), "Lower the profile to 4+2? [y/N]")
         optimize, insist = page.blocks("Re-encode existing objects")
-        assert_shown(page, site.run(optimize, on=["node-1"], code=1), "would tolerate fewer failures with the profile 4+2")
+        assert_shown(
+            page, site.run(optimize, on=["node-1"], code=1), "would tolerate fewer failures with the profile 4+2"
+        )
         assert_shown(page, site.run(insist, on=["node-1"]), "all blobs have the cluster's profile")
         site.wait_healthy()
         printed = run_section(site, page, "Check all data now", on=["node-1"])
@@ -369,7 +390,9 @@ def test_the_package_is_upgraded_and_rolled_back_and_keeps_the_settings(site):
         (tree / "etc/hamster/flags").write_text(f"# {version}\n")
         run("dpkg-deb", "-Znone", "--build", tree, site.packages / "versions" / f"hamster_{version}_test.deb")
     for name in NODES:
-        site[name].run("rm hamster_*.deb; ln -s /packages/versions/* .; dpkg --force-confold --install hamster_0.2.0_test.deb")
+        site[name].run(
+            "rm hamster_*.deb; ln -s /packages/versions/* .; dpkg --force-confold --install hamster_0.2.0_test.deb"
+        )
     settings = site["node-2"].run("cat /etc/hamster/flags")
 
     with Page("how-to/upgrade.md") as page:
@@ -419,7 +442,9 @@ def lose_data_directory(machine):
 
 def wait_undamaged(servers, page):
     (damaged,) = page.blocks("4. Bring back every node that has data")
-    until(lambda: servers["node-1"].run(damaged.text).startswith("no object"), 120, "the drives to be back and verified")
+    until(
+        lambda: servers["node-1"].run(damaged.text).startswith("no object"), 120, "the drives to be back and verified"
+    )
     assert_shown(page, servers.run(damaged), "no object is unavailable or lost")
 
 

@@ -12,8 +12,12 @@ from reader import ENDPOINT, client, variables
 
 CONSOLE = "http://127.0.0.1:9001/"
 JOB = "repo:example/app:ref:refs/heads/main"
-PEOPLE = {"u-olga": {"groups": ["storage-admins"]}, "u-sam": {"groups": ["finance"]}, "u-ann": {"groups": ["staff"]},
-          "u-eve": {"groups": ["guests"]}}
+PEOPLE = {
+    "u-olga": {"groups": ["storage-admins"]},
+    "u-sam": {"groups": ["finance"]},
+    "u-ann": {"groups": ["staff"]},
+    "u-eve": {"groups": ["guests"]},
+}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -47,9 +51,13 @@ def test_people_and_a_ci_job_get_their_roles(desk):
     provider.start()
     with Page("how-to/single-sign-on.md") as page:
         terminal = desk.administrator(page)
-        terminal.replacements = {"https://id.example.com": provider.issuer, "https://console.example.com/": CONSOLE,
-                                 "https://token.actions.githubusercontent.com": provider.issuer, "/etc/hamster/": "",
-                                 "https://s3.example.com": ENDPOINT}
+        terminal.replacements = {
+            "https://id.example.com": provider.issuer,
+            "https://console.example.com/": CONSOLE,
+            "https://token.actions.githubusercontent.com": provider.issuer,
+            "/etc/hamster/": "",
+            "https://s3.example.com": ENDPOINT,
+        }
         terminal.save("sso-secret", "the-secret\n")
         (settings,) = page.blocks("Let people sign in to the console", "ini")
         desk.serve(page, SSL_CERT_FILE=str(provider.ca), **variables(terminal.text(settings)))

@@ -77,7 +77,10 @@ def upload_like_a_page(program):
     assert urllib3.request("PUT", signed["url"], body=b"avatar").status == 200
     form = signed["form"]
     for content, status in ((b"picture", 204), (bytes(10_000_001), 400)):
-        assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("me.png", content)}).status == status
+        assert (
+            urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("me.png", content)}).status
+            == status
+        )
     assert (body("photos", "uploads/avatar.png"), body("photos", "uploads/me.png")) == (b"avatar", b"picture")
 
 
@@ -106,7 +109,9 @@ def test_objects_are_shared_and_made_private_again(desk):
         preflight = {"Origin": "http://localhost:3000", "Access-Control-Request-Method": "PUT"}
         assert urllib3.request("OPTIONS", f"{ENDPOINT}/other/key", headers=preflight).status == 200
 
-        assert outcome(client().put_object, Bucket="photos", Key="a", ACL="public-read") == "AccessControlListNotSupported"
+        assert (
+            outcome(client().put_object, Bucket="photos", Key="a", ACL="public-read") == "AccessControlListNotSupported"
+        )
         terminal.follow("If an upload fails with AccessControlListNotSupported")
         assert fetch(f"{ENDPOINT}/photos/banner.png") == 200
         client().create_bucket(Bucket="later")
@@ -145,7 +150,9 @@ def test_versions_are_restored_and_locks_hold(desk):
         terminal.run(hold)
         version = client().head_object(Bucket="records", Key="invoice.txt")["VersionId"]
         with pytest.raises(ClientError, match="AccessDenied"):
-            client().delete_object(Bucket="records", Key="invoice.txt", VersionId=version, BypassGovernanceRetention=True)
+            client().delete_object(
+                Bucket="records", Key="invoice.txt", VersionId=version, BypassGovernanceRetention=True
+            )
         terminal.run(remove)
         assert outcome(client().list_objects_v2, Bucket="records") == "NoSuchBucket"
 
@@ -202,8 +209,11 @@ def test_the_admin_port_serves_the_console_commands_and_the_api_over_https(desk)
         assert browser.request("POST", "https://localhost:9001/api/console/sign-in", json=pair).status == 200
 
         elsewhere = desk.terminal(page, HAMSTER_DATA_DIR="nowhere")
-        elsewhere.replacements = {"node-1.example.com": "localhost", "YOUR_KEY_ID": pair["access_key_id"],
-                                  "YOUR_SECRET": pair["secret_access_key"]}
+        elsewhere.replacements = {
+            "node-1.example.com": "localhost",
+            "YOUR_KEY_ID": pair["access_key_id"],
+            "YOUR_SECRET": pair["secret_access_key"],
+        }
         elsewhere.repeat(*page.blocks("Run commands from another machine"))
         elsewhere.follow("Run commands from another machine")
         assert "secret_access_key" in elsewhere.follow("Call the admin API")

@@ -16,7 +16,9 @@ ODD_KEYS = ("odd//two slashes", "/odd/a+b c", "odd/a%2Fb?c#d&e=ü", "odd/./a/../
 
 def check_multipart_and_trailing_checksums(client):
     """Over HTTPS, the aws CLI sends a body in chunks, and its checksum in a trailer."""
-    client.run(CLIENT + "aws s3 cp - s3://proxied/streamed <large.bin; aws s3 cp s3://proxied/streamed - | cmp - large.bin")
+    client.run(
+        CLIENT + "aws s3 cp - s3://proxied/streamed <large.bin; aws s3 cp s3://proxied/streamed - | cmp - large.bin"
+    )
     put = "aws --debug s3api put-object --bucket proxied --key trailer --body large.bin --checksum-algorithm SHA256 2>debug"
     stored = json.loads(client.run(CLIENT + put))
     assert stored["ChecksumSHA256"] == client.run("openssl dgst -sha256 -binary large.bin | base64")
@@ -38,7 +40,9 @@ def check_odd_keys_and_presigned_urls(client):
 def check_headers_and_encodings(client, name):
     """Neither proxy may drop metadata, compress a page, or unpack a compressed object."""
     metadata = {"my_name": "x" * 1900}
-    client.run(CLIENT + f"aws s3 cp small s3://proxied/page --content-type text/html --metadata '{json.dumps(metadata)}'")
+    client.run(
+        CLIENT + f"aws s3 cp small s3://proxied/page --content-type text/html --metadata '{json.dumps(metadata)}'"
+    )
     head = json.loads(client.run(CLIENT + "aws s3api head-object --bucket proxied --key page"))
     # The page warns that Caddy changes the case of names.
     assert head["Metadata"] == {"My_name" if name == "Caddy" else "my_name": metadata["my_name"]}
@@ -71,7 +75,9 @@ def check_console(client):
     signed_in = f"{CURL} --header 'Authorization: Bearer {token}'"
     client.run(f"for _ in $(seq 10); do {signed_in} {CONSOLE}/api/console/session; done")
     url = f"'{CONSOLE}/api/console/s3?bucket=proxied&key=console'"
-    client.run(f"head -c 5M large.bin >medium; {signed_in} --upload-file medium {url}; {signed_in} {url} | cmp - medium")
+    client.run(
+        f"head -c 5M large.bin >medium; {signed_in} --upload-file medium {url}; {signed_in} {url} | cmp - medium"
+    )
 
 
 def check_unreachable_node(servers):

@@ -28,7 +28,7 @@ def piece(n):
 
 def content(start, end):
     out = b"".join(piece(n) for n in range(start // PIECE, (end - 1) // PIECE + 1))
-    return out[start % PIECE:start % PIECE + end - start]
+    return out[start % PIECE : start % PIECE + end - start]
 
 
 def by_parts(server, size):
@@ -66,7 +66,9 @@ def by_one_put(server, size):
 def ranges_are_right(server, key, size):
     session, rng = Session(server, timeout=600), random.Random(3)
     spots = [(0, 1), (size - 1, size), (PART - 1, PART + 1), (size - 3 * MIB, size)]
-    spots += [(s, min(size, s + rng.choice([1, 4096, 65504, 5 * MIB]))) for s in (rng.randrange(size) for _ in range(100))]
+    spots += [
+        (s, min(size, s + rng.choice([1, 4096, 65504, 5 * MIB]))) for s in (rng.randrange(size) for _ in range(100))
+    ]
     for start, end in spots:
         reply = session.get(BUCKET, key, (start, end))
         assert reply.status == 206 and reply.body == content(start, end), f"{key} {start}-{end}: {reply.status}"

@@ -12,7 +12,12 @@ from support.faults.crash import CrashTest
 from support.nodes.server import Server
 
 # Subdirectories to remove from the data directory, and the text expected in the start-up error.
-ACCIDENTS = {"raft": "the log is missing", "raft meta": "the cores hold", "identity": "identity directory is missing", "core-00": "core-00 is missing"}
+ACCIDENTS = {
+    "raft": "the log is missing",
+    "raft meta": "the cores hold",
+    "identity": "identity directory is missing",
+    "core-00": "core-00 is missing",
+}
 
 
 def refuse_without(server, folders, words):
@@ -23,7 +28,9 @@ def refuse_without(server, folders, words):
         (server.data_dir / name).rename(away / name)
     server.spawn()
     code, line = server.process.wait(30), server.log_tail(1)
-    assert code == 3 and words in line and ("restore" in line or "hamster recover" in line), f"without {folders}: {code}, {line}"
+    assert code == 3 and words in line and ("restore" in line or "hamster recover" in line), (
+        f"without {folders}: {code}, {line}"
+    )
     for name in folders:
         shutil.rmtree(server.data_dir / name, True)
         (away / name).rename(server.data_dir / name)

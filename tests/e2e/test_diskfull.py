@@ -98,7 +98,9 @@ def writes_come_back(keeper, size):
         if reply.status == 200:
             return time.monotonic() - began
         assert reply.status in (503, 507), reply
-        assert time.monotonic() - began < COME_BACK_SECONDS, f"writes did not come back within {COME_BACK_SECONDS} s of the deletes"
+        assert time.monotonic() - began < COME_BACK_SECONDS, (
+            f"writes did not come back within {COME_BACK_SECONDS} s of the deletes"
+        )
         time.sleep(0.2)
 
 
@@ -121,7 +123,10 @@ def test_a_full_disk_refuses_uploads_and_loses_nothing():
         keeper.delete(sorted(keeper.held)[turn::3])
         took = writes_come_back(keeper, LARGE)
         keeper.check()
-        print(f"  {refused} of 50 small puts refused while full; writes came back {took:.1f} s after the deletes", flush=True)
+        print(
+            f"  {refused} of 50 small puts refused while full; writes came back {took:.1f} s after the deletes",
+            flush=True,
+        )
     assert server.alive() and server.pid == pid, "no restart may be needed"
     print(f"  {lowest.bytes // MIB} MiB were left at the least", flush=True)
     assert lowest.bytes >= METADATA_STORE_RESERVE, "segments and log must leave room for the metadata store"

@@ -44,7 +44,13 @@ class Good(threading.Thread):
 
     def __init__(self, server):
         super().__init__(daemon=True)
-        self.session, self.done, self.faults, self.count, self.slowest = Session(server, timeout=30), threading.Event(), [], 0, 0.0
+        self.session, self.done, self.faults, self.count, self.slowest = (
+            Session(server, timeout=30),
+            threading.Event(),
+            [],
+            0,
+            0.0,
+        )
 
     def run(self):
         rng = random.Random(1)
@@ -88,7 +94,11 @@ def expect(reply, statuses, codes=None, what=""):
 def a_head_of_ten_megabytes(raw, _server):
     """The head is smaller than LINGER_BYTES, so the server drains it and the response cannot be lost to a reset."""
     for filler in (b"x-a: " + b"y" * 10 * MIB, b"".join(b"x-h%d: y\r\n" % n for n in range(700_000)), None):
-        data = b"GET /" + b"k" * 10 * MIB + b" HTTP/1.1\r\n" if filler is None else b"GET / HTTP/1.1\r\nhost: x\r\n" + filler
+        data = (
+            b"GET /" + b"k" * 10 * MIB + b" HTTP/1.1\r\n"
+            if filler is None
+            else b"GET / HTTP/1.1\r\nhost: x\r\n" + filler
+        )
         expect(answer(raw, data + b"\r\n\r\n"), (400,), ("RequestHeaderSectionTooLarge",), "10 MB head")
 
 
@@ -127,7 +137,12 @@ def a_body_longer_than_announced(raw, server):
 def a_refusal_does_not_wait_for_the_body(raw, _server):
     for size in (1000, 100_000, 10_000_000):
         head = raw.signer.headers("PUT", raw.host, "/no-such-bucket/k", (), {"content-length": str(size)})
-        expect(answer(raw, head_bytes("PUT", "/no-such-bucket/k", head)), (404,), ("NoSuchBucket",), f"{size} bytes announced")
+        expect(
+            answer(raw, head_bytes("PUT", "/no-such-bucket/k", head)),
+            (404,),
+            ("NoSuchBucket",),
+            f"{size} bytes announced",
+        )
 
 
 @case
@@ -151,10 +166,17 @@ def wrong_signatures(raw):
         if with_trailer:
             headers["x-amz-trailer"] = trailer[0]
         head = wrong.signer.headers("PUT", wrong.host, path, (), headers, mode)
-        framed = sigv4.unsigned_chunks([body], trailer) if mode == sigv4.STREAMING_UNSIGNED_TRAILER else wrong.signer.chunks(head, [body], with_trailer)
+        framed = (
+            sigv4.unsigned_chunks([body], trailer)
+            if mode == sigv4.STREAMING_UNSIGNED_TRAILER
+            else wrong.signer.chunks(head, [body], with_trailer)
+        )
         head["content-length"] = str(len(framed))  # Not signed, as some clients do.
         yield mode, head_bytes("PUT", path, head) + framed
-    for name, target in (("presigned 4", wrong.signer.presign("PUT", wrong.host, path)), ("presigned 2", wrong.signer.presign_v2("PUT", path))):
+    for name, target in (
+        ("presigned 4", wrong.signer.presign("PUT", wrong.host, path)),
+        ("presigned 2", wrong.signer.presign_v2("PUT", path)),
+    ):
         yield name, head_bytes("PUT", target, {"host": wrong.host, "content-length": str(len(body))}) + body
 
 
@@ -168,7 +190,10 @@ def a_bad_signature_in_each_mode(raw, _server):
 @case
 def a_presigned_url_replayed_after_its_time(raw, _server):
     raw.request("PUT", f"/{BUCKET}/timed", body=b"x")
-    targets = [raw.signer.presign("GET", raw.host, f"/{BUCKET}/timed", expires=10), raw.signer.presign_v2("GET", f"/{BUCKET}/timed", expires=10)]
+    targets = [
+        raw.signer.presign("GET", raw.host, f"/{BUCKET}/timed", expires=10),
+        raw.signer.presign_v2("GET", f"/{BUCKET}/timed", expires=10),
+    ]
     for target in targets:
         expect(raw.plain("GET", target), (200,), what="in its time")
     time.sleep(12)
@@ -183,8 +208,15 @@ def signed_headers_that_multiply_a_head(raw, server):
     for count in (100, 5000, 15_000):
         names = ";".join(["x"] * count)
         good = raw.signer.headers("GET", raw.host, f"/{BUCKET}", (), {"x": "v" * (60_000 - 2 * count)})
-        good["authorization"] = re.sub("SignedHeaders=[^,]*", f"SignedHeaders=host;{names};x-amz-content-sha256;x-amz-date", good["authorization"])
-        expect(raw.exchange(head_bytes("GET", f"/{BUCKET}", good)), (403,), ("AccessDenied",), f"{count} times the same header")
+        good["authorization"] = re.sub(
+            "SignedHeaders=[^,]*", f"SignedHeaders=host;{names};x-amz-content-sha256;x-amz-date", good["authorization"]
+        )
+        expect(
+            raw.exchange(head_bytes("GET", f"/{BUCKET}", good)),
+            (403,),
+            ("AccessDenied",),
+            f"{count} times the same header",
+        )
     assert server.memory_bytes("VmHWM") - peak < 64 * MIB
 
 
@@ -199,7 +231,11 @@ def connections_that_take_all_descriptors(_raw, _server):
         idle = [own.connect() for _ in range(600)]
         assert node.descriptors() < 300, "connections took more than half of the descriptors"
         for n in range(300):  # Enough for new segments of each kind and for new tables of the metadata store.
-            expect(own.request("PUT", f"/{BUCKET}/k{n}", body=value(n, 300_000), wire=wire), (200,), what=f"put {n} beside idle connections")
+            expect(
+                own.request("PUT", f"/{BUCKET}/k{n}", body=value(n, 300_000), wire=wire),
+                (200,),
+                what=f"put {n} beside idle connections",
+            )
         for link in idle:
             link.close()
     assert node.alive() and own.request("GET", f"/{BUCKET}/k7").body == value(7, 300_000)
@@ -208,11 +244,20 @@ def connections_that_take_all_descriptors(_raw, _server):
 
 def xml_bodies():
     lol = "".join(f'<!ENTITY l{n} "{f"&l{n - 1};" * 10}">' for n in range(1, 10))
-    yield "billion laughs", f'<?xml version="1.0"?><!DOCTYPE d [<!ENTITY l0 "lol">{lol}]><Delete><Object><Key>&l9;</Key></Object></Delete>'
-    yield "external entity", '<!DOCTYPE d [<!ENTITY x SYSTEM "file:///etc/passwd">]><Delete><Object><Key>&x;</Key></Object></Delete>'
+    yield (
+        "billion laughs",
+        f'<?xml version="1.0"?><!DOCTYPE d [<!ENTITY l0 "lol">{lol}]><Delete><Object><Key>&l9;</Key></Object></Delete>',
+    )
+    yield (
+        "external entity",
+        '<!DOCTYPE d [<!ENTITY x SYSTEM "file:///etc/passwd">]><Delete><Object><Key>&x;</Key></Object></Delete>',
+    )
     yield "deep nesting", "<a>" * 100_000
     yield "deep nesting, closed", "<Delete>" + "<a>" * 100_000 + "</a>" * 100_000 + "</Delete>"
-    yield "many attributes", "<Delete " + " ".join(f'a{n}="b"' for n in range(50_000)) + "><Object><Key>k</Key></Object></Delete>"
+    yield (
+        "many attributes",
+        "<Delete " + " ".join(f'a{n}="b"' for n in range(50_000)) + "><Object><Key>k</Key></Object></Delete>",
+    )
     yield "unclosed", "<Delete><Object><Key>k</Key>"
     yield "mismatched", "<Delete><Object></Key></Delete></Object>"
     yield "another document", "<CreateBucketConfigurationX/>"
@@ -223,8 +268,16 @@ def xml_bodies():
 
 @case
 def malformed_xml_and_xml_bombs(raw, _server):
-    upload = re.search(rb"<UploadId>([^<]+)<", raw.request("POST", f"/{BUCKET}/up", [("uploads", "")]).body).group(1).decode()
-    targets = [("POST", f"/{BUCKET}", [("delete", "")]), ("POST", f"/{BUCKET}/up", [("uploadId", upload)]), ("PUT", "/new-bucket", [])]
+    upload = (
+        re.search(rb"<UploadId>([^<]+)<", raw.request("POST", f"/{BUCKET}/up", [("uploads", "")]).body)
+        .group(1)
+        .decode()
+    )
+    targets = [
+        ("POST", f"/{BUCKET}", [("delete", "")]),
+        ("POST", f"/{BUCKET}/up", [("uploadId", upload)]),
+        ("PUT", "/new-bucket", []),
+    ]
     for name, text in xml_bodies():
         for method, path, query in targets:
             if method == "PUT" and not text:
@@ -235,27 +288,52 @@ def malformed_xml_and_xml_bombs(raw, _server):
             if name == "many attributes" and reply.status == 200:
                 continue  # Odd but harmless.
             expect(reply, (400,), what=f"{name} to {method} {path}")
-            assert reply.code in ("MalformedXML", "InvalidRequest", "InvalidArgument", "MissingRequestBodyError", "MaxMessageLengthExceeded"), (name, reply)
+            assert reply.code in (
+                "MalformedXML",
+                "InvalidRequest",
+                "InvalidArgument",
+                "MissingRequestBodyError",
+                "MaxMessageLengthExceeded",
+            ), (name, reply)
             assert b"root:" not in reply.body
     # The last body exceeds LINGER_BYTES, so the server responds without waiting for it.
     for size, sent in ((3 * MIB, 3 * MIB), (15 * MIB, 15 * MIB), (20 * MIB, 0)):
         body = b"<Delete><Object><Key>" + b"k" * size + b"</Key></Object></Delete>"
         md5 = __import__("base64").b64encode(__import__("hashlib").md5(body).digest()).decode()
         data = raw.prepare("POST", f"/{BUCKET}", [("delete", "")], {"content-md5": md5}, body)
-        reply = answer(raw, data[:len(data) - size + sent])
+        reply = answer(raw, data[: len(data) - size + sent])
         expect(reply, (400,), ("MaxMessageLengthExceeded",), f"an XML body of {size // MIB} MiB")
     assert raw.request("HEAD", "/new-bucket").status == 404
 
 
 @case
 def keys_that_climb_or_are_invalid(raw, _server):
-    bad = ["/../x", "/a/../../x", "/%2e%2e/x", "/..", "/../../etc/passwd", "/%2e%2e%2f%2e%2e%2fetc%2fpasswd", "/a%00b", "/%00", "/%ff%fe", "/" + "k" * 1025, "/%c0%af"]
+    bad = [
+        "/../x",
+        "/a/../../x",
+        "/%2e%2e/x",
+        "/..",
+        "/../../etc/passwd",
+        "/%2e%2e%2f%2e%2e%2fetc%2fpasswd",
+        "/a%00b",
+        "/%00",
+        "/%ff%fe",
+        "/" + "k" * 1025,
+        "/%c0%af",
+    ]
     for path in bad:
         for method in ("PUT", "GET", "HEAD", "DELETE"):
             reply = raw.request(method, f"/{BUCKET}{path}", body=b"x" if method == "PUT" else b"")
-            escaped_otherwise = bool(re.search("%[0-9a-f]*[a-f]|%2e", path))  # Not the signed escaping, so 403 is valid too.
+            escaped_otherwise = bool(
+                re.search("%[0-9a-f]*[a-f]|%2e", path)
+            )  # Not the signed escaping, so 403 is valid too.
             expect(reply, (400, 403) if escaped_otherwise else (400,), what=f"{method} {path[:40]}")
-    expect(answer(raw, raw.prepare("GET", f"/{BUCKET}/raw").replace(b"/raw", b"/r\x00w", 1)), (400,), ("BadRequest",), "NUL in the target")
+    expect(
+        answer(raw, raw.prepare("GET", f"/{BUCKET}/raw").replace(b"/raw", b"/r\x00w", 1)),
+        (400,),
+        ("BadRequest",),
+        "NUL in the target",
+    )
     for key in ("🐹", "emoji/🦀🦀/end", "k" * 1024):
         path = f"/{BUCKET}/" + sigv4.quote_path(key)
         expect(raw.request("PUT", path, body=key.encode()), (200,), what=key[:20])
@@ -279,7 +357,9 @@ def random_bytes_and_mutated_requests(raw, _server):
                 assert status != 500, f"mutation {turn} was answered by 500: {bytes(data)[:200]!r}"
             except Closed as error:
                 # The client gave up within a head: there is no request to answer.
-                assert b"\r\n\r\n" not in data and not error.args[0], f"mutation {turn} was not answered: {bytes(data)[:200]!r}"
+                assert b"\r\n\r\n" not in data and not error.args[0], (
+                    f"mutation {turn} was not answered: {bytes(data)[:200]!r}"
+                )
 
 
 @case
@@ -339,7 +419,9 @@ def start_drippers(raw):
         "a head by a byte every ten seconds": Dripper(raw, b"GET / HTTP/1.1\r\nhost: x\r\nx-a: ", 10, HEAD_CUT_SECONDS),
         "nothing sent at all": Dripper(raw, b"", IDLE_CUT_SECONDS, IDLE_CUT_SECONDS, answer=None),
         "a body by a byte a minute": Dripper(raw, head_bytes("PUT", f"/{BUCKET}/drip", head), 60, BODY_CUT_SECONDS),
-        "a body that stops": Dripper(raw, head_bytes("PUT", f"/{BUCKET}/drip", head) + b"begun", BODY_CUT_SECONDS, BODY_CUT_SECONDS),
+        "a body that stops": Dripper(
+            raw, head_bytes("PUT", f"/{BUCKET}/drip", head) + b"begun", BODY_CUT_SECONDS, BODY_CUT_SECONDS
+        ),
     }
     for dripper in found.values():
         dripper.start()
@@ -369,7 +451,9 @@ def idle_connections(raw, server, count):
             link.close()
     deadline = time.monotonic() + 60
     while server.descriptors() > descriptors + 50:
-        assert time.monotonic() < deadline, f"{server.descriptors()} descriptors are open after all clients left ({descriptors} before)"
+        assert time.monotonic() < deadline, (
+            f"{server.descriptors()} descriptors are open after all clients left ({descriptors} before)"
+        )
         time.sleep(0.2)
     print(f"  ok: {count} idle connections, {grown / MIB:.0f} MiB more")
 

@@ -24,7 +24,12 @@ class Address:
     def __init__(self, server):
         self.host = server.host
         self.trusted_certificate = server.trusted_certificate
-        self.s3_port, self.access_key, self.secret_key, self.region = server.s3_port, server.access_key, server.secret_key, server.region
+        self.s3_port, self.access_key, self.secret_key, self.region = (
+            server.s3_port,
+            server.access_key,
+            server.secret_key,
+            server.region,
+        )
 
 
 def write(address, start, end, step):
@@ -79,5 +84,7 @@ def test_a_million_objects_are_listed_and_survive_restarts():
     idle = (server.cpu_seconds() - cpu) / (time.monotonic() - began)
     memory = server.memory_bytes() / (1 << 20)
     assert server.stop() == 0
-    print(f"million: start {after_stop:.2f} s after SIGTERM, {after_kill:.2f} s after kill -9; {max(rates):,.0f} keys listed per CPU-second; "
-          f"idle {idle:.2%} of a core; {memory:.0f} MiB resident")
+    print(
+        f"million: start {after_stop:.2f} s after SIGTERM, {after_kill:.2f} s after kill -9; {max(rates):,.0f} keys listed per CPU-second; "
+        f"idle {idle:.2%} of a core; {memory:.0f} MiB resident"
+    )

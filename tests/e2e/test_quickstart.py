@@ -24,9 +24,24 @@ class Quickstart:
         s3, listen, admin = (f"{HOST}:{p}" for p in ports)
         self.output = folder.parent / "quickstart.out"
         self.admin_port = ports[2]
-        command = [binary(), "quickstart", "--data-dir", folder, "--s3", s3, "--listen", listen, "--admin", admin, "--cores", "2"]
+        command = [
+            binary(),
+            "quickstart",
+            "--data-dir",
+            folder,
+            "--s3",
+            s3,
+            "--listen",
+            listen,
+            "--admin",
+            admin,
+            "--cores",
+            "2",
+        ]
         with open(self.output, "wb") as out:
-            self.process = subprocess.Popen(command, env=clean_env(), stdout=out, stderr=subprocess.STDOUT, cwd=folder.parent)
+            self.process = subprocess.Popen(
+                command, env=clean_env(), stdout=out, stderr=subprocess.STDOUT, cwd=folder.parent
+            )
         add_cleanup(self.process.kill)
         deadline = time.monotonic() + 60
         while not all(f"export {name}=" in self.text() for name in EXPORTS) or not self.ready():
@@ -85,7 +100,9 @@ def test_the_pasted_lines_put_and_get_and_a_second_run_keeps_the_data():
     commands = [line.strip() for line in first.text().splitlines() if line.strip().startswith("aws ")]
     assert len(commands) >= 3, f"quickstart prints three commands to try: {first.text()}"
     secrets = [p for p in folder.rglob("*") if p.is_file() and re.search("cred|key|secret", p.name)]
-    assert secrets and all(p.stat().st_mode & 0o077 == 0 for p in secrets), f"files of secrets must have mode 600: {secrets}"
+    assert secrets and all(p.stat().st_mode & 0o077 == 0 for p in secrets), (
+        f"files of secrets must have mode 600: {secrets}"
+    )
     assert first.stop() == 0, "SIGTERM must end with 0"
     second = Quickstart(folder, ports)
     assert second.exports() == exports, "a second run must keep the credentials"

@@ -211,7 +211,9 @@ def measure(server, seconds):
     table, faults, memory, disk, kernel = {}, [], 0, 0, 0
     for _ in processes:
         while results.empty():
-            assert server.alive(), f"the server has ended with the code {server.process.returncode}:\n{server.log_tail()}"
+            assert server.alive(), (
+                f"the server has ended with the code {server.process.returncode}:\n{server.log_tail()}"
+            )
             memory, disk = max(memory, server.memory_bytes()), max(disk, disk_bytes(server.data_dir.parent))
             kernel = max(kernel, kernel_bytes())
             time.sleep(0.2)
@@ -219,7 +221,11 @@ def measure(server, seconds):
         faults += failed
         for method, found in latencies.items():
             found.sort()
-            table[name, method] = (found[len(found) // 2], found[min(len(found) - 1, len(found) * 99 // 100)], len(found))
+            table[name, method] = (
+                found[len(found) // 2],
+                found[min(len(found) - 1, len(found) * 99 // 100)],
+                len(found),
+            )
     for process in processes:
         process.join()
     return table, faults, memory, disk, kernel
@@ -244,13 +250,21 @@ def disk_bytes(folder):
 
 
 def report(title, table, faults, memory, disk, kernel, cuts):
-    cells = "  ".join(f"{size} {method} {p50:7.1f} /{p99:8.1f} ({count})" for (size, method), (p50, p99, count) in sorted(table.items()))
-    print(f"{title:>9}: {cells}  {memory / MIB:5.0f} MiB, disk {disk / MIB:5.0f} MiB, kernel {kernel / MIB:4.0f} MiB, {len(faults)} failed, {cuts} cut off", flush=True)
+    cells = "  ".join(
+        f"{size} {method} {p50:7.1f} /{p99:8.1f} ({count})"
+        for (size, method), (p50, p99, count) in sorted(table.items())
+    )
+    print(
+        f"{title:>9}: {cells}  {memory / MIB:5.0f} MiB, disk {disk / MIB:5.0f} MiB, kernel {kernel / MIB:4.0f} MiB, {len(faults)} failed, {cuts} cut off",
+        flush=True,
+    )
     for fault in faults[:5]:
         print(f"           {fault}")
 
 
-@pytest.mark.parametrize("nodes, cores, kinds", [(1, 1, [*KINDS, "mixed"]), (3, 2, ["mixed"])], ids=["one node", "follower"])
+@pytest.mark.parametrize(
+    "nodes, cores, kinds", [(1, 1, [*KINDS, "mixed"]), (3, 2, ["mixed"])], ids=["one node", "follower"]
+)
 def test_slow_clients_fail_no_other_request(nodes, cores, kinds):
     check_slow_clients(nodes, cores, kinds)
 

@@ -60,8 +60,11 @@ def stat_of(path, look=os.lstat):
 
 def sample(server, workers):
     return {
-        "memory": server.memory_bytes(), "descriptors": server.descriptors(), "threads": server.threads(),
-        "disk": allocated_bytes(server), "live": sum(worker.live_bytes() for worker in workers),
+        "memory": server.memory_bytes(),
+        "descriptors": server.descriptors(),
+        "threads": server.threads(),
+        "disk": allocated_bytes(server),
+        "live": sum(worker.live_bytes() for worker in workers),
     }
 
 
@@ -72,8 +75,10 @@ def run(server, workers, seconds):
     while (passed := time.monotonic() - began) < seconds:
         for worker in workers:
             if worker.error or worker.fault:
-                pytest.fail(f"after {passed:.0f} s: worker {worker.number}: "
-                                 f"{worker.error or worker.fault!r}\n{server.log_tail()}")
+                pytest.fail(
+                    f"after {passed:.0f} s: worker {worker.number}: "
+                    f"{worker.error or worker.fault!r}\n{server.log_tail()}"
+                )
         samples.append(sample(server, workers))
         if passed >= reported:
             print(f"  {passed:5.0f} s: {shown(samples[-1])}, {sum(w.writes for w in workers)} writes", flush=True)
@@ -88,7 +93,7 @@ def shown(of):
 
 def window(samples, start, end):
     """Returns the medians between the fractions `start` and `end` of the run."""
-    part = samples[int(len(samples) * start):max(int(len(samples) * end), int(len(samples) * start) + 1)]
+    part = samples[int(len(samples) * start) : max(int(len(samples) * end), int(len(samples) * start) + 1)]
     return {name: statistics.median(one[name] for one in part) for name in FIELDS}
 
 
@@ -101,8 +106,12 @@ def growth(early, late):
         "threads": early["threads"] + THREAD_GROWTH,
         "disk": max(early["disk"], kept) + SPACE_FACTOR * late["live"],
     }
-    return [f"{name} grew from {early[name] / FIELDS[name]:.0f} to {late[name] / FIELDS[name]:.0f}{UNITS[name]}, "
-            f"{bound / FIELDS[name]:.0f} allowed" for name, bound in bounds.items() if late[name] > bound]
+    return [
+        f"{name} grew from {early[name] / FIELDS[name]:.0f} to {late[name] / FIELDS[name]:.0f}{UNITS[name]}, "
+        f"{bound / FIELDS[name]:.0f} allowed"
+        for name, bound in bounds.items()
+        if late[name] > bound
+    ]
 
 
 @pytest.mark.long

@@ -24,7 +24,18 @@ def run_pytest(folder, text, *flags):
     """Runs a file of tests with this project's settings, as CI does."""
     path = folder / "test_example.py"
     path.write_text("import pytest, threading, time\n" + text)
-    command = [sys.executable, "-m", "pytest", "-c", ROOT / "tests/pyproject.toml", "-p", "no:cacheprovider", "-v", path, *flags]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-c",
+        ROOT / "tests/pyproject.toml",
+        "-p",
+        "no:cacheprovider",
+        "-v",
+        path,
+        *flags,
+    ]
     return subprocess.run(command, env={**os.environ, "CI": "true"}, capture_output=True, text=True)
 
 

@@ -12,7 +12,13 @@ pytestmark = pytest.mark.ci
 
 def test_it_writes_reads_and_lists_what_it_reports_and_counts_failures(lab):
     node = lab.add()
-    for signing, size in [("chunks", 0), ("chunks", 4096), ("chunks", 1 << 17), ("whole", 600_001), ("unsigned", 65_537)]:
+    for signing, size in [
+        ("chunks", 0),
+        ("chunks", 4096),
+        ("chunks", 1 << 17),
+        ("whole", 600_001),
+        ("unsigned", 65_537),
+    ]:
         flags = {"bucket": BUCKET, "size": size, "keys": 5, "connections": 3, "requests": 7}
         for report in (load(node.user, "put", signing=signing, **flags), load(node.user, "get", **flags)):
             assert (report["requests"], report["bytes"]) == (7, 7 * size)

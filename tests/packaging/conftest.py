@@ -48,4 +48,6 @@ def network(image, folder):
 def arm64():
     """The path of a cross-compiled binary."""
     require("aarch64-linux-gnu-gcc", "qemu-aarch64")
-    return subprocess.check_output([PACKAGING / "build-arm64", "--dev"], text=True, env={**os.environ, "CARGO_PROFILE_DEV_OPT_LEVEL": "1"}).strip()
+    return subprocess.check_output(
+        [PACKAGING / "build-arm64", "--dev"], text=True, env={**os.environ, "CARGO_PROFILE_DEV_OPT_LEVEL": "1"}
+    ).strip()

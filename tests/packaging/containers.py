@@ -37,7 +37,9 @@ CLONE_NEWNET = 0x40000000
 # Debian's smallest image has all of these. Only the tests use `unshare`.
 BASE_PROGRAMS = ("/bin/sh", "/bin/bash", "/usr/bin/install", "/usr/bin/rm", "/usr/bin/true", "/usr/bin/unshare")
 # What the image for MinIO's users and its tests also need. It installs curl, and Debian's smallest image has the rest.
-MINIO_PROGRAMS = tuple(f"/usr/bin/{name}" for name in ("curl", "getent", "grep", "ln", "mkdir", "rmdir", "chmod", "sleep"))
+MINIO_PROGRAMS = tuple(
+    f"/usr/bin/{name}" for name in ("curl", "getent", "grep", "ln", "mkdir", "rmdir", "chmod", "sleep")
+)
 
 
 class Image:
@@ -57,9 +59,25 @@ class Image:
         (folder / "mc" / "doc").mkdir(parents=True)
         # Tests that run mc are skipped if it is missing.
         shutil.copy(shutil.which("mc") or "/bin/false", folder / "mc" / "mc")
-        run(*self.buildah, "build", "--format", "docker", "--isolation", "chroot", "--pull-never", "--tag", "hamster",
-            "--build-context", f"build={folder / 'build'}", "--build-context", f"mc={folder / 'mc'}",
-            *(["--target", target] if target else []), "--file", containerfile, ROOT)
+        run(
+            *self.buildah,
+            "build",
+            "--format",
+            "docker",
+            "--isolation",
+            "chroot",
+            "--pull-never",
+            "--tag",
+            "hamster",
+            "--build-context",
+            f"build={folder / 'build'}",
+            "--build-context",
+            f"mc={folder / 'mc'}",
+            *(["--target", target] if target else []),
+            "--file",
+            containerfile,
+            ROOT,
+        )
         self.config = json.loads(run(*self.buildah, "inspect", "--type", "image", "hamster"))["Docker"]["config"]
         self.root = pathlib.Path(run(*self.buildah, "mount", run(*self.buildah, "from", "--pull-never", "hamster")))
 
@@ -118,13 +136,13 @@ class Network:
             query, client = received
             labels, at = [], 12
             while length := query[at]:
-                labels.append(query[at + 1:at + 1 + length].decode())
+                labels.append(query[at + 1 : at + 1 + length].decode())
                 at += 1 + length
             address = self.addresses.get(".".join(labels))
-            answers = bool(address) and query[at + 1:at + 3] == b"\0\1"
+            answers = bool(address) and query[at + 1 : at + 3] == b"\0\1"
             head = query[:2] + bytes([0x85, 0x80 if address else 0x83, 0, 1, 0, answers, 0, 0, 0, 0])
             record = b"\xc0\x0c\0\1\0\1\0\0\0\0\0\4" + socket.inet_aton(address) if answers else b""
-            self.dns.sendto(head + query[12:at + 5] + record, client)
+            self.dns.sendto(head + query[12 : at + 5] + record, client)
 
     def container(self, hostname, **settings):
         self.containers.append(Container(self, hostname, **settings))
@@ -136,51 +154,84 @@ class Container:
     `drives` are the mount points of further volumes. With `fs_group`, the volumes are prepared as Kubernetes does it, and
     otherwise as Docker does."""
 
-    def __init__(self, network, hostname, name=None, args=None, env=(), volume=None, files=(), user=None, fs_group=None,
-                 seccomp=SECCOMP, memlock=8 << 20, runtime="crun", no_new_privileges=True, entrypoint=None, drives=(),
-                 read_only=True):
+    def __init__(
+        self,
+        network,
+        hostname,
+        name=None,
+        args=None,
+        env=(),
+        volume=None,
+        files=(),
+        user=None,
+        fs_group=None,
+        seccomp=SECCOMP,
+        memlock=8 << 20,
+        runtime="crun",
+        no_new_privileges=True,
+        entrypoint=None,
+        drives=(),
+        read_only=True,
+    ):
         config = network.image.config
         self.network, self.hostname, self.name = network, hostname, name or hostname
         self.folder = network.folder / hostname
         self.folder.mkdir()
         self.volume, self.fs_group = self.folder / "volume", fs_group
-        self.volumes = {volume or next(iter(config["Volumes"])): self.volume,
-                        **{point: self.folder / f"drive-{number}" for number, point in enumerate(drives, 1)}}
+        self.volumes = {
+            volume or next(iter(config["Volumes"])): self.volume,
+            **{point: self.folder / f"drive-{number}" for number, point in enumerate(drives, 1)},
+        }
         for name in ("root", "changes", "work"):
             (self.folder / name).mkdir()
-        self.runtime = [runtime, "--root", self.folder / "state", *(["--cgroup-manager", "disabled"] * (runtime == "crun"))]
+        self.runtime = [
+            runtime,
+            "--root",
+            self.folder / "state",
+            *(["--cgroup-manager", "disabled"] * (runtime == "crun")),
+        ]
         self.id, self.process, self.address = f"{network.folder.name}-{hostname}", None, None
         # Several nodes share this machine, whatever its size.
         variables = {"HAMSTER_CORES": "1", **dict(entry.split("=", 1) for entry in config["Env"]), **dict(env)}
         uid, gid = user or map(int, (config.get("User") or "0:0").split(":"))
         # An entry point of one's own also discards the image's command.
-        command = [*entrypoint, *(args or ())] if entrypoint else [*config["Entrypoint"], *(args or config.get("Cmd") or ())]
-        binds = [*((point, source, "rw") for point, source in self.volumes.items()),
-                 *((f"/etc/{name}", network.folder / name, "ro") for name in ("resolv.conf", "hosts")),
-                 *((point, source, "ro") for point, source in dict(files).items())]
-        (self.folder / "config.json").write_text(json.dumps({
-            "ociVersion": "1.0.2",
-            "hostname": hostname,
-            "root": {"path": str(self.folder / "root"), "readonly": read_only},
-            "process": {
-                "args": command,
-                "env": [f"{variable}={value}" for variable, value in variables.items()],
-                "cwd": config.get("WorkingDir") or "/",
-                "user": {"uid": uid, "gid": gid, "additionalGids": [fs_group] if fs_group else []},
-                "capabilities": {},
-                "noNewPrivileges": no_new_privileges,
-                "rlimits": [{"type": "RLIMIT_MEMLOCK", "soft": memlock, "hard": memlock}],
-            },
-            "mounts": [
-                {"destination": "/proc", "type": "proc", "source": "proc"},
-                {"destination": "/dev", "type": "tmpfs", "source": "tmpfs", "options": ["mode=755"]},
-                *({"destination": point, "type": "bind", "source": str(source), "options": ["bind", mode]}
-                  for point, source, mode in binds),
-            ],
-            "linux": {
-                "seccomp": json.loads(seccomp.read_text()),
-            },
-        }))
+        command = (
+            [*entrypoint, *(args or ())] if entrypoint else [*config["Entrypoint"], *(args or config.get("Cmd") or ())]
+        )
+        binds = [
+            *((point, source, "rw") for point, source in self.volumes.items()),
+            *((f"/etc/{name}", network.folder / name, "ro") for name in ("resolv.conf", "hosts")),
+            *((point, source, "ro") for point, source in dict(files).items()),
+        ]
+        (self.folder / "config.json").write_text(
+            json.dumps(
+                {
+                    "ociVersion": "1.0.2",
+                    "hostname": hostname,
+                    "root": {"path": str(self.folder / "root"), "readonly": read_only},
+                    "process": {
+                        "args": command,
+                        "env": [f"{variable}={value}" for variable, value in variables.items()],
+                        "cwd": config.get("WorkingDir") or "/",
+                        "user": {"uid": uid, "gid": gid, "additionalGids": [fs_group] if fs_group else []},
+                        "capabilities": {},
+                        "noNewPrivileges": no_new_privileges,
+                        "rlimits": [{"type": "RLIMIT_MEMLOCK", "soft": memlock, "hard": memlock}],
+                    },
+                    "mounts": [
+                        {"destination": "/proc", "type": "proc", "source": "proc"},
+                        {"destination": "/dev", "type": "tmpfs", "source": "tmpfs", "options": ["mode=755"]},
+                        *(
+                            {"destination": point, "type": "bind", "source": str(source), "options": ["bind", mode]}
+                            for point, source, mode in binds
+                        ),
+                    ],
+                    "linux": {
+                        "seccomp": json.loads(seccomp.read_text()),
+                    },
+                }
+            )
+        )
 
     def set_variable(self, name, value):
         """Sets an environment variable for the next start."""
@@ -213,8 +264,9 @@ class Container:
         """Yields the path of a new namespace that is connected to the bridge. A container must have joined it by the end."""
         number = next(self.network.numbers)
         self.address = f"10.78.0.{number}"
-        with subprocess.Popen(["unshare", "--net", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE,
-                              stdout=subprocess.PIPE) as holder:
+        with subprocess.Popen(
+            ["unshare", "--net", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as holder:
             holder.stdout.readline()
             run("ip", "link", "add", f"node{number}", "type", "veth", "peer", "name", "eth0", "netns", holder.pid)
             run("ip", "link", "set", f"node{number}", "master", "nodes", "up")
@@ -231,13 +283,19 @@ class Container:
         layers = f"lowerdir={self.network.image.root},upperdir={self.folder / 'changes'},workdir={self.folder / 'work'}"
         mount = shlex.join(["mount", "-t", "overlay", "-o", layers, "overlay", str(self.folder / "root")])
         with self._network_namespace() as namespace, open(self.folder / "log", "ab") as log:
-            config["linux"]["namespaces"] = [{"type": "network", "path": namespace},
-                                             *({"type": kind} for kind in ("pid", "ipc", "uts", "mount"))]
+            config["linux"]["namespaces"] = [
+                {"type": "network", "path": namespace},
+                *({"type": kind} for kind in ("pid", "ipc", "uts", "mount")),
+            ]
             (self.folder / "config.json").write_text(json.dumps(config))
             command = self._command("run", "--bundle", self.folder, "--pid-file", pid_file, self.id, before=mount)
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-            self.pid = int(until(lambda: pid_file.exists() and pid_file.read_text() or self.assert_alive(),
-                                 what="the container's process"))
+            self.pid = int(
+                until(
+                    lambda: pid_file.exists() and pid_file.read_text() or self.assert_alive(),
+                    what="the container's process",
+                )
+            )
         self.network.addresses[self.name] = self.address
         return self
 
@@ -282,16 +340,27 @@ class Container:
 
     def s3(self, port=9000, key=(ACCESS_KEY, SECRET_KEY), region=REGION, ca=None):
         """`key` is an access key id, its secret and, optionally, a session token. With the certificate `ca`, it uses HTTPS."""
-        config = Config(retries={"max_attempts": 6, "mode": "standard"}, s3={"addressing_style": "path"}, proxies={},
-                        signature_version="s3v4")
-        return boto3.client("s3", endpoint_url=f"{'https' if ca else 'http'}://{self.address}:{port}", region_name=region,
-                            config=config, verify=ca and str(ca),
-                            **dict(zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key)))
+        config = Config(
+            retries={"max_attempts": 6, "mode": "standard"},
+            s3={"addressing_style": "path"},
+            proxies={},
+            signature_version="s3v4",
+        )
+        return boto3.client(
+            "s3",
+            endpoint_url=f"{'https' if ca else 'http'}://{self.address}:{port}",
+            region_name=region,
+            config=config,
+            verify=ca and str(ca),
+            **dict(zip(("aws_access_key_id", "aws_secret_access_key", "aws_session_token"), key)),
+        )
 
     def request(self, port, path, method="GET", body=None, headers=(), ca=None):
         """Sends an unsigned request, and returns the response with its `body`."""
         if ca:
-            connection = http.client.HTTPSConnection(self.address, port, timeout=30, context=ssl.create_default_context(cafile=ca))
+            connection = http.client.HTTPSConnection(
+                self.address, port, timeout=30, context=ssl.create_default_context(cafile=ca)
+            )
         else:
             connection = http.client.HTTPConnection(self.address, port, timeout=30)
         with contextlib.closing(connection):
@@ -314,15 +383,36 @@ def certificate(chain, key):
     """Writes a self-signed certificate for the first addresses that containers get."""
     require("openssl")
     names = ",".join(f"IP:10.78.0.{number}" for number in range(1, 10))
-    run("openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2",
-        "-subj", "/CN=hamster", "-addext", f"subjectAltName={names}", "-keyout", key, "-out", chain)
+    run(
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "2",
+        "-subj",
+        "/CN=hamster",
+        "-addext",
+        f"subjectAltName={names}",
+        "-keyout",
+        key,
+        "-out",
+        chain,
+    )
 
 
 def like_docker(network):
     """Returns the settings of a container as Docker runs it by default: with a writable root, and without io_uring."""
     profile = network.folder / "no-io-uring.json"
-    profile.write_text(json.dumps({"defaultAction": "SCMP_ACT_ALLOW",
-                                   "syscalls": [{"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO"}]}))
+    profile.write_text(
+        json.dumps(
+            {"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["io_uring_setup"], "action": "SCMP_ACT_ERRNO"}]}
+        )
+    )
     return {"read_only": False, "seccomp": profile}
 
 
@@ -332,7 +422,7 @@ def documented_example(image):
     (words,) = (line.split() for line in re.findall(r"^docker run .*", text, re.M) if image in line.split())
     pairs = list(itertools.pairwise(words))
     env = dict(value.split("=") for flag, value in pairs if flag == "--env" and "=" in value)
-    return env, [value for flag, value in pairs if flag == "--publish"], words[len(words) - words[::-1].index(image):]
+    return env, [value for flag, value in pairs if flag == "--publish"], words[len(words) - words[::-1].index(image) :]
 
 
 def bucket_names(s3):
@@ -353,6 +443,7 @@ def check(s3, bucket, objects):
 
 def one_cluster(nodes):
     """Waits until the nodes are the only members of one cluster without work left, and returns its id."""
+
     def is_settled(node):
         status = node.status()
         seated = [member["name"] for member in status["members"] if member["reachable"] and member["role"] != "learner"]

@@ -27,7 +27,9 @@ pytestmark = pytest.mark.long
 @pytest.fixture
 def emulated(arm64, folder):
     script = folder / "hamster"
-    script.write_text(f'#!/bin/sh\nHAMSTER_IO=epoll exec qemu-aarch64 -L /usr/aarch64-linux-gnu {shlex.quote(arm64)} "$@"\n')
+    script.write_text(
+        f'#!/bin/sh\nHAMSTER_IO=epoll exec qemu-aarch64 -L /usr/aarch64-linux-gnu {shlex.quote(arm64)} "$@"\n'
+    )
     script.chmod(0o755)
     return script
 

@@ -22,11 +22,22 @@ def containers(network, file):
     assert len({port["published"] for service in services.values() for port in service["ports"]}) == 2 * len(services)
     for name, service in services.items():
         assert (FILES / service["build"]["context"] / service["build"]["dockerfile"]).is_file()
-        assert [(port["host_ip"], port["target"]) for port in service["ports"]] == [("127.0.0.1", 9000), ("127.0.0.1", 9001)]
-        (seccomp,) = (option.removeprefix("seccomp=") for option in service["security_opt"] if option.startswith("seccomp="))
-        yield network.container(service["hostname"], name=name, args=service.get("command"), env=service["environment"],
-                                volume=service["volumes"][0]["target"], seccomp=FILES / seccomp,
-                                memlock=service["ulimits"]["memlock"])
+        assert [(port["host_ip"], port["target"]) for port in service["ports"]] == [
+            ("127.0.0.1", 9000),
+            ("127.0.0.1", 9001),
+        ]
+        (seccomp,) = (
+            option.removeprefix("seccomp=") for option in service["security_opt"] if option.startswith("seccomp=")
+        )
+        yield network.container(
+            service["hostname"],
+            name=name,
+            args=service.get("command"),
+            env=service["environment"],
+            volume=service["volumes"][0]["target"],
+            seccomp=FILES / seccomp,
+            memlock=service["ulimits"]["memlock"],
+        )
 
 
 @pytest.mark.parametrize("file, variable", [(file, variable) for file in SECRETS for variable in SECRETS[file]])

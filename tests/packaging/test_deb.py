@@ -12,9 +12,11 @@ from support.programs import PACKAGING, attempt, build_deb, run
 from support.tools import require
 
 PACKAGE = "~/hamster_*.deb"
-CURL = ('curl --silent --show-error --fail --noproxy "*" --aws-sigv4 aws:amz:us-east-1:s3 '
-        '--user "$(cat /etc/hamster/access-key-id):$(cat /etc/hamster/secret-access-key)" '
-        '--header x-amz-content-sha256:UNSIGNED-PAYLOAD')
+CURL = (
+    'curl --silent --show-error --fail --noproxy "*" --aws-sigv4 aws:amz:us-east-1:s3 '
+    '--user "$(cat /etc/hamster/access-key-id):$(cat /etc/hamster/secret-access-key)" '
+    "--header x-amz-content-sha256:UNSIGNED-PAYLOAD"
+)
 
 
 @pytest.fixture(scope="module")
@@ -61,15 +63,21 @@ def test_a_binary_of_another_architecture_is_refused(folder):
 def test_installing_sets_up_files_and_a_user_but_starts_nothing(machine):
     machine.run(f"dpkg --install {PACKAGE}")
     expected = {
-        "/usr/bin/hamster": "755 root root", "/etc/hamster": "750 root hamster", "/etc/hamster/flags": "600 root root",
-        "/var/lib/hamster": "700 hamster hamster", "/usr/share/man/man1/hamster-serve.1.gz": "644 root root",
-        "/usr/share/zsh/vendor-completions/_hamster": "644 root root", "/usr/share/doc/hamster/README.md": "644 root root",
+        "/usr/bin/hamster": "755 root root",
+        "/etc/hamster": "750 root hamster",
+        "/etc/hamster/flags": "600 root root",
+        "/var/lib/hamster": "700 hamster hamster",
+        "/usr/share/man/man1/hamster-serve.1.gz": "644 root root",
+        "/usr/share/zsh/vendor-completions/_hamster": "644 root root",
+        "/usr/share/doc/hamster/README.md": "644 root root",
         "/usr/share/fish/vendor_completions.d/hamster.fish": "644 root root",
     }
     assert {path: machine.run(f"stat --format '%a %U %G' {path}") for path in expected} == expected
     _, _, uid, _, _, _, shell = machine.run("getent passwd hamster").split(":")
     assert 0 < int(uid) < 1000 and shell == "/usr/sbin/nologin"
-    assert machine.run("bash -c '. /usr/share/bash-completion/completions/hamster; complete -p hamster'").endswith(" hamster")
+    assert machine.run("bash -c '. /usr/share/bash-completion/completions/hamster; complete -p hamster'").endswith(
+        " hamster"
+    )
     assert machine.run("ls /etc/hamster") == "flags"
     assert machine.run("dpkg --verify hamster; systemd-analyze verify --man=no hamster.service 2>&1") == ""
     assert (machine.service("ActiveState"), machine.service("UnitFileState")) == ("inactive", "disabled")

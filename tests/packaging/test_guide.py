@@ -21,8 +21,14 @@ RECORDER = """import json, os, sys
 print(json.dumps({"words": sys.argv[1:], "env": dict(os.environ)}))
 """
 CI_JOB = "Start a throwaway server in a CI job"
-HEADINGS = ("Run one container", "Replace MinIO's image", "Run three nodes with Compose", "Install on Kubernetes",
-            "Restart the pods after a change", "If a node has lost its volume")
+HEADINGS = (
+    "Run one container",
+    "Replace MinIO's image",
+    "Run three nodes with Compose",
+    "Install on Kubernetes",
+    "Restart the pods after a change",
+    "If a node has lost its volume",
+)
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +48,7 @@ def calls():
 
 def calls_of(calls, command):
     """Returns the calls that begin with the words of `command`. There must be at least one."""
-    found = [call for call in calls if call["words"][:len(command.split())] == command.split()]
+    found = [call for call in calls if call["words"][: len(command.split())] == command.split()]
     assert found, command
     return found
 
@@ -57,14 +63,19 @@ def test_a_ci_job_can_use_its_bucket_as_soon_as_the_block_has_ended(folder):
     page = Page("how-to/containers.md")
     with own_network(), Terminal(page, folder, HAMSTER_CORES="1") as terminal:
         terminal.follow(CI_JOB)
-        terminal.run("curl --fail --aws-sigv4 aws:amz:us-east-1:s3 --user demo:demo-secret "
-                     "--header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' http://127.0.0.1:9000/test")
+        terminal.run(
+            "curl --fail --aws-sigv4 aws:amz:us-east-1:s3 --user demo:demo-secret "
+            "--header 'x-amz-content-sha256: UNSIGNED-PAYLOAD' http://127.0.0.1:9000/test"
+        )
         assert urllib.request.urlopen("http://127.0.0.1:9001/health/ready", timeout=60).status == 200
 
 
 def test_each_image_is_built_before_it_is_run_and_gets_its_variables(calls):
     builds = calls_of(calls, "docker build")
-    assert [values_of(call, "-t") + values_of(call, "--target") for call in builds] == [["hamster"], ["hamster-minio", "minio"]]
+    assert [values_of(call, "-t") + values_of(call, "--target") for call in builds] == [
+        ["hamster"],
+        ["hamster-minio", "minio"],
+    ]
     for build, start in zip(builds, calls_of(calls, "docker run"), strict=True):
         assert (ROOT / values_of(build, "-f")[0]).is_file()
         assert values_of(build, "-t")[0] in start["words"]
@@ -92,7 +103,7 @@ def test_compose_gets_its_secrets_and_the_id_of_a_lost_node(calls):
         done = parse_compose(ROOT / values_of(call, "-f")[0], exported)
         assert done.returncode == 0, done.stderr
         services = json.loads(done.stdout)["services"]
-        assert set(call["words"][call["words"].index("--detach") + 1:]) <= services.keys()
+        assert set(call["words"][call["words"].index("--detach") + 1 :]) <= services.keys()
         replaced.append(services["node1"]["environment"]["HAMSTER_REPLACES"])
     assert replaced == ["", "LOST_ID"]
 

@@ -15,13 +15,33 @@ from containers import CLUSTER_SECRET, SECCOMP, certificate, check, fill, form_a
 
 CHART = PACKAGING / "helm"
 NAMESPACE = "storage"
-REQUIRED = {"image.repository": "registry.example.com/hamster", "secret.accessKeyId": ACCESS_KEY,
-            "secret.secretAccessKey": SECRET_KEY, "secret.clusterSecret": CLUSTER_SECRET}
-OPTIONAL = {"image.repository": "hamster", "existingSecret": "mine", "seccompProfile": "hamster.json", "replicas": 5,
-            "antiAffinity": "preferred", "storage.className": "local", "env.HAMSTER_REGION": "eu-west-1"}
-FEATURES = {**REQUIRED, "tls.existingSecret": "certificate", "masterKey.existingSecret": "key", "drives.count": 2,
-            "drives.className": "disks", "console.enabled": "true", "ingress.host": "s3.example.com",
-            "ingress.consoleHost": "console.example.com", "ingress.tlsSecret": "public", "ingress.className": "edge"}
+REQUIRED = {
+    "image.repository": "registry.example.com/hamster",
+    "secret.accessKeyId": ACCESS_KEY,
+    "secret.secretAccessKey": SECRET_KEY,
+    "secret.clusterSecret": CLUSTER_SECRET,
+}
+OPTIONAL = {
+    "image.repository": "hamster",
+    "existingSecret": "mine",
+    "seccompProfile": "hamster.json",
+    "replicas": 5,
+    "antiAffinity": "preferred",
+    "storage.className": "local",
+    "env.HAMSTER_REGION": "eu-west-1",
+}
+FEATURES = {
+    **REQUIRED,
+    "tls.existingSecret": "certificate",
+    "masterKey.existingSecret": "key",
+    "drives.count": 2,
+    "drives.className": "disks",
+    "console.enabled": "true",
+    "ingress.host": "s3.example.com",
+    "ingress.consoleHost": "console.example.com",
+    "ingress.tlsSecret": "public",
+    "ingress.className": "edge",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -48,10 +68,15 @@ def pods(network, objects, own_secrets=()):
     assert stateful["podManagementPolicy"] == "Parallel"
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]
     (container,), claims = pod["containers"], [claim["metadata"]["name"] for claim in stateful["volumeClaimTemplates"]]
-    mounts, security = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}, pod["securityContext"]
+    mounts, security = (
+        {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]},
+        pod["securityContext"],
+    )
     assert security["fsGroupChangePolicy"] == "OnRootMismatch"
     assert mounts.keys() == {*claims, *(volume["name"] for volume in pod["volumes"])}
-    secrets = {name: found["stringData"] for (kind, name), found in objects.items() if kind == "Secret"} | dict(own_secrets)
+    secrets = {name: found["stringData"] for (kind, name), found in objects.items() if kind == "Secret"} | dict(
+        own_secrets
+    )
     files = {}
     for volume in pod["volumes"]:
         secret = files[mounts[volume["name"]]] = network.folder / volume["name"]
@@ -62,13 +87,22 @@ def pods(network, objects, own_secrets=()):
             os.chmod(secret / key, volume["secret"]["defaultMode"])
     for number in range(stateful["replicas"]):
         name, fields = f"s3-hamster-{number}", {"spec.nodeName": f"machine-{number}.example.com"}
-        env = {entry["name"]: entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
-               for entry in container["env"]}
+        env = {
+            entry["name"]: entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+            for entry in container["env"]
+        }
         yield network.container(
-            name, name=f"{name}.{stateful['serviceName']}.{NAMESPACE}.svc.cluster.local", args=container["args"], env=env,
-            volume=mounts[claims[0]], drives=[mounts[claim] for claim in claims[1:]], files=files,
-            user=(security["runAsUser"], security["runAsGroup"]), fs_group=security["fsGroup"],
-            seccomp=SECCOMP.parent / security["seccompProfile"]["localhostProfile"])
+            name,
+            name=f"{name}.{stateful['serviceName']}.{NAMESPACE}.svc.cluster.local",
+            args=container["args"],
+            env=env,
+            volume=mounts[claims[0]],
+            drives=[mounts[claim] for claim in claims[1:]],
+            files=files,
+            user=(security["runAsUser"], security["runAsGroup"]),
+            fs_group=security["fsGroup"],
+            seccomp=SECCOMP.parent / security["seccompProfile"]["localhostProfile"],
+        )
 
 
 def check_probes(node, objects):
@@ -91,7 +125,9 @@ def test_the_chart_passes_lint_and_its_selectors_match_its_pods(values):
     for kind in ("StatefulSet", "PodDisruptionBudget"):
         assert objects[kind, "s3-hamster"]["spec"]["selector"] == {"matchLabels": labels}
     assert (("Secret", "s3-hamster") in objects) == ("existingSecret" not in values)
-    assert (("Ingress", "s3-hamster") in objects) == (("Service", "s3-hamster-console") in objects) == (values is FEATURES)
+    assert (
+        (("Ingress", "s3-hamster") in objects) == (("Service", "s3-hamster-console") in objects) == (values is FEATURES)
+    )
 
 
 def test_the_chart_has_the_version_of_the_binary():
@@ -101,7 +137,9 @@ def test_the_chart_has_the_version_of_the_binary():
 
 @pytest.mark.parametrize("missing", REQUIRED)
 def test_the_image_and_the_secrets_have_no_default(missing):
-    done = attempt("helm", "template", CHART, *flags({name: value for name, value in REQUIRED.items() if name != missing}))
+    done = attempt(
+        "helm", "template", CHART, *flags({name: value for name, value in REQUIRED.items() if name != missing})
+    )
     assert done.returncode != 0 and missing in done.stderr
 
 
@@ -126,8 +164,10 @@ def test_an_ingress_for_a_closed_console_is_refused():
 def test_the_pods_serve_https_encrypt_and_use_their_drives(network, folder):
     objects, ca = render({**FEATURES, "seccompProfile": SECCOMP.name}), folder / "tls.crt"
     certificate(ca, folder / "tls.key")
-    secrets = {"certificate": {name: (folder / name).read_text() for name in ("tls.crt", "tls.key")},
-               "key": {"master-key": "5a" * 32}}
+    secrets = {
+        "certificate": {name: (folder / name).read_text() for name in ("tls.crt", "tls.key")},
+        "key": {"master-key": "5a" * 32},
+    }
     nodes = [node.start() for node in pods(network, objects, secrets)]
     first = nodes[0]
     for node in nodes:
@@ -140,8 +180,10 @@ def test_the_pods_serve_https_encrypt_and_use_their_drives(network, folder):
 
     # Follow the Ingress through the Services to the ports of the first pod.
     ingress, reached = objects["Ingress", "s3-hamster"]["spec"], {}
-    labels = {**objects["StatefulSet", "s3-hamster"]["spec"]["template"]["metadata"]["labels"],
-              "statefulset.kubernetes.io/pod-name": first.hostname}
+    labels = {
+        **objects["StatefulSet", "s3-hamster"]["spec"]["template"]["metadata"]["labels"],
+        "statefulset.kubernetes.io/pod-name": first.hostname,
+    }
     for rule in ingress["rules"]:
         backend = rule["http"]["paths"][0]["backend"]["service"]
         service = objects["Service", backend["name"]]["spec"]

@@ -20,7 +20,11 @@ CREDENTIAL = {"HAMSTER_ACCESS_KEY_ID": ACCESS_KEY, "HAMSTER_SECRET_ACCESS_KEY": 
 @pytest.mark.parametrize("no_new_privileges", [True, False])
 def test_the_image_serves_with_io_uring_and_without_privileges(network, runtime, no_new_privileges):
     require(runtime)
-    node = network.container("node", env=CREDENTIAL, runtime=runtime, no_new_privileges=no_new_privileges).start().wait_healthy()
+    node = (
+        network.container("node", env=CREDENTIAL, runtime=runtime, no_new_privileges=no_new_privileges)
+        .start()
+        .wait_healthy()
+    )
     process = dict(line.split(":\t", 1) for line in pathlib.Path(f"/proc/{node.pid}/status").read_text().splitlines())
     assert (set(process["Uid"].split()), int(process["CapEff"], 16), process["Seccomp"]) == ({"10001"}, 0, "2")
     assert node.status()["io"] == "io_uring"
@@ -58,8 +62,13 @@ def test_the_profile_denies_namespaces_but_allows_a_key_command_and_a_backup(net
 
 
 def test_the_health_check_fails_while_a_running_node_is_not_ready(network):
-    env = {**CREDENTIAL, "HAMSTER_CLUSTER_SECRET": CLUSTER_SECRET, "HAMSTER_LISTEN": "0.0.0.0:7946",
-           "HAMSTER_PEER": "a:7946,b:7946", "HAMSTER_ADMIN": "[::]:9101"}
+    env = {
+        **CREDENTIAL,
+        "HAMSTER_CLUSTER_SECRET": CLUSTER_SECRET,
+        "HAMSTER_LISTEN": "0.0.0.0:7946",
+        "HAMSTER_PEER": "a:7946,b:7946",
+        "HAMSTER_ADMIN": "[::]:9101",
+    }
     first, second = (network.container(name, args=["serve"], env=env).start() for name in "ab")
     first.wait_healthy()
     second.wait_healthy()
@@ -75,7 +84,9 @@ def test_the_build_context_has_the_whole_workspace_and_no_build_output(image, fo
     (folder / "Containerfile").write_text("FROM scratch\nCOPY . /\n")
     run(*image.buildah, "build", "--isolation", "chroot", "--tag", "context", "--file", folder / "Containerfile", ROOT)
     context = pathlib.Path(run(*image.buildah, "mount", run(*image.buildah, "from", "--pull-never", "context")))
-    assert (context / "Cargo.lock").exists() and not any((context / name).exists() for name in ("target", ".git", "docs"))
+    assert (context / "Cargo.lock").exists() and not any(
+        (context / name).exists() for name in ("target", ".git", "docs")
+    )
     # This fails if a member of the workspace, or the source of a benchmark, is missing.
     run("cargo", "metadata", "--no-deps", "--offline", "--format-version", "1", cwd=context)
     run(context / "packaging" / "collect-licences", folder / "licences")

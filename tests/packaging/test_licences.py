@@ -28,7 +28,9 @@ def check_licences(docs):
     # The C sources that a crate bundles have their own licence.
     assert "Microsoft Corporation, Daan Leijen" in text
     assert "Permission is hereby granted, free of charge" in text
-    assert "Rust Standard Library" in (docs / "third-party-licences" / "rust-standard-library.html").read_text(encoding="utf-8")
+    assert "Rust Standard Library" in (docs / "third-party-licences" / "rust-standard-library.html").read_text(
+        encoding="utf-8"
+    )
 
 
 def test_the_debian_package_has_the_licences(folder):

@@ -21,16 +21,20 @@ SERVER = ["server", "/data"]
 @pytest.fixture
 def minio(minio_network):
     """Returns a container that has not been started."""
+
     def container(args=SERVER, env=(), credential=CREDENTIAL, hostname="minio", **settings):
-        return minio_network.container(hostname, args=args, env={**credential, **dict(env)},
-                                       **{**like_docker(minio_network), **settings})
+        return minio_network.container(
+            hostname, args=args, env={**credential, **dict(env)}, **{**like_docker(minio_network), **settings}
+        )
 
     return container
 
 
 def serving(node, url="http://localhost:9000"):
     node.start()
-    until(lambda: node.execute("curl", "-fsk", f"{url}/minio/health/cluster").returncode == 0, 120, "the node to be ready")
+    until(
+        lambda: node.execute("curl", "-fsk", f"{url}/minio/health/cluster").returncode == 0, 120, "the node to be ready"
+    )
     return node
 
 
@@ -52,13 +56,18 @@ def directory_with(path, files):
 
 def snapshot(path):
     """Everything about a tree that a write would change."""
-    return {entry: (entry.stat().st_mode, entry.stat().st_ctime_ns, entry.is_file() and entry.read_bytes())
-            for entry in (path, *path.rglob("*"))}
+    return {
+        entry: (entry.stat().st_mode, entry.stat().st_ctime_ns, entry.is_file() and entry.read_bytes())
+        for entry in (path, *path.rglob("*"))
+    }
 
 
 def allows(node, origin):
     headers = {"Origin": origin, "Access-Control-Request-Method": "GET"}
-    return node.request(9000, "/photos/key", "OPTIONS", headers=headers).getheader("Access-Control-Allow-Origin") is not None
+    return (
+        node.request(9000, "/photos/key", "OPTIONS", headers=headers).getheader("Access-Control-Allow-Origin")
+        is not None
+    )
 
 
 def test_the_script_passes_shellcheck():
@@ -86,22 +95,32 @@ def test_the_documented_example_serves_s3_the_console_and_the_health_checks(mini
 
 def test_s3_works_as_soon_as_a_health_check_is_answered(minio):
     """Many compose files accept any answer to /minio/health/live, and then run mc, which does not retry a 503."""
-    script = ("until curl -s http://127.0.0.1:9000/minio/health/live; do :; done;"
-              "curl -s -o /dev/null -w ' %{http_code}' http://127.0.0.1:9000/")
+    script = (
+        "until curl -s http://127.0.0.1:9000/minio/health/live; do :; done;"
+        "curl -s -o /dev/null -w ' %{http_code}' http://127.0.0.1:9000/"
+    )
     assert minio().start().execute("sh", "-c", script).stdout.split()[-1] == "403"
 
 
 def test_it_runs_as_any_user_with_a_read_only_root_and_the_seccomp_profile(minio):
-    node = serving(minio(entrypoint=["/usr/bin/docker-entrypoint.sh"], user=(1000, 1000), read_only=True, seccomp=SECCOMP))
+    node = serving(
+        minio(entrypoint=["/usr/bin/docker-entrypoint.sh"], user=(1000, 1000), read_only=True, seccomp=SECCOMP)
+    )
     (node.volume / "photos").mkdir()
     until(lambda: bucket_names(node.s3()) == ["photos"], what="the bucket")
     assert node.status()["io"] == "io_uring" and warnings(node) == []
 
 
 def test_variables_set_the_region_the_origins_and_the_buckets(minio):
-    env = {"MINIO_SITE_REGION": "eu-west-1", "MINIO_API_CORS_ALLOW_ORIGIN": "https://a.example, https://*.b.example",
-           "MINIO_DEFAULT_BUCKETS": "photos:public,logs;mail:none", "MINIO_DOMAIN": "one.example,two.example",
-           "MINIO_BROWSER_REDIRECT_URL": "https://console.example", "MINIO_VOLUMES": "/data", "MINIO_CONSOLE_ADDRESS": "minio:9005"}
+    env = {
+        "MINIO_SITE_REGION": "eu-west-1",
+        "MINIO_API_CORS_ALLOW_ORIGIN": "https://a.example, https://*.b.example",
+        "MINIO_DEFAULT_BUCKETS": "photos:public,logs;mail:none",
+        "MINIO_DOMAIN": "one.example,two.example",
+        "MINIO_BROWSER_REDIRECT_URL": "https://console.example",
+        "MINIO_VOLUMES": "/data",
+        "MINIO_CONSOLE_ADDRESS": "minio:9005",
+    }
     node = minio(["--json", "server"], env)
     (node.network.folder / "hosts").write_text("127.0.0.1 localhost\n10.78.0.1 minio\n")
     s3 = serving(node).s3(region="eu-west-1")
@@ -109,7 +128,10 @@ def test_variables_set_the_region_the_origins_and_the_buckets(minio):
     assert s3.get_bucket_location(Bucket="logs")["LocationConstraint"] == "eu-west-1"
     assert [allows(node, f"https://{host}.example") for host in ("a", "x.b", "c")] == [True, True, False]
     # With the bucket in the host name, the path is a key.
-    hosted = [node.request(9000, "/logs", headers={"Host": f"absent.{domain}.example"}).status for domain in ("one", "two", "other")]
+    hosted = [
+        node.request(9000, "/logs", headers={"Host": f"absent.{domain}.example"}).status
+        for domain in ("one", "two", "other")
+    ]
     assert hosted == [404, 404, 403]
     page = node.request(9000, "/", headers={"Accept": "text/html", "User-Agent": "Mozilla/5.0"})
     assert "https://console.example" in page.body.decode() + page.getheader("Location", "")
@@ -125,29 +147,70 @@ def test_variables_set_the_region_the_origins_and_the_buckets(minio):
 
 
 def test_ignored_settings_are_named_without_their_values(minio):
-    env = {"MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_A": "hidden-1", "MINIO_ACCESS_KEY": "hidden-2", "MINIO_KMS_AUTO_ENCRYPTION": "off",
-           "MINIO_EMPTY": "", "MINIO_BROWSER": "off", "MINIO_KMS_SECRET_KEY_FILE": "kms_master_key"}
-    node = serving(minio(["minio", "server", "--quiet=true", "--address=:9001", "-console-address", ":9002", "--idle-timeout",
-                          "hidden-3", "/data"], env), "http://127.0.0.1:9001")
+    env = {
+        "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_A": "hidden-1",
+        "MINIO_ACCESS_KEY": "hidden-2",
+        "MINIO_KMS_AUTO_ENCRYPTION": "off",
+        "MINIO_EMPTY": "",
+        "MINIO_BROWSER": "off",
+        "MINIO_KMS_SECRET_KEY_FILE": "kms_master_key",
+    }
+    node = serving(
+        minio(
+            [
+                "minio",
+                "server",
+                "--quiet=true",
+                "--address=:9001",
+                "-console-address",
+                ":9002",
+                "--idle-timeout",
+                "hidden-3",
+                "/data",
+            ],
+            env,
+        ),
+        "http://127.0.0.1:9001",
+    )
     (warning,) = warnings(node)
     assert sorted(warning.split(": ")[1].split()) == [
-        "--idle-timeout", "MINIO_ACCESS_KEY", "MINIO_KMS_AUTO_ENCRYPTION", "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_A"]
+        "--idle-timeout",
+        "MINIO_ACCESS_KEY",
+        "MINIO_KMS_AUTO_ENCRYPTION",
+        "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_A",
+    ]
     assert "hidden" not in node.log() and " INFO " not in node.log()
     with pytest.raises(ConnectionRefusedError):
         node.request(9002, "/")
 
 
-@pytest.mark.parametrize("env, files", [
-    ({}, {"access_key": "ann@example.com\n", "secret_key": 'a "quoted" \\secret\n'}),
-    ({"MINIO_ROOT_USER": "overridden", "MINIO_ROOT_USER_FILE": "user", "MINIO_SECRET_KEY_FILE": "/run/secrets/password"},
-     {"user": " ann@example.com\r\n", "password": 'a "quoted" \\secret'}),
-    ({"MINIO_CONFIG_ENV_FILE": "/run/secrets/env"},
-     {"env": "# A comment\nexport MINIO_ROOT_USER=\"ann@example.com\"\nMINIO_ROOT_PASSWORD='a \"quoted\" \\secret'"}),
-], ids=["default-names", "variables", "env-file"])
+@pytest.mark.parametrize(
+    "env, files",
+    [
+        ({}, {"access_key": "ann@example.com\n", "secret_key": 'a "quoted" \\secret\n'}),
+        (
+            {
+                "MINIO_ROOT_USER": "overridden",
+                "MINIO_ROOT_USER_FILE": "user",
+                "MINIO_SECRET_KEY_FILE": "/run/secrets/password",
+            },
+            {"user": " ann@example.com\r\n", "password": 'a "quoted" \\secret'},
+        ),
+        (
+            {"MINIO_CONFIG_ENV_FILE": "/run/secrets/env"},
+            {
+                "env": '# A comment\nexport MINIO_ROOT_USER="ann@example.com"\nMINIO_ROOT_PASSWORD=\'a "quoted" \\secret\''
+            },
+        ),
+    ],
+    ids=["default-names", "variables", "env-file"],
+)
 def test_the_credential_comes_from_files(minio, folder, env, files):
     node = serving(minio(credential=env, files={"/run/secrets": directory_with(folder / "secrets", files)}))
     (node.volume / "photos").mkdir()
-    until(lambda: bucket_names(node.s3(key=("ann@example.com", 'a "quoted" \\secret'))) == ["photos"], what="the bucket")
+    until(
+        lambda: bucket_names(node.s3(key=("ann@example.com", 'a "quoted" \\secret'))) == ["photos"], what="the bucket"
+    )
     assert warnings(node) == []
 
 
@@ -183,7 +246,12 @@ def test_only_empty_directories_become_buckets_and_a_deleted_one_stays_deleted(m
     for name in ("photos", "logs", "lost+found", "Not_A_Bucket"):
         (node.volume / name).mkdir()
     assert bucket_names(serving(node).s3()) == ["logs", "photos"]
-    assert sorted(line.split()[0] for line in warnings(node)) == ["/data/Not_A_Bucket", "/data/file", "/data/full", "/data/hidden"]
+    assert sorted(line.split()[0] for line in warnings(node)) == [
+        "/data/Not_A_Bucket",
+        "/data/file",
+        "/data/full",
+        "/data/hidden",
+    ]
     node.s3().delete_bucket(Bucket="logs")
     left = [".hamster", "Not_A_Bucket", "file", "full", "hidden", "lost+found"]
     until(lambda: sorted(os.listdir(node.volume)) == left, what="the directories to be removed")
@@ -195,7 +263,9 @@ def test_only_empty_directories_become_buckets_and_a_deleted_one_stays_deleted(m
 def test_several_directories_become_drives(minio):
     node = serving(minio(["server", "/disk{09...10}", "/other/"], volume="/disk09", drives=["/disk10", "/other"]))
     (member,) = node.status()["members"]
-    assert [drive["path"] for drive in member["drives"]] == [f"/{name}/.hamster-drive" for name in ("disk09", "disk10", "other")]
+    assert [drive["path"] for drive in member["drives"]] == [
+        f"/{name}/.hamster-drive" for name in ("disk09", "disk10", "other")
+    ]
     assert "metadata in one place, /disk09/.hamster" in warnings(node)[0]
     node.s3().create_bucket(Bucket="photos")
     objects = fill(node.s3(), "photos")
@@ -220,32 +290,38 @@ def test_a_volume_with_minios_data_is_refused_untouched(minio):
     (node.volumes["/data2"] / "empty").mkdir()
     before = [snapshot(volume) for volume in node.volumes.values()]
     log = refusal(node)
-    assert all(text in log for text in ("/data2", "hamster import --from", "hamster key import-minio", "docs/how-to/migrate-from-minio.md"))
+    assert all(
+        text in log
+        for text in ("/data2", "hamster import --from", "hamster key import-minio", "docs/how-to/migrate-from-minio.md")
+    )
     assert [snapshot(volume) for volume in node.volumes.values()] == before
 
 
-@pytest.mark.parametrize("args, env, expected", [
-    (["server", "http://node{1...4}/data"], {}, "three-nodes.yaml"),
-    (["server"], {}, "without a directory"),
-    (["server", "/data{1..4}"], {}, "/data{1...4}"),
-    (["gateway", "s3"], {}, "'gateway'"),
-    ([*SERVER, "--sftp=password=hidden"], {}, "--sftp"),
-    ([*SERVER, "--address"], {}, "without a value"),
-    ([*SERVER, "--address", "9000"], {}, "no port"),
-    (SERVER, {"MINIO_KMS_SECRET_KEY": "name:hidden"}, "hamster encrypt"),
-    (SERVER, {"MINIO_KMS_AUTO_ENCRYPTION": "on"}, "MINIO_KMS_AUTO_ENCRYPTION"),
-    (SERVER, {"MINIO_KMS_SECRET_KEY_FILE": "/etc/hosts"}, "hamster encrypt"),
-    (SERVER, {"MINIO_API_ROOT_ACCESS": "off"}, "MINIO_API_ROOT_ACCESS"),
-    (SERVER, {"MINIO_POLICY_PLUGIN_URL": "http://hidden"}, "--policy"),
-    (SERVER, {"MINIO_AUDIT_WEBHOOK_ENABLE_FIRST": "on"}, "HAMSTER_ACCESS_LOG"),
-    (SERVER, {"MINIO_UID": "1000"}, "container's user"),
-    (SERVER, {"MINIO_SCHEME": "https"}, "cannot serve HTTPS"),
-    (SERVER, {"MINIO_ROOT_PASSWORD": "hidden"}, "at least 8"),
-    (SERVER, {"MINIO_ROOT_USER": ""}, "at least 3"),
-    (SERVER, {"MINIO_ROOT_PASSWORD_FILE": "absent"}, "MINIO_ROOT_PASSWORD_FILE"),
-    (SERVER, {"HAMSTER_SECRET_ACCESS_KEY": "hidden"}, "HAMSTER_SECRET_ACCESS_KEY"),
-    ([], {"MINIO_DISTRIBUTED_MODE_ENABLED": "yes"}, "single node"),
-])
+@pytest.mark.parametrize(
+    "args, env, expected",
+    [
+        (["server", "http://node{1...4}/data"], {}, "three-nodes.yaml"),
+        (["server"], {}, "without a directory"),
+        (["server", "/data{1..4}"], {}, "/data{1...4}"),
+        (["gateway", "s3"], {}, "'gateway'"),
+        ([*SERVER, "--sftp=password=hidden"], {}, "--sftp"),
+        ([*SERVER, "--address"], {}, "without a value"),
+        ([*SERVER, "--address", "9000"], {}, "no port"),
+        (SERVER, {"MINIO_KMS_SECRET_KEY": "name:hidden"}, "hamster encrypt"),
+        (SERVER, {"MINIO_KMS_AUTO_ENCRYPTION": "on"}, "MINIO_KMS_AUTO_ENCRYPTION"),
+        (SERVER, {"MINIO_KMS_SECRET_KEY_FILE": "/etc/hosts"}, "hamster encrypt"),
+        (SERVER, {"MINIO_API_ROOT_ACCESS": "off"}, "MINIO_API_ROOT_ACCESS"),
+        (SERVER, {"MINIO_POLICY_PLUGIN_URL": "http://hidden"}, "--policy"),
+        (SERVER, {"MINIO_AUDIT_WEBHOOK_ENABLE_FIRST": "on"}, "HAMSTER_ACCESS_LOG"),
+        (SERVER, {"MINIO_UID": "1000"}, "container's user"),
+        (SERVER, {"MINIO_SCHEME": "https"}, "cannot serve HTTPS"),
+        (SERVER, {"MINIO_ROOT_PASSWORD": "hidden"}, "at least 8"),
+        (SERVER, {"MINIO_ROOT_USER": ""}, "at least 3"),
+        (SERVER, {"MINIO_ROOT_PASSWORD_FILE": "absent"}, "MINIO_ROOT_PASSWORD_FILE"),
+        (SERVER, {"HAMSTER_SECRET_ACCESS_KEY": "hidden"}, "HAMSTER_SECRET_ACCESS_KEY"),
+        ([], {"MINIO_DISTRIBUTED_MODE_ENABLED": "yes"}, "single node"),
+    ],
+)
 def test_what_cannot_be_honoured_is_refused_before_anything_is_written(minio, args, env, expected):
     node = minio(args, env)
     log = refusal(node)

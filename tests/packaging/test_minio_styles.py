@@ -32,10 +32,18 @@ def up(minio_network):
 
     def start(name, service):
         # Compose prints a dollar sign as two.
-        entrypoint, args = ([word.replace("$$", "$") for word in service.get(part) or ()] for part in ("entrypoint", "command"))
+        entrypoint, args = (
+            [word.replace("$$", "$") for word in service.get(part) or ()] for part in ("entrypoint", "command")
+        )
         volume = service["volumes"][0]["target"] if "volumes" in service else None
-        return minio_network.container(name, entrypoint=entrypoint, args=args, env=service.get("environment", {}), volume=volume,
-                                       **like_docker(minio_network)).start()
+        return minio_network.container(
+            name,
+            entrypoint=entrypoint,
+            args=args,
+            env=service.get("environment", {}),
+            volume=volume,
+            **like_docker(minio_network),
+        ).start()
 
     def up(style):
         done = parse_compose(STYLES / f"{style}.yaml")
@@ -43,7 +51,10 @@ def up(minio_network):
         services = json.loads(done.stdout)["services"]
         service, env = services["minio"], services["minio"]["environment"]
         node = start("minio", service)
-        node.key = (env.get("MINIO_ROOT_USER") or env["MINIO_ACCESS_KEY"], env.get("MINIO_ROOT_PASSWORD") or env["MINIO_SECRET_KEY"])
+        node.key = (
+            env.get("MINIO_ROOT_USER") or env["MINIO_ACCESS_KEY"],
+            env.get("MINIO_ROOT_PASSWORD") or env["MINIO_SECRET_KEY"],
+        )
         for alias in (service["networks"]["default"] or {}).get("aliases", ()):
             minio_network.addresses[alias] = node.address
         for hook in service.get("post_start", ()):
@@ -60,8 +71,15 @@ def up(minio_network):
 
 def upload_from_a_browser(s3, bucket):
     url = s3.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "upload", "ContentType": "image/png"})
-    asked = urllib3.request("OPTIONS", url, headers={"Origin": ORIGIN, "Access-Control-Request-Method": "PUT",
-                                                     "Access-Control-Request-Headers": "content-type"})
+    asked = urllib3.request(
+        "OPTIONS",
+        url,
+        headers={
+            "Origin": ORIGIN,
+            "Access-Control-Request-Method": "PUT",
+            "Access-Control-Request-Headers": "content-type",
+        },
+    )
     assert asked.status in (200, 204) and "PUT" in asked.headers["Access-Control-Allow-Methods"]
     assert asked.headers["Access-Control-Allow-Headers"] in ("content-type", "*")
     sent = urllib3.request("PUT", url, body=b"picture", headers={"Origin": ORIGIN, "Content-Type": "image/png"})
@@ -75,21 +93,44 @@ def upload_from_a_browser(s3, bucket):
 
 def use_a_table_with_temporary_credentials(node, region, **parameters):
     """An Iceberg catalog gives its clients credentials for one table. It names no role unless it was given one."""
-    policy = {"Version": "2012-10-17", "Statement": [
-        {"Effect": "Allow", "Action": ["s3:GetObject", "s3:GetObjectVersion", "s3:PutObject", "s3:DeleteObject"],
-         "Resource": "arn:aws:s3:::tables/one/*"},
-        {"Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::tables",
-         "Condition": {"StringLike": {"s3:prefix": "one/*"}}},
-        {"Effect": "Allow", "Action": "s3:GetBucketLocation", "Resource": "arn:aws:s3:::tables"}]}
-    body = urllib.parse.urlencode({"Action": "AssumeRole", "Version": "2011-06-15", "RoleSessionName": "catalog",
-                                   "DurationSeconds": 3600, "Policy": json.dumps(policy), **parameters})
-    request = AWSRequest("POST", f"http://{node.address}:9000/", {"Content-Type": "application/x-www-form-urlencoded"}, body)
+    policy = {
+        "Version": "2012-10-17",
+        "Statement": [
+            {
+                "Effect": "Allow",
+                "Action": ["s3:GetObject", "s3:GetObjectVersion", "s3:PutObject", "s3:DeleteObject"],
+                "Resource": "arn:aws:s3:::tables/one/*",
+            },
+            {
+                "Effect": "Allow",
+                "Action": "s3:ListBucket",
+                "Resource": "arn:aws:s3:::tables",
+                "Condition": {"StringLike": {"s3:prefix": "one/*"}},
+            },
+            {"Effect": "Allow", "Action": "s3:GetBucketLocation", "Resource": "arn:aws:s3:::tables"},
+        ],
+    }
+    body = urllib.parse.urlencode(
+        {
+            "Action": "AssumeRole",
+            "Version": "2011-06-15",
+            "RoleSessionName": "catalog",
+            "DurationSeconds": 3600,
+            "Policy": json.dumps(policy),
+            **parameters,
+        }
+    )
+    request = AWSRequest(
+        "POST", f"http://{node.address}:9000/", {"Content-Type": "application/x-www-form-urlencoded"}, body
+    )
     SigV4Auth(Credentials(*node.key), "sts", region).add_auth(request)
     response = node.request(9000, "/", "POST", body, request.headers.items())
     assert response.status == 200, response.body
     answer = xml.etree.ElementTree.fromstring(response.body)
-    s3 = node.s3(key=[answer.findtext(f".//{{*}}{name}") for name in ("AccessKeyId", "SecretAccessKey", "SessionToken")],
-                 region=region)
+    s3 = node.s3(
+        key=[answer.findtext(f".//{{*}}{name}") for name in ("AccessKeyId", "SecretAccessKey", "SessionToken")],
+        region=region,
+    )
     s3.put_object(Bucket="tables", Key="one/metadata.json", Body=b"{}")
     assert s3.list_objects_v2(Bucket="tables", Prefix="one/")["KeyCount"] == 1
     with pytest.raises(ClientError, match="AccessDenied"):
@@ -136,7 +177,9 @@ def test_supabase_signs_for_a_region_that_does_not_exist(up):
 def test_polaris_hands_out_temporary_credentials(up):
     node = up("polaris")
     use_a_table_with_temporary_credentials(node, "us-west-2")
-    use_a_table_with_temporary_credentials(node, "us-west-2", RoleArn="arn:aws:iam::123456789012:role/catalog", ExternalId="catalog")
+    use_a_table_with_temporary_credentials(
+        node, "us-west-2", RoleArn="arn:aws:iam::123456789012:role/catalog", ExternalId="catalog"
+    )
 
 
 def test_lakekeeper_finds_its_default_bucket_and_hands_out_temporary_credentials(up):
@@ -149,9 +192,15 @@ def test_lakekeeper_finds_its_default_bucket_and_hands_out_temporary_credentials
 
 def test_plane_uploads_with_a_form_and_downloads_without_a_credential(up):
     node = up("plane")
-    form = node.s3(key=node.key).generate_presigned_post("assets", "logo", {"Content-Type": "image/png"},
-                                                         [{"Content-Type": "image/png"}, ["content-length-range", 1, 100]])
-    assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("logo.png", b"picture")}).status == 204
+    form = node.s3(key=node.key).generate_presigned_post(
+        "assets",
+        "logo",
+        {"Content-Type": "image/png"},
+        [{"Content-Type": "image/png"}, ["content-length-range", 1, 100]],
+    )
+    assert (
+        urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("logo.png", b"picture")}).status == 204
+    )
     assert node.request(9000, "/assets/logo").body == b"picture"
     assert node.request(9000, "/assets/logo", "PUT", b"other").status == 403
     node.check_console(9090, node.key)

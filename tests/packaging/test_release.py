@@ -31,13 +31,36 @@ def test_the_sbom_names_the_crates_in_the_binary():
 def test_one_command_builds_all_artefacts(minio_image, folder, arm64):
     require("helm", "dpkg-deb", "qemu-aarch64")
     out = folder / "artefacts"
-    run("unshare", "--mount", PACKAGING / "release", "--out", out, "--amd64", binary(), "--arm64", arm64,
-        "--", *minio_image.storage_flags, "--isolation", "chroot", "--pull-never", "--build-context", f"mc={minio_image.mc}",
-        env={"DPKG_DEB_COMPRESSOR_LEVEL": "1"})
+    run(
+        "unshare",
+        "--mount",
+        PACKAGING / "release",
+        "--out",
+        out,
+        "--amd64",
+        binary(),
+        "--arm64",
+        arm64,
+        "--",
+        *minio_image.storage_flags,
+        "--isolation",
+        "chroot",
+        "--pull-never",
+        "--build-context",
+        f"mc={minio_image.mc}",
+        env={"DPKG_DEB_COMPRESSOR_LEVEL": "1"},
+    )
 
     version = run(binary(), "version").split()[1]
-    wanted = {f"hamster-{version}.tgz", f"hamster-{version}-image-x86_64.tar.gz", f"hamster-minio-{version}-image-x86_64.tar.gz"}
-    for architecture, cpu, emulator in [("amd64", "x86_64", []), ("arm64", "aarch64", ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu"])]:
+    wanted = {
+        f"hamster-{version}.tgz",
+        f"hamster-{version}-image-x86_64.tar.gz",
+        f"hamster-minio-{version}-image-x86_64.tar.gz",
+    }
+    for architecture, cpu, emulator in [
+        ("amd64", "x86_64", []),
+        ("arm64", "aarch64", ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu"]),
+    ]:
         name = f"hamster-{version}-linux-{cpu}"
         wanted |= {name, f"{name}.cdx.json", f"{name}.tar.gz", f"hamster_{version}_{architecture}.deb"}
         assert run(*emulator, out / name, "version") == f"hamster {version}"

@@ -50,7 +50,9 @@ def test_a_unit_test_finds_its_planted_bug(bug, test):
     def run(planted):
         # Cargo keeps the artefacts of the workspace's crates apart by the path of this wrapper.
         env = {**os.environ, "RUSTC_WORKSPACE_WRAPPER": shutil.which("env"), "PLANTED_BUG": planted}
-        return subprocess.run(["cargo", "test", "--lib", test], cwd=copy, env=env, stdout=subprocess.PIPE, text=True).stdout
+        return subprocess.run(
+            ["cargo", "test", "--lib", test], cwd=copy, env=env, stdout=subprocess.PIPE, text=True
+        ).stdout
 
     assert f"{test} ... ok" in run("none")
     assert f"{test} ... FAILED" in run(bug)

@@ -36,11 +36,24 @@ def test_the_unit_tests_reuse_the_libraries_of_cargo_run():
 
 @pytest.mark.ci
 def test_the_unit_tests_of_io_pass_without_io_uring(succeeds):
-    succeeds(sys.executable, sandbox.__file__, "io_uring", *CARGO_TEST, "--lib", "--", "--quiet", "io::", "transport::link", "segment::")
+    succeeds(
+        sys.executable,
+        sandbox.__file__,
+        "io_uring",
+        *CARGO_TEST,
+        "--lib",
+        "--",
+        "--quiet",
+        "io::",
+        "transport::link",
+        "segment::",
+    )
 
 
 def test_the_unit_tests_pass_on_glommio(succeeds):
-    succeeds(*CARGO_TEST, "--package=hamster-engine", "--package=hamster", "--features=glommio", "--lib", "--", "--quiet")
+    succeeds(
+        *CARGO_TEST, "--package=hamster-engine", "--package=hamster", "--features=glommio", "--lib", "--", "--quiet"
+    )
 
 
 @pytest.mark.long

@@ -8,8 +8,26 @@ def make_certificate(directory, *addresses):
     certificate = directory / "public.crt"
     key = directory / "private.key"
     names = ",".join(f"IP:{address}" for address in ("127.0.0.1", *addresses))
-    subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=perf", "-keyout", key, "-out", certificate,
-                    "-addext", f"subjectAltName={names}", "-addext", "basicConstraints=CA:FALSE"], check=True, capture_output=True)
+    subprocess.run(
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-subj",
+            "/CN=perf",
+            "-keyout",
+            key,
+            "-out",
+            certificate,
+            "-addext",
+            f"subjectAltName={names}",
+            "-addext",
+            "basicConstraints=CA:FALSE",
+        ],
+        check=True,
+        capture_output=True,
+    )
     return certificate, key
-
-

@@ -12,8 +12,15 @@ PACKAGING = ROOT / "packaging"
 
 
 def attempt(*command, env=(), **settings):
-    return subprocess.run(list(map(str, command)), env=clean_env(**dict(env)), stdin=subprocess.DEVNULL, capture_output=True,
-                          text=True, timeout=1800, **settings)
+    return subprocess.run(
+        list(map(str, command)),
+        env=clean_env(**dict(env)),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=1800,
+        **settings,
+    )
 
 
 def run(*command, **settings):

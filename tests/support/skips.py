@@ -23,5 +23,7 @@ def pytest_sessionfinish(session):
     reasons = {report.longrepr[2].removeprefix("Skipped: ") for report in reporter.stats.get("skipped", [])}
     for reason in sorted(reasons):
         if not allowed(reason):
-            reporter.write_line(f"\nFAILED: CI may leave nothing out for this reason: {reason} (see {LIST.name})", red=True)
+            reporter.write_line(
+                f"\nFAILED: CI may leave nothing out for this reason: {reason} (see {LIST.name})", red=True
+            )
             session.exitstatus = 1

@@ -64,6 +64,7 @@ class Job:
 
     def wait_for(self, text):
         """Waits until the job has printed `text`, and returns all its output."""
+
         def has_printed():
             was_running = is_running(self.group)
             found = text in self.output()
@@ -97,15 +98,29 @@ class Terminal:
         env = clean_env(**{"HOME": str(folder), "PATH": path, "AWS_EC2_METADATA_DISABLED": "true", **variables})
         # Tests that were started in the background ignore SIGINT, and their jobs would inherit that.
         shell = ["env", "--default-signal=INT", "bash", "-euo", "pipefail"]
-        self.shell = subprocess.Popen([*prefix, *shell], cwd=folder, env=env, text=True,
-                                      stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, start_new_session=True)
+        self.shell = subprocess.Popen(
+            [*prefix, *shell],
+            cwd=folder,
+            env=env,
+            text=True,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            start_new_session=True,
+        )
         self.groups = [self.shell.pid]
 
     @classmethod
     def at(cls, node, page, folder):
         """Returns a terminal in which `hamster` and the aws CLI administer a `Server`."""
-        return cls(page, folder, HAMSTER_DATA_DIR=str(node.data_dir), AWS_ENDPOINT_URL=node.endpoint,
-                   AWS_ACCESS_KEY_ID=node.access_key, AWS_SECRET_ACCESS_KEY=node.secret_key, AWS_DEFAULT_REGION=node.region)
+        return cls(
+            page,
+            folder,
+            HAMSTER_DATA_DIR=str(node.data_dir),
+            AWS_ENDPOINT_URL=node.endpoint,
+            AWS_ACCESS_KEY_ID=node.access_key,
+            AWS_SECRET_ACCESS_KEY=node.secret_key,
+            AWS_DEFAULT_REGION=node.region,
+        )
 
     def __enter__(self):
         return self
@@ -148,7 +163,9 @@ class Terminal:
         self.shell.stdin.flush()
 
         def number():
-            assert self.shell.poll() is None, f"this has failed:\n{script.read_text()}\n{log.read_text(errors='replace')}"
+            assert self.shell.poll() is None, (
+                f"this has failed:\n{script.read_text()}\n{log.read_text(errors='replace')}"
+            )
             return result.read_text()
 
         return int(until(number, SECONDS, script.read_text())), log
@@ -157,7 +174,7 @@ class Terminal:
         """Returns the lines that the page shows after `block` and that the real output does not have."""
         if not isinstance(block, Block):
             return []
-        following = self.page.all[self.page.all.index(block) + 1:][:1]
+        following = self.page.all[self.page.all.index(block) + 1 :][:1]
         if not following or following[0].language != "text" or following[0].heading != block.heading:
             return []
         return missing_lines(self.text(following[0]), output)

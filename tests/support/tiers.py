@@ -12,7 +12,9 @@ def pytest_addoption(parser):
     group.addoption("--tier", choices=("quick", "ci", "full"), help="run only this tier")
     group.addoption("--phase", choices=("serial", "parallel"), help="run only the serial tests, or only the others")
     group.addoption("--long", action="store_true", help="also run the tests that take hours or much disk")
-    group.addoption("--build", choices=("dev", "checked", "release", "glommio"), help="default: dev in the quick tier, else checked")
+    group.addoption(
+        "--build", choices=("dev", "checked", "release", "glommio"), help="default: dev in the quick tier, else checked"
+    )
     group.addoption("--binary", help="test this binary instead of a build")
 
 

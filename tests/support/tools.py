@@ -26,5 +26,7 @@ def crate(name):
     if found := shutil.which(name):
         return found
     root = target_dir() / "tools"
-    subprocess.run(["cargo", "install", "--quiet", "--locked", "--root", root, f"{name}@{CRATE_VERSIONS[name]}"], check=True)
+    subprocess.run(
+        ["cargo", "install", "--quiet", "--locked", "--root", root, f"{name}@{CRATE_VERSIONS[name]}"], check=True
+    )
     return root / "bin" / name

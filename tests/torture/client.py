@@ -74,10 +74,16 @@ class Connections:
             reply = session.request(*request)
         except CONNECTION_ERRORS as error:
             if isinstance(error, TimeoutError) and began > node.faulty_until:
-                raise Violation(f"{node.name} has no fault, but has left {request[:3]} unanswered for {TIMEOUT_SECONDS} s") from None
+                raise Violation(
+                    f"{node.name} has no fault, but has left {request[:3]} unanswered for {TIMEOUT_SECONDS} s"
+                ) from None
             return Outcome.UNANSWERED, None
         # To a node whose clock is ahead, a short retention has ended already.
-        if reply.status == 400 and RETENTION_IS_PAST in reply.body and began < node.clock_ahead_until + CLOCK_LAG_SECONDS:
+        if (
+            reply.status == 400
+            and RETENTION_IS_PAST in reply.body
+            and began < node.clock_ahead_until + CLOCK_LAG_SECONDS
+        ):
             return Outcome.REFUSED, reply
         return outcome_of(reply), reply
 
@@ -90,7 +96,9 @@ class Connections:
             if outcome is Outcome.DONE:
                 return reply
             if time.monotonic() > deadline:
-                raise Violation(f"{method} {path} {query} has failed for {PATIENCE_SECONDS} s, last at {node.name}: {outcome}, {reply}")
+                raise Violation(
+                    f"{method} {path} {query} has failed for {PATIENCE_SECONDS} s, last at {node.name}: {outcome}, {reply}"
+                )
             time.sleep(0.2)
 
     def close(self):

@@ -33,16 +33,36 @@ DEFAULT_MEMORY = "192MiB"
 # The test's own address on the bridge.
 SECOND_SITE = "10.77.0.254"
 START_SECONDS = 180
-CLIENT_ACTIONS = ("GetObject GetObjectVersion PutObject DeleteObject DeleteObjectVersion ListBucket ListBucketVersions "
-                  "ListBucketMultipartUploads AbortMultipartUpload PutObjectRetention PutObjectLegalHold GetObjectRetention "
-                  "GetObjectLegalHold")
+CLIENT_ACTIONS = (
+    "GetObject GetObjectVersion PutObject DeleteObject DeleteObjectVersion ListBucket ListBucketVersions "
+    "ListBucketMultipartUploads AbortMultipartUpload PutObjectRetention PutObjectLegalHold GetObjectRetention "
+    "GetObjectLegalHold"
+)
 
 
 def create_certificate(folder, nodes):
     addresses = [SECOND_SITE, *(f"10.77.0.{number}" for number in range(1, nodes + 1))]
     names = ",".join(f"IP:{address}" for address in addresses)
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "30",
-               "-subj", "/CN=torture", "-addext", f"subjectAltName={names}", "-keyout", folder / "key.pem", "-out", folder / "cert.pem"]
+    command = [
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-days",
+        "30",
+        "-subj",
+        "/CN=torture",
+        "-addext",
+        f"subjectAltName={names}",
+        "-keyout",
+        folder / "key.pem",
+        "-out",
+        folder / "cert.pem",
+    ]
     subprocess.run(command, check=True, capture_output=True)
 
 
@@ -57,10 +77,22 @@ class Node(NetworkMember):
         # Until when its wall clock was ahead by more than a retention lasts, on the monotonic clock.
         self.clock_ahead_until = 0
         self.set_clock("+0")
-        fake_clock = {"LD_PRELOAD": glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")[0], "FAKETIME_TIMESTAMP_FILE": str(self.clock),
-                      "FAKETIME_CACHE_DURATION": "1", "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"}
-        super().__init__(number, first, data_dir=self.system_disk.point / "data", cores=cluster.cores, drives=0,
-                         zone=ZONES[(number - 1) % len(ZONES)], extra_env=fake_clock)
+        fake_clock = {
+            "LD_PRELOAD": glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")[0],
+            "FAKETIME_TIMESTAMP_FILE": str(self.clock),
+            "FAKETIME_CACHE_DURATION": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "NO_FAKE_STAT": "1",
+        }
+        super().__init__(
+            number,
+            first,
+            data_dir=self.system_disk.point / "data",
+            cores=cluster.cores,
+            drives=0,
+            zone=ZONES[(number - 1) % len(ZONES)],
+            extra_env=fake_clock,
+        )
         self.drives = [disk.point for disk in self.disks]
         self.log_path = cluster.evidence / f"{self.name}.log"
         # When its last fault began and ended, on the monotonic clock.
@@ -171,16 +203,27 @@ class Cluster(NetworkLab):
     def apply_lifecycle_rules(self, node):
         """Changes the rules' names, which starts a scan. The rules that count days must never act, whatever a clock says."""
         self.lifecycle_changes += 1
-        at_once = {"ID": f"at-once-{self.lifecycle_changes}", "Status": "Enabled", "Filter": {"Prefix": EXPIRING},
-                   "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
-        next_month = {"ID": f"next-month-{self.lifecycle_changes}", "Status": "Enabled", "Filter": {"Prefix": ""},
-                      "Expiration": {"Days": 30}, "NoncurrentVersionExpiration": {"NoncurrentDays": 30}}
+        at_once = {
+            "ID": f"at-once-{self.lifecycle_changes}",
+            "Status": "Enabled",
+            "Filter": {"Prefix": EXPIRING},
+            "Expiration": {"Date": "2020-01-01T00:00:00Z"},
+        }
+        next_month = {
+            "ID": f"next-month-{self.lifecycle_changes}",
+            "Status": "Enabled",
+            "Filter": {"Prefix": ""},
+            "Expiration": {"Days": 30},
+            "NoncurrentVersionExpiration": {"NoncurrentDays": 30},
+        }
         s3 = root(node)
         s3.put_bucket_lifecycle_configuration(Bucket=PLAIN, LifecycleConfiguration={"Rules": [at_once, next_month]})
         s3.put_bucket_lifecycle_configuration(Bucket=VAULT, LifecycleConfiguration={"Rules": [next_month]})
 
     def _replicate(self, node):
-        self.replica = Member(name="replica", host=SECOND_SITE, cores=1, drives=0, serve_args=[*self.tls_flags(), "--memory", self.memory])
+        self.replica = Member(
+            name="replica", host=SECOND_SITE, cores=1, drives=0, serve_args=[*self.tls_flags(), "--memory", self.memory]
+        )
         self.replica.trusted_certificate = node.trusted_certificate
         self.replica.faulty_until = 0
         self.replica.clock_ahead_until = 0
@@ -190,11 +233,30 @@ class Cluster(NetworkLab):
         key = new_key(self.replica, statement("* ReplicateObject ReplicateDelete", VAULT, f"{VAULT}/*"))
         secret = self.folder / "replica.secret"
         secret.write_text(key.secret_key)
-        node.does("target", "add", "second-site", "--s3", self.replica.endpoint, "--target-ca", node.trusted_certificate,
-                  "--access-key-id", key.access_key, "--secret-file", secret)
-        rule = {"ID": "all+delete-versions", "Status": "Enabled", "Priority": 1, "Filter": {"Prefix": ""},
-                "DeleteMarkerReplication": {"Status": "Enabled"}, "Destination": {"Bucket": f"arn:aws:s3:::{VAULT}"}}
-        root(node).put_bucket_replication(Bucket=VAULT, ReplicationConfiguration={"Role": "second-site", "Rules": [rule]})
+        node.does(
+            "target",
+            "add",
+            "second-site",
+            "--s3",
+            self.replica.endpoint,
+            "--target-ca",
+            node.trusted_certificate,
+            "--access-key-id",
+            key.access_key,
+            "--secret-file",
+            secret,
+        )
+        rule = {
+            "ID": "all+delete-versions",
+            "Status": "Enabled",
+            "Priority": 1,
+            "Filter": {"Prefix": ""},
+            "DeleteMarkerReplication": {"Status": "Enabled"},
+            "Destination": {"Bucket": f"arn:aws:s3:::{VAULT}"},
+        }
+        root(node).put_bucket_replication(
+            Bucket=VAULT, ReplicationConfiguration={"Role": "second-site", "Rules": [rule]}
+        )
 
     def replace_drive(self, node, disk):
         """Swaps a pulled disk for an empty one, as the guide says."""

@@ -21,7 +21,9 @@ ORDERLY_EXIT_CODES = (0, 1, 3)
 def attempt(node, *words):
     command = [binary(), *words, "--data-dir", node.data_dir]
     try:
-        done = subprocess.run(command, env=node.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=WATCH_SECONDS)
+        done = subprocess.run(
+            command, env=node.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=WATCH_SECONDS
+        )
     except subprocess.TimeoutExpired:
         return
     if done.returncode not in ORDERLY_EXIT_CODES:

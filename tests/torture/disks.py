@@ -25,7 +25,22 @@ def create_image(path, mib):
     path.unlink(missing_ok=True)
     with open(path, "wb") as image:
         image.truncate(mib * MIB)
-    run("mkfs.ext4", "-q", "-F", "-m", "0", "-b", "4096", "-N", "20000", "-J", "size=16", "-E", "lazy_journal_init", path)
+    run(
+        "mkfs.ext4",
+        "-q",
+        "-F",
+        "-m",
+        "0",
+        "-b",
+        "4096",
+        "-N",
+        "20000",
+        "-J",
+        "size=16",
+        "-E",
+        "lazy_journal_init",
+        path,
+    )
 
 
 class Disk:
@@ -84,7 +99,11 @@ class Disk:
     def _unmount(self):
         # The hardware is busy until the node has noticed that its drive is missing, and has closed it.
         run("umount", "--lazy", self.point)
-        until(lambda: subprocess.run(["umount", self.hardware], capture_output=True).returncode == 0, 120, f"{self.point} to be closed")
+        until(
+            lambda: subprocess.run(["umount", self.hardware], capture_output=True).returncode == 0,
+            120,
+            f"{self.point} to be closed",
+        )
 
     def discard(self):
         for point in (self.hardware, self.point):

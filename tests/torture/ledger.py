@@ -35,9 +35,11 @@ def md5_base64(data):
     return base64.b64encode(hashlib.md5(data).digest()).decode()
 
 
-SSE_C = {"x-amz-server-side-encryption-customer-algorithm": "AES256",
-         "x-amz-server-side-encryption-customer-key": base64.b64encode(CUSTOMER_KEY).decode(),
-         "x-amz-server-side-encryption-customer-key-md5": md5_base64(CUSTOMER_KEY)}
+SSE_C = {
+    "x-amz-server-side-encryption-customer-algorithm": "AES256",
+    "x-amz-server-side-encryption-customer-key": base64.b64encode(CUSTOMER_KEY).decode(),
+    "x-amz-server-side-encryption-customer-key-md5": md5_base64(CUSTOMER_KEY),
+}
 
 
 class State(enum.Enum):
@@ -83,7 +85,9 @@ def rows(reply, name):
         raise Violation(f"a listing has failed with {reply}")
     document = xml.etree.ElementTree.fromstring(reply.body)
     assert document.findtext(NAMESPACE + "IsTruncated") == "false", "a client has more objects than one page holds"
-    return [{field.tag.removeprefix(NAMESPACE): field.text for field in row} for row in document.iterfind(NAMESPACE + name)]
+    return [
+        {field.tag.removeprefix(NAMESPACE): field.text for field in row} for row in document.iterfind(NAMESPACE + name)
+    ]
 
 
 class Ledger:
@@ -197,7 +201,7 @@ class Ledger:
             start = random.randrange(len(wanted))
             end = random.randrange(start, len(wanted))
             headers["range"] = f"bytes={start}-{end}"
-            wanted = wanted[start:end + 1]
+            wanted = wanted[start : end + 1]
         outcome, reply = self.send("GET", entry.key, entry.query(), headers=headers)
         if outcome is Outcome.DONE:
             self.compare(entry, reply, wanted)
@@ -240,8 +244,9 @@ class Ledger:
             if entry.state is State.DOUBTFUL and entry in listed:
                 self.settle_doubt(nodes, entry)
         # What is listed later, and is not in the ledger, is a violation too.
-        self.entries = [entry for entry in self.entries
-                        if entry.state is not State.GONE and (entry in listed or entry.may_appear)]
+        self.entries = [
+            entry for entry in self.entries if entry.state is not State.GONE and (entry in listed or entry.may_appear)
+        ]
         self.abort_uploads(nodes)
 
     def settle_doubt(self, nodes, entry):
@@ -290,7 +295,9 @@ class PlainLedger(Ledger):
         sources = [entry for entry in self.readable() if not entry.has_customer_key]
         if sources:
             source = random.choice(sources)
-            self.create(Entry(self.new_key(), source.pieces), "PUT", headers={"x-amz-copy-source": self.path(source.key)})
+            self.create(
+                Entry(self.new_key(), source.pieces), "PUT", headers={"x-amz-copy-source": self.path(source.key)}
+            )
 
     def delete(self):
         self.remove(random.choice(self.present()))
@@ -333,7 +340,9 @@ class VaultLedger(Ledger):
         self.create(Entry(self.new_key(), None), "DELETE")
 
     def delete(self):
-        unretained = [entry for entry in self.present() if entry.retained_until + RETENTION_MARGIN_SECONDS < time.time()]
+        unretained = [
+            entry for entry in self.present() if entry.retained_until + RETENTION_MARGIN_SECONDS < time.time()
+        ]
         if not unretained:
             return
         entry = random.choice(unretained)

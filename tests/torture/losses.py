@@ -54,7 +54,9 @@ def choose(cluster, rng, spared):
     """Asks a random node for its status, and chooses the greatest loss of one kind that it promises to survive."""
     asked = rng.choice(cluster.nodes)
     tolerates = first_promise(asked)
-    promise = f"{asked.name} tolerates {tolerates['drives']} drives, {tolerates['nodes']} nodes or {tolerates['zones']} zones"
+    promise = (
+        f"{asked.name} tolerates {tolerates['drives']} drives, {tolerates['nodes']} nodes or {tolerates['zones']} zones"
+    )
     kinds = [kind for kind in KINDS if tolerates[kind]]
     kind = rng.choice(kinds)
     nodes = []
@@ -68,6 +70,8 @@ def choose(cluster, rng, spared):
         lost_zones = rng.sample(zones, tolerates[kind])
         nodes = [node for node in cluster.nodes if node.zone in lost_zones]
     is_permanent = rng.random() < 0.3
-    names = [node.name for node in nodes] + [f"disk {node.disks.index(disk) + 1} of {node.name}" for node, disk in drives]
+    names = [node.name for node in nodes] + [
+        f"disk {node.disks.index(disk) + 1} of {node.name}" for node, disk in drives
+    ]
     description = f"{promise}: lose {' and '.join(names)}{' for good' * is_permanent}"
     return Loss(cluster, f"losses of {kind}", description, nodes, drives, is_permanent)

@@ -128,11 +128,17 @@ class Torture:
         command = self.commands.draw()
         may_have_two = fault is not faults.power_cut_of_all and self.witness.status()["data"]["tolerates"]["nodes"] >= 2
         # The second fault is mended first, and the scrub that mends rot needs all nodes.
-        if may_have_two and self.rng.random() < 0.5 and (second := self.faults.draw()) not in (fault, faults.rotting_drive):
+        if (
+            may_have_two
+            and self.rng.random() < 0.5
+            and (second := self.faults.draw()) not in (fault, faults.rotting_drive)
+        ):
             victims[self.choose_victim(second, spared, victims)] = second
             command = commands.scrub
         leader = self.cluster.leader()
-        names = [f"{each.__name__} at {node.name}{' (the leader)' * (node is leader)}" for node, each in victims.items()]
+        names = [
+            f"{each.__name__} at {node.name}{' (the leader)' * (node is leader)}" for node, each in victims.items()
+        ]
         self.say(f"{' and '.join(names)}, with {command.__name__}")
         # The longer faults outlast the out delay.
         ends = time.monotonic() + self.rng.choice([4, 10, 15, 40])
@@ -177,7 +183,9 @@ class Torture:
     def check_ends_of_link(self, nodes):
         """At most one end of a broken link is cut off from the leader. Each end that says that it is ready must serve."""
         time.sleep(LINK_NOTICE_SECONDS)
-        for node in until(lambda: [node for node in nodes if node.is_ready()], SERVE_SECONDS, "one end of the link to be ready"):
+        for node in until(
+            lambda: [node for node in nodes if node.is_ready()], SERVE_SECONDS, "one end of the link to be ready"
+        ):
             self.check_serves([node])
 
     def note_probe(self, size, seconds):
@@ -220,7 +228,9 @@ class Torture:
         self.for_each_ledger(lambda ledger: ledger.audit(cluster.nodes))
         cluster.apply_lifecycle_rules(self.witness)
         s3 = root(self.witness)
-        until(lambda: not s3.list_objects_v2(Bucket=PLAIN, Prefix=EXPIRING)["KeyCount"], HEAL_SECONDS, "objects to expire")
+        until(
+            lambda: not s3.list_objects_v2(Bucket=PLAIN, Prefix=EXPIRING)["KeyCount"], HEAL_SECONDS, "objects to expire"
+        )
         self.check_replica()
         cluster.healed(HEAL_SECONDS)
 
@@ -232,7 +242,9 @@ class Torture:
         differing = [name for name in originals.keys() | copies.keys() if originals.get(name) != copies.get(name)]
         if differing:
             name = differing[0]
-            raise Violation(f"the replica differs in {len(differing)} versions. {name} is {originals.get(name)} here, {copies.get(name)} there")
+            raise Violation(
+                f"the replica differs in {len(differing)} versions. {name} is {originals.get(name)} here, {copies.get(name)} there"
+            )
         connections = Connections(replica)
         for ledger in self.ledgers:
             if ledger.bucket == VAULT:
@@ -255,7 +267,9 @@ class Torture:
         print(f"history:   {self.registers.checked} requests are strictly linearizable")
         print(f"service:   a write, its read and its deletion took at most {self.slowest_probe_seconds:.1f} s")
         print(f"resources: {flatness}")
-        print(f"torture: {len(self.cluster.nodes)} nodes passed after {(time.monotonic() - self.began) / 60:.0f} minutes")
+        print(
+            f"torture: {len(self.cluster.nodes)} nodes passed after {(time.monotonic() - self.began) / 60:.0f} minutes"
+        )
 
 
 def fault_by_name(name):
@@ -272,9 +286,13 @@ def parse_options():
     parser.add_argument("--drives", type=int, choices=range(2, 9), default=2, help="of each node")
     parser.add_argument("--memory", default=DEFAULT_MEMORY, help="the budget of each node")
     parser.add_argument("--minutes", type=float, default=30)
-    parser.add_argument("--warm-up", type=float, default=0.35, help="the fraction of the run in which every node may be restarted")
+    parser.add_argument(
+        "--warm-up", type=float, default=0.35, help="the fraction of the run in which every node may be restarted"
+    )
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
-    parser.add_argument("--fault", dest="faults", action="append", type=fault_by_name, help="draw only this fault; repeatable")
+    parser.add_argument(
+        "--fault", dest="faults", action="append", type=fault_by_name, help="draw only this fault; repeatable"
+    )
     options = parser.parse_args()
     if not 0 <= options.warm_up < 1:
         parser.error(f"--warm-up {options.warm_up:g} is not a fraction of the run: give at least 0 and less than 1")
@@ -284,7 +302,9 @@ def parse_options():
 def save_statuses(cluster):
     for node in cluster.running():
         with contextlib.suppress(Exception):
-            (cluster.evidence / f"{node.name}.status").write_text(node.verb("status")[1] + node.verb("jobs", "--all")[1])
+            (cluster.evidence / f"{node.name}.status").write_text(
+                node.verb("status")[1] + node.verb("jobs", "--all")[1]
+            )
 
 
 def torture(cluster, checker, options):
@@ -292,7 +312,10 @@ def torture(cluster, checker, options):
         cluster.set_up(options.nodes)
         Torture(cluster, checker, options).run(rotates_master_key=not options.faults)
     except Exception:
-        print(f"torture: FAILED at {time.strftime('%H:%M:%S', time.gmtime())}; the logs are in {cluster.evidence}", flush=True)
+        print(
+            f"torture: FAILED at {time.strftime('%H:%M:%S', time.gmtime())}; the logs are in {cluster.evidence}",
+            flush=True,
+        )
         save_statuses(cluster)
         raise
     finally:

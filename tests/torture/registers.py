@@ -73,7 +73,9 @@ class Registers:
         self.keys = self._new_keys()
         # Each client stays at one node, so that a node that is cut off goes on being asked.
         self.clients = [RegisterClient(self, number, node) for number, node in enumerate(cluster.nodes)]
-        self.late_readers = [LateReader(self, number, delay) for number, delay in enumerate(LATE_READ_SECONDS, len(self.clients))]
+        self.late_readers = [
+            LateReader(self, number, delay) for number, delay in enumerate(LATE_READ_SECONDS, len(self.clients))
+        ]
 
     def _new_keys(self):
         """Returns paths in the form BUCKET/KEY."""
@@ -89,7 +91,7 @@ class Registers:
         for bucket in BUCKETS:
             versions = [{"Key": key, "VersionId": version} for key, version in history(s3, bucket)]
             for start in range(0, len(versions), 1000):
-                s3.delete_objects(Bucket=bucket, Delete={"Objects": versions[start:start + 1000]})
+                s3.delete_objects(Bucket=bucket, Delete={"Objects": versions[start : start + 1000]})
         self.history = []
         self.keys = self._new_keys()
 
@@ -126,7 +128,9 @@ class RegisterClient:
                 raise Violation(f"{self.node.name} returned wrong bytes for {key}: {describe(reply.body)}")
         else:
             raise Violation(f"{self.node.name} answered a read of {key} with {reply}")
-        self.registers.history.append(Request(self.number, key, False, number, None, Outcome.DONE, began, time.monotonic_ns()))
+        self.registers.history.append(
+            Request(self.number, key, False, number, None, Outcome.DONE, began, time.monotonic_ns())
+        )
         return number, reply.headers.get("etag")
 
     def put(self, key):

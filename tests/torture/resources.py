@@ -28,7 +28,9 @@ class Sample:
 
 
 # By how much each may grow from the first third of the samples to the last.
-ALLOWED_GROWTH = Sample(memory_mib=48, descriptors=24, threads=4, system_disk_mib=96, surplus_shard_mib=32, drive_mib=96)
+ALLOWED_GROWTH = Sample(
+    memory_mib=48, descriptors=24, threads=4, system_disk_mib=96, surplus_shard_mib=32, drive_mib=96
+)
 LEAST_SAMPLES = 6
 
 # The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and src/outbound/site.rs.

@@ -32,7 +32,10 @@ ALLOWED = {
     "a failed write has taken effect": [write(1, 0, 1, Outcome.FAILED), read(1, 2, 3)],
     "a failed write has not taken effect": [write(1, 0, 1, Outcome.FAILED), read(ABSENT, 2, 3)],
     "an unanswered write takes effect late": [write(1, 0, 1, Outcome.UNANSWERED), read(ABSENT, 2, 3), read(1, 4, 5)],
-    "one of two conditional writes wins": [write(1, 0, 5, expected=ABSENT), write(2, 0, 5, Outcome.CONDITION_FAILED, ABSENT)],
+    "one of two conditional writes wins": [
+        write(1, 0, 5, expected=ABSENT),
+        write(2, 0, 5, Outcome.CONDITION_FAILED, ABSENT),
+    ],
 }
 FORBIDDEN = {
     "a stale read": [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)],

@@ -32,15 +32,28 @@ def node(cluster):
 
 
 def s3(node, token, method, body=b"", headers=(), **parameters):
-    return send(node, method, "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, **parameters}), body, {**token, **dict(headers)})
+    return send(
+        node,
+        method,
+        "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, **parameters}),
+        body,
+        {**token, **dict(headers)},
+    )
 
 
 @pytest.mark.ci
 def test_every_route_refuses_a_caller_without_the_right(node):
     status, document, _ = send(node, "GET", "/api/openapi.json")
     sign_on = {f"/api/console/sso{step}" for step in ("", "/start", "/finish", "/choose")}
-    routes = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods if path not in sign_on]
-    assert [send(node, "POST", f"/api/console/sso/{step}", {})[0] for step in ("start", "finish", "choose")] == [404] * 3
+    routes = [
+        (method.upper(), path)
+        for path, methods in document["paths"].items()
+        for method in methods
+        if path not in sign_on
+    ]
+    assert [send(node, "POST", f"/api/console/sso/{step}", {})[0] for step in ("start", "finish", "choose")] == [
+        404
+    ] * 3
     operations = [path for _, path in routes if path.startswith("/api/v1/")]
     assert status == 200 and len(operations) >= 30
     for name in json.dumps(document).split('"$ref": "#/components/schemas/')[1:]:
@@ -52,15 +65,30 @@ def test_every_route_refuses_a_caller_without_the_right(node):
     signed_out = bearer(node)
     assert send(node, "POST", "/api/console/sign-out", headers=signed_out)[0] == 204
     for method, path in sorted(routes, key=lambda route: "sign-out" in route[1]):
-        for headers in ({}, {"authorization": "Bearer " + "0" * 64}, signed_out, {"cookie": bearer(node)["authorization"]}):
-            assert send(node, method, path, headers=headers)[0] in ((400,) if "sign-in" in path else (401,)), (method, path)
+        for headers in (
+            {},
+            {"authorization": "Bearer " + "0" * 64},
+            signed_out,
+            {"cookie": bearer(node)["authorization"]},
+        ):
+            assert send(node, method, path, headers=headers)[0] in ((400,) if "sign-in" in path else (401,)), (
+                method,
+                path,
+            )
         if "sign-" not in path:
             assert send(node, method, f"{path}?bucket={BUCKET}", headers=ended)[0] == 401, (method, path)
 
     admin = new_key(node, "--admin")
-    temporary = [session(node, owner.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="test")) for owner in (node, admin)]
-    restricted = [new_key(node), new_key(node, "--read", "*", "--write", "*"), new_key(node, statement("*", "*")),
-                  new_key(node, "--admin", statement("DeleteObject", "*", effect="Deny"))]
+    temporary = [
+        session(node, owner.boto3("sts").assume_role(RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="test"))
+        for owner in (node, admin)
+    ]
+    restricted = [
+        new_key(node),
+        new_key(node, "--read", "*", "--write", "*"),
+        new_key(node, statement("*", "*")),
+        new_key(node, "--admin", statement("DeleteObject", "*", effect="Deny")),
+    ]
     tokens = [bearer(key) for key in restricted]
     for path in operations:
         for key in restricted + temporary:
@@ -72,23 +100,61 @@ def test_every_route_refuses_a_caller_without_the_right(node):
 
 # For each level above observe, requests that need it. Every other request with no fields needs only observe.
 OPERATE = [
-    *((name, {}) for name in ("add-target", "update-target", "remove-target", "test-target", "acknowledge-gaps", "discard-notifications",
-                              "verify-replicas", "read-changes")),
+    *(
+        (name, {})
+        for name in (
+            "add-target",
+            "update-target",
+            "remove-target",
+            "test-target",
+            "acknowledge-gaps",
+            "discard-notifications",
+            "verify-replicas",
+            "read-changes",
+        )
+    ),
     ("tune", {"change_log_limit": 2000}),
-    ("tune", {"repair_rate": 0}), ("tune", {"default_acls": False}), ("tune", {"node": "absent", "capacity_bytes": 1}),
-           ("drain", {}), ("undrain", {}), ("optimize", {"action": "start"}), ("scrub", {"action": "cancel"}), ("rotate-ca", {"action": "start"}),
-           ("create-key", {}), ("update-key", {}), ("rotate-access-key", {}), ("revoke-key", {}), ("change-quota", {"bucket": BUCKET, "bytes": 0})]
-LOCAL = [("remove", {}), ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
-         ("drain", {"node": "node3", "confirmed": True}), ("undrain", {"node": "node3", "confirmed": True}),
-         ("change-profile", {"profile": "1+1"}), ("change-profile", {"profile": "auto"}),
-         ("optimize", {"action": "start", "confirmed": True}), ("add-drive", {}), ("add-drive", {"path": "/absent", "confirmed": True}), ("create-token", {}), ("create-token", {"ttl_ms": 60000}), ("read-backup", {}), ("confirm-recovery", {}), ("change-encryption", {}),
-         ("tune", {"node": "node3", "zone": "a"}), ("tune", {"node": "node3", "host": "a"}), ("tune", {"backup_interval_ms": 1000}),
-         ("tune", {"trust_clock": True, "repair_rate": 0})]
+    ("tune", {"repair_rate": 0}),
+    ("tune", {"default_acls": False}),
+    ("tune", {"node": "absent", "capacity_bytes": 1}),
+    ("drain", {}),
+    ("undrain", {}),
+    ("optimize", {"action": "start"}),
+    ("scrub", {"action": "cancel"}),
+    ("rotate-ca", {"action": "start"}),
+    ("create-key", {}),
+    ("update-key", {}),
+    ("rotate-access-key", {}),
+    ("revoke-key", {}),
+    ("change-quota", {"bucket": BUCKET, "bytes": 0}),
+]
+LOCAL = [
+    ("remove", {}),
+    ("remove", {"node": "node3", "force": True, "confirmed": True, "accepted_loss": 1000}),
+    ("drain", {"node": "node3", "confirmed": True}),
+    ("undrain", {"node": "node3", "confirmed": True}),
+    ("change-profile", {"profile": "1+1"}),
+    ("change-profile", {"profile": "auto"}),
+    ("optimize", {"action": "start", "confirmed": True}),
+    ("add-drive", {}),
+    ("add-drive", {"path": "/absent", "confirmed": True}),
+    ("create-token", {}),
+    ("create-token", {"ttl_ms": 60000}),
+    ("read-backup", {}),
+    ("confirm-recovery", {}),
+    ("change-encryption", {}),
+    ("tune", {"node": "node3", "zone": "a"}),
+    ("tune", {"node": "node3", "host": "a"}),
+    ("tune", {"backup_interval_ms": 1000}),
+    ("tune", {"trust_clock": True, "repair_rate": 0}),
+]
 
 
 def documented_operations(node):
     paths = send(node, "GET", "/api/openapi.json")[1]["paths"]
-    return {path.removeprefix("/api/v1/"): methods["post"] for path, methods in paths.items() if path.startswith("/api/v1/")}
+    return {
+        path.removeprefix("/api/v1/"): methods["post"] for path, methods in paths.items() if path.startswith("/api/v1/")
+    }
 
 
 @pytest.mark.ci
@@ -96,23 +162,37 @@ def test_no_s3_credential_can_destroy_data_or_obtain_the_keys_of_the_cluster(nod
     """Regression: the root credential removed two of three nodes by force, and with them versions under COMPLIANCE retention."""
     admin = new_key(node, "--admin")
     for operation, request in LOCAL:
-        for status, error in (call(node, operation, **request), call(admin, operation, **request),
-                              send(node, "POST", f"/api/v1/{operation}", request, bearer(node))[:2]):
+        for status, error in (
+            call(node, operation, **request),
+            call(admin, operation, **request),
+            send(node, "POST", f"/api/v1/{operation}", request, bearer(node))[:2],
+        ):
             assert status == 403 and "needs the level local" in error["message"], (operation, request, error)
     # Without the confirmation, a drain that lowers the profile only states that.
     assert call(admin, "drain", node="node3")[1]["applied"] is False
     status = node.status()
     assert status["data"]["profile"] == "4+2" and [member["state"] for member in status["members"]] == ["active"] * 3
-    until(lambda: any("CreateToken" in line and "denied" in line and admin.key_name in line for line in node.log().splitlines()))
+    until(
+        lambda: any(
+            "CreateToken" in line and "denied" in line and admin.key_name in line for line in node.log().splitlines()
+        )
+    )
 
 
 @pytest.mark.ci
 def test_the_openapi_document_states_the_levels(node):
     for operation, route in documented_operations(node).items():
-        needs = [(level, request) for level, cases in (("operate", OPERATE), ("local", LOCAL)) for name, request in cases if name == operation]
+        needs = [
+            (level, request)
+            for level, cases in (("operate", OPERATE), ("local", LOCAL))
+            for name, request in cases
+            if name == operation
+        ]
         least = next((level for level, request in needs if not request), "observe")
         assert route["x-level"] == least and f"the level {least}" in route["description"], operation
-        assert {higher["level"] for higher in route["x-higher-levels"]} == {level for level, _ in needs} - {least}, operation
+        assert {higher["level"] for higher in route["x-higher-levels"]} == {level for level, _ in needs} - {least}, (
+            operation
+        )
         assert ("2XX" in route["responses"]) == (least != "local"), operation
 
 
@@ -129,7 +209,17 @@ def test_a_read_only_administrator_sees_everything_and_changes_nothing(node):
             assert status == 403 and f"needs the level {level}" in error["message"], (operation, request, error)
     for operation, route in documented_operations(node).items():
         assert (call(observer, operation)[0] == 403) == (route["x-level"] != "observe"), operation
-    for words in ["status", "jobs", "metrics", "damaged", f"quota {BUCKET}", "tune --node node1", "profile", "key list", f"key show {name}"]:
+    for words in [
+        "status",
+        "jobs",
+        "metrics",
+        "damaged",
+        f"quota {BUCKET}",
+        "tune --node node1",
+        "profile",
+        "key list",
+        f"key show {name}",
+    ]:
         code, said = remote(observer, *words.split())
         assert code == 0, (words, said)
     code, said = remote(observer, "key", "update", name, "--admin")
@@ -148,9 +238,18 @@ def test_a_read_only_administrator_sees_everything_and_changes_nothing(node):
 
 def test_a_signature_covers_the_operation_the_body_and_the_service(node):
     path, body = "/api/v1/show-key", {"name": "a"}
-    for sent_path, sent_body, service in [("/api/v1/revoke-key", body, "hamster"), (path, {"name": "b"}, "hamster"), (path, body, "sts")]:
-        assert send(node, "POST", sent_path, sent_body, signature(node, path, body, service), source="127.0.0.9")[0] == 401
-    assert call(node, "show-key", name="a") == (404, {"code": "NotFound", "message": 'no key has the name "a": `hamster key list` shows the keys'})
+    for sent_path, sent_body, service in [
+        ("/api/v1/revoke-key", body, "hamster"),
+        (path, {"name": "b"}, "hamster"),
+        (path, body, "sts"),
+    ]:
+        assert (
+            send(node, "POST", sent_path, sent_body, signature(node, path, body, service), source="127.0.0.9")[0] == 401
+        )
+    assert call(node, "show-key", name="a") == (
+        404,
+        {"code": "NotFound", "message": 'no key has the name "a": `hamster key list` shows the keys'},
+    )
     assert call(node, "scrub", action="show")[1]["progress"]["state"] != "running"
     assert call(node, "get-status")[1].keys() == node.status().keys()
 
@@ -170,13 +269,24 @@ def test_policies_see_the_browser_and_objects_arrive_inert(node):
     page = b"<script>alert(1)</script>"
     assert s3(node, bearer(node), "PUT", page, {"content-type": "text/html"}, key="a/../a b+.html")[0] == 200
     assert node.s3().get_object(Bucket=BUCKET, Key="a/../a b+.html")["ContentType"] == "text/html"
-    token = bearer(new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"IpAddress": {"aws:SourceIp": "127.0.0.5"}})))
-    query = "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, "key": "a/../a b+.html", "response-content-type": "text/html"})
+    token = bearer(
+        new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"IpAddress": {"aws:SourceIp": "127.0.0.5"}}))
+    )
+    query = "/api/console/s3?" + urllib.parse.urlencode(
+        {"bucket": BUCKET, "key": "a/../a b+.html", "response-content-type": "text/html"}
+    )
     assert send(node, "GET", query, headers={**token, "x-forwarded-for": "127.0.0.5"})[0] == 403
     status, body, headers = send(node, "GET", query, headers=token, source="127.0.0.5")
-    assert (status, body, headers["content-type"], headers["content-disposition"]) == (200, page, "application/octet-stream", "attachment")
+    assert (status, body, headers["content-type"], headers["content-disposition"]) == (
+        200,
+        page,
+        "application/octet-stream",
+        "attachment",
+    )
     assert headers["content-security-policy"].startswith("sandbox") and "access-control-allow-origin" not in headers
-    only_tls = bearer(new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"Bool": {"aws:SecureTransport": "true"}})))
+    only_tls = bearer(
+        new_key(node, statement("GetObject", f"{BUCKET}/*", Condition={"Bool": {"aws:SecureTransport": "true"}}))
+    )
     assert send(node, "GET", query, headers={**only_tls, "x-forwarded-proto": "https"})[0] == 403
 
 
@@ -191,8 +301,14 @@ def test_links_end_with_their_key(node):
     objects, key = node.fill("linked", 1, MIB), new_key(node, "--read", BUCKET)
     token, name = bearer(key), {"bucket": BUCKET, "key": "linked0"}
     first, second = [send(node, "POST", "/api/console/download", name, token)[1]["url"] for _ in range(2)]
-    shared = send(node, "POST", "/api/console/share", {**name, "endpoint": node.endpoint, "seconds": 60}, token)[1]["url"]
-    assert send(node, "GET", first)[1] == objects["linked0"] and send(node, "GET", first)[0] == 401 and fetch(shared) == 200
+    shared = send(node, "POST", "/api/console/share", {**name, "endpoint": node.endpoint, "seconds": 60}, token)[1][
+        "url"
+    ]
+    assert (
+        send(node, "GET", first)[1] == objects["linked0"]
+        and send(node, "GET", first)[0] == 401
+        and fetch(shared) == 200
+    )
     key_verb(node, "revoke", key.key_name)
     assert send(node, "GET", second)[0] == 401 and fetch(shared) == 403
 
@@ -200,16 +316,38 @@ def test_links_end_with_their_key(node):
 @pytest.mark.ci
 def test_verbs_work_without_a_data_directory(node, tmp_path):
     admin = new_key(node, "--admin")
-    for words in ["status", "jobs", "metrics", "damaged", "quota", "tune", "profile", "can-stop", "key list", "key create far"]:
+    for words in [
+        "status",
+        "jobs",
+        "metrics",
+        "damaged",
+        "quota",
+        "tune",
+        "profile",
+        "can-stop",
+        "key list",
+        "key create far",
+    ]:
         code, said = remote(admin, *words.split())
         assert code == 0 or "NO: " in said, (words, said)
-    for words in ["token", "recover --confirm", f"backup {tmp_path}/backup", "profile 1+1 --yes", f"drain {node.name} --yes", f"remove {node.name}"]:
+    for words in [
+        "token",
+        "recover --confirm",
+        f"backup {tmp_path}/backup",
+        "profile 1+1 --yes",
+        f"drain {node.name} --yes",
+        f"remove {node.name}",
+    ]:
         code, said = remote(admin, *words.split())
         assert code == 1 and "needs the level local" in said and "--data-dir" in said, (words, said)
     assert not list(tmp_path.iterdir())
     assert f"the key {admin.key_name} from 127.0.0.1" in node.log()
-    for key, endpoint, expected in [(new_key(node), None, (1, "admin key")), (caller(node, "NOBODY", "wrong-secret"), None, (1, "is wrong")),
-                                    (admin, node.endpoint, (3, "admin port")), (admin, "http://127.0.0.1:1", (3, "no response"))]:
+    for key, endpoint, expected in [
+        (new_key(node), None, (1, "admin key")),
+        (caller(node, "NOBODY", "wrong-secret"), None, (1, "is wrong")),
+        (admin, node.endpoint, (3, "admin port")),
+        (admin, "http://127.0.0.1:1", (3, "no response")),
+    ]:
         code, said = remote(key, "status", endpoint=endpoint)
         assert code == expected[0] and expected[1] in said, said
 
@@ -221,13 +359,17 @@ def test_a_prediction_is_true(cluster):
     numbers = {member["name"]: member["number"] for member in node.status()["members"]}
     predicted = call(node, "predict-failure", targets=[{"node": numbers[victim.name]}])[1]
     assert predicted["has_quorum"] and predicted["unreadable"]["blobs"] == 0 and predicted["critical"]["blobs"] >= 2
-    worse = call(node, "predict-failure", targets=[{"node": number} for name, number in numbers.items() if name != node.name])[1]
+    worse = call(
+        node, "predict-failure", targets=[{"node": number} for name, number in numbers.items() if name != node.name]
+    )[1]
     assert not worse["has_quorum"] and worse["unreadable"]["blobs"] >= 2 and worse["examples"]
     assert call(node, "predict-failure", targets=[{"node": 9}])[0] == 404
     with cluster.without(victim):
         assert node.status()["data"]["critical"] == predicted["critical"]
         shards = call(node, "locate-object", bucket=BUCKET, key="predicted0")[1]["blobs"][0]["shards"]
-        assert {shard["node"]: shard["state"] for shard in shards} == {name: "down" if name == victim.name else "available" for name in numbers}
+        assert {shard["node"]: shard["state"] for shard in shards} == {
+            name: "down" if name == victim.name else "available" for name in numbers
+        }
 
 
 def test_without_a_quorum_only_the_root_credential_works(lab):
@@ -255,15 +397,40 @@ def test_a_node_is_drained_through_the_api_and_removes_itself_only_with_its_own_
 def test_with_tls_only_metrics_and_health_remain_in_plain_http(lab, tmp_path):
     require("openssl", "curl")
     cert, key = tmp_path / "cert", tmp_path / "key"
-    subprocess.run(["openssl", *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(), "-addext",
-                    "basicConstraints=CA:FALSE", "-out", cert, "-keyout", key], check=True, capture_output=True)
+    subprocess.run(
+        [
+            "openssl",
+            *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(),
+            "-addext",
+            "basicConstraints=CA:FALSE",
+            "-out",
+            cert,
+            "-keyout",
+            key,
+        ],
+        check=True,
+        capture_output=True,
+    )
     node = lab.add(serve_args=["--admin-tls-cert", cert, "--admin-tls-key", key])
     secure = url(node).replace("http", "https")
     assert node.admin("/metrics")[0] == 200 and node.admin("/")[0] == 403 and call(node, "get-status")[0] == 403
     assert remote(node, "status", "--ca", cert, endpoint=secure)[0] == 0
     assert remote(node, "status", endpoint=secure)[0] == 3
-    curl = ["curl", "-sf", "--noproxy", "*", "--cacert", cert, "--aws-sigv4", "aws:amz:any:hamster", "--user", f"{node.access_key}:{node.secret_key}"]
-    assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))["secret_access_key"]
+    curl = [
+        "curl",
+        "-sf",
+        "--noproxy",
+        "*",
+        "--cacert",
+        cert,
+        "--aws-sigv4",
+        "aws:amz:any:hamster",
+        "--user",
+        f"{node.access_key}:{node.secret_key}",
+    ]
+    assert json.loads(subprocess.check_output([*curl, "--json", '{"name": "app"}', f"{secure}/api/v1/create-key"]))[
+        "secret_access_key"
+    ]
 
 
 @pytest.mark.ci
@@ -305,7 +472,11 @@ def in_terminal(node, *words, until_text, rows=50, columns=120, **environment):
     """Returns what a command prints to a terminal of this size, up to a text."""
     (screen, terminal), seen = pty.openpty(), []
     termios.tcsetwinsize(terminal, (rows, columns))
-    process = subprocess.Popen(remote_command(node, *words), env={**node.env(), "TERM": "xterm", "NO_COLOR": "", **environment}, stdout=terminal)
+    process = subprocess.Popen(
+        remote_command(node, *words),
+        env={**node.env(), "TERM": "xterm", "NO_COLOR": "", **environment},
+        stdout=terminal,
+    )
     try:
         until(lambda: seen.append(os.read(screen, 1 << 16).decode()) or until_text in "".join(seen), what=until_text)
         return "".join(seen).split(until_text)[0]
@@ -337,8 +508,12 @@ def test_requests_whose_size_multiplies_their_cost_have_limits(node):
     observer = new_key(node, "--read-only-admin")
     check = {"name": observer.key_name, "action": "s3:GetObject", "resource": f"arn:aws:s3:::{'b' * 63}/{'k' * 1024}"}
     assert call(observer, "check-key", **check, context=["aws:UserAgent=" + "a" * 1000])[0] == 200
-    for more in ({"resource": "a" * 64000}, {"resource": "arn:" + "a" * 64000}, {"context": ["aws:UserAgent=" + "a" * 60000]},
-                 {"context": ["aws:UserAgent="] * 100}):
+    for more in (
+        {"resource": "a" * 64000},
+        {"resource": "arn:" + "a" * 64000},
+        {"context": ["aws:UserAgent=" + "a" * 60000]},
+        {"context": ["aws:UserAgent="] * 100},
+    ):
         assert call(observer, "check-key", **{**check, **more})[0] == 400, str(more)[:40]
     status, error = call(observer, "read-trace", id=1, filter={"statuses": [7] * 10000})
     assert status == 400 and "at most 100" in error["message"], error

@@ -58,13 +58,15 @@ def held(user, method, path, query=(), headers=None, body=b"data"):
     if user.session_token:
         headers["x-amz-security-token"] = user.session_token
     with client.connect() as wire:
-        wire.send(client.prepare(method, path, query, headers, body)[:-len(body)])
+        wire.send(client.prepare(method, path, query, headers, body)[: -len(body)])
         assert wire.reply().status == 100
         yield lambda: client.exchange(body, wire=wire)
 
 
 def deny(root, bucket, actions, path="*"):
-    root.put_bucket_policy(Bucket=bucket, Policy=policy(statement(actions, f"{bucket}/{path}", effect="Deny", Principal="*")))
+    root.put_bucket_policy(
+        Bucket=bucket, Policy=policy(statement(actions, f"{bucket}/{path}", effect="Deny", Principal="*"))
+    )
 
 
 def versions(root, bucket):
@@ -87,14 +89,20 @@ def test_a_change_that_still_allows_an_upload_does_not_fail_it(root, bucket, use
     assert versions(root, bucket) == ["k"]
 
 
-@pytest.mark.parametrize("action, headers", [
-    ("PutObject", {}),
-    ("PutObjectTagging", {"x-amz-tagging": "a=b"}),
-    ("PutObjectAcl", {"x-amz-acl": "public-read"}),
-    ("PutObjectLegalHold", {"x-amz-object-lock-legal-hold": "ON"}),
-    ("PutObjectRetention", {"x-amz-object-lock-mode": "COMPLIANCE", "x-amz-object-lock-retain-until-date": "2100-01-01T00:00:00Z"}),
-    ("GetObject", {"if-none-match": "guess"}),
-])
+@pytest.mark.parametrize(
+    "action, headers",
+    [
+        ("PutObject", {}),
+        ("PutObjectTagging", {"x-amz-tagging": "a=b"}),
+        ("PutObjectAcl", {"x-amz-acl": "public-read"}),
+        ("PutObjectLegalHold", {"x-amz-object-lock-legal-hold": "ON"}),
+        (
+            "PutObjectRetention",
+            {"x-amz-object-lock-mode": "COMPLIANCE", "x-amz-object-lock-retain-until-date": "2100-01-01T00:00:00Z"},
+        ),
+        ("GetObject", {"if-none-match": "guess"}),
+    ],
+)
 def test_an_upload_keeps_none_of_its_actions(root, bucket, user, action, headers):
     with held(user, "PUT", f"/{bucket}/k", headers=headers) as finish:
         deny(root, bucket, action)
@@ -113,26 +121,43 @@ def open_upload(user, bucket):
     client = user.boto3()
     name = {"Bucket": bucket, "Key": "k"}
     upload = client.create_multipart_upload(
-        **name, ACL="public-read", Tagging="a=b", StorageClass="GLACIER", ObjectLockLegalHoldStatus="ON",
-        ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate="2100-01-01T00:00:00Z")["UploadId"]
+        **name,
+        ACL="public-read",
+        Tagging="a=b",
+        StorageClass="GLACIER",
+        ObjectLockLegalHoldStatus="ON",
+        ObjectLockMode="COMPLIANCE",
+        ObjectLockRetainUntilDate="2100-01-01T00:00:00Z",
+    )["UploadId"]
     etag = client.upload_part(**name, UploadId=upload, PartNumber=1, Body=b"1")["ETag"]
-    parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    parts = (
+        f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    )
     return lambda: held(user, "POST", f"/{bucket}/k", [("uploadId", upload)], body=parts.encode())
 
 
 def test_an_open_multipart_upload_keeps_none_of_its_rights(nodes, root, bucket, user):
     def deny_if(action, **condition):
         elements = {"Condition": condition} if condition else {}
-        root.put_bucket_policy(Bucket=bucket, Policy=policy(statement(action, f"{bucket}/*", effect="Deny", Principal="*", **elements)))
+        root.put_bucket_policy(
+            Bucket=bucket, Policy=policy(statement(action, f"{bucket}/*", effect="Deny", Principal="*", **elements))
+        )
 
     def complete():
         with completion() as finish:
             return finish().code
 
     completion = open_upload(user, bucket)
-    properties = {"s3:x-amz-acl": "public-read", "s3:x-amz-storage-class": "GLACIER", "s3:RequestObjectTag/a": "b",
-                  "s3:object-lock-mode": "COMPLIANCE", "s3:object-lock-legal-hold": "ON"}
-    denies = [(action, {}) for action in ("PutObjectAcl", "PutObjectTagging", "PutObjectRetention", "PutObjectLegalHold")]
+    properties = {
+        "s3:x-amz-acl": "public-read",
+        "s3:x-amz-storage-class": "GLACIER",
+        "s3:RequestObjectTag/a": "b",
+        "s3:object-lock-mode": "COMPLIANCE",
+        "s3:object-lock-legal-hold": "ON",
+    }
+    denies = [
+        (action, {}) for action in ("PutObjectAcl", "PutObjectTagging", "PutObjectRetention", "PutObjectLegalHold")
+    ]
     denies += [("PutObject", {"StringEquals": {key: value}}) for key, value in properties.items()]
     denies += [("PutObject", {"Null": {"s3:x-amz-server-side-encryption": "true"}})]
     for action, condition in denies:
@@ -150,9 +175,21 @@ def test_an_open_multipart_upload_keeps_none_of_its_rights(nodes, root, bucket, 
     assert versions(root, bucket) == []
 
     # A policy that demands the upload's properties lets it end, although the completion does not repeat them.
-    root.put_bucket_policy(Bucket=bucket, Policy=policy(*(
-        statement("PutObject*", f"{bucket}/*", effect="Deny", Principal="*", Condition={"StringNotEquals": {key: value}})
-        for key, value in properties.items())))
+    root.put_bucket_policy(
+        Bucket=bucket,
+        Policy=policy(
+            *(
+                statement(
+                    "PutObject*",
+                    f"{bucket}/*",
+                    effect="Deny",
+                    Principal="*",
+                    Condition={"StringNotEquals": {key: value}},
+                )
+                for key, value in properties.items()
+            )
+        ),
+    )
     assert complete() is None
 
 
@@ -160,7 +197,9 @@ def test_every_kind_of_write_ends_with_its_permission(nodes, root, bucket, user)
     root.put_object(Bucket=bucket, Key="k")
     upload = root.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]
     etag = root.upload_part(Bucket=bucket, Key="k", UploadId=upload, PartNumber=1, Body=b"1")["ETag"]
-    parts = f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    parts = (
+        f"<CompleteMultipartUpload><Part><PartNumber>1</PartNumber><ETag>{etag}</ETag></Part></CompleteMultipartUpload>"
+    )
     for caller, *request in [
         (user, "PUT", "/k", [("partNumber", "1"), ("uploadId", upload)], {}, b"2"),
         (user, "POST", "/k", [("uploadId", upload)], {}, parts.encode()),
@@ -171,7 +210,9 @@ def test_every_kind_of_write_ends_with_its_permission(nodes, root, bucket, user)
     ]:
         method, key, *rest = request
         with held(caller, method, f"/{bucket}{key}", *rest) as finish:
-            root.put_bucket_policy(Bucket=bucket, Policy=policy(statement("*", bucket, f"{bucket}/*", effect="Deny", Principal="*")))
+            root.put_bucket_policy(
+                Bucket=bucket, Policy=policy(statement("*", bucket, f"{bucket}/*", effect="Deny", Principal="*"))
+            )
             assert finish().code == DENIED, request
         root.delete_bucket_policy(Bucket=bucket)
     assert versions(root, bucket) == ["k"]
@@ -200,7 +241,9 @@ def test_a_form_ends_with_its_permission(root, bucket, user):
 
 def test_a_session_ends_with_its_role_and_with_the_key_that_assumed_it(nodes, root, bucket, user):
     role = f"{ACCOUNT}:role/{user.key_name}"
-    first, second = (new_key(nodes[1], {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}) for _ in range(2))
+    first, second = (
+        new_key(nodes[1], {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": role}) for _ in range(2)
+    )
     for caller, revoked in [(first, first), (second, user)]:
         assumed = session(nodes[0], caller.boto3("sts").assume_role(RoleArn=role, RoleSessionName="test"))
         with held(assumed, "PUT", f"/{bucket}/k") as finish:
@@ -212,11 +255,18 @@ def test_a_session_ends_with_its_role_and_with_the_key_that_assumed_it(nodes, ro
 def test_an_upload_ends_when_its_session_or_its_permission_expires(nodes, root, bucket, user):
     end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=4)
     late = {"DateGreaterThan": {"aws:CurrentTime": end.strftime("%Y-%m-%dT%H:%M:%SZ")}}
-    root.put_bucket_policy(Bucket=bucket, Policy=policy(statement("*", f"{bucket}/timed", effect="Deny", Principal="*", Condition=late)))
+    root.put_bucket_policy(
+        Bucket=bucket, Policy=policy(statement("*", f"{bucket}/timed", effect="Deny", Principal="*", Condition=late))
+    )
     with held(nodes[0], "PUT", f"/{bucket}/timed") as finish_timed:
         # A session lasts at least 15 minutes, but no longer than its key.
         temporary = session(nodes[0], user.boto3("sts").get_session_token())
         with held(temporary, "PUT", f"/{bucket}/k") as finish:
             key_verb(nodes[1], "update", user.key_name, "--expires", "2s")
-            until(lambda: outcome(temporary.boto3().list_objects_v2, Bucket=bucket) == "ExpiredToken" and time.time() > end.timestamp())
+            until(
+                lambda: (
+                    outcome(temporary.boto3().list_objects_v2, Bucket=bucket) == "ExpiredToken"
+                    and time.time() > end.timestamp()
+                )
+            )
             assert [finish().code, finish_timed().code] == ["ExpiredToken", DENIED]

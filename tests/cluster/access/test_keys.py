@@ -54,7 +54,9 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         (tmp_path / "secret").write_text("an-old-secret\n")
         pair = ["--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret"]
         assert "an-old-secret" not in node.does("key", "import", "app", "--read", BUCKET, *pair)
-        assert "access key id" in node.refuses("key", "import", "twin", *pair) and "exists" in node.refuses("key", "create", "app")
+        assert "access key id" in node.refuses("key", "import", "twin", *pair) and "exists" in node.refuses(
+            "key", "create", "app"
+        )
         assert "app" in node.refuses("key", "revoke", "OLDKEY")
         # The reply to this rotation is lost.
         key_verb(node, "rotate", "app", "--grace", "1h")
@@ -62,7 +64,9 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         new = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
     assert lists(old) == lists(new) == "ok"
     assert new.secret_key not in node.does("key", "show", "app") + node.does("key", "list", "--json")
-    for path in (path for member in lab.nodes for path in [member.log_path, *member.data_dir.rglob("*"), *member.stored("**/*")]):
+    for path in (
+        path for member in lab.nodes for path in [member.log_path, *member.data_dir.rglob("*"), *member.stored("**/*")]
+    ):
         if path.is_file() and not path.match("*.seg"):
             content = path.read_bytes()
             assert new.secret_key.encode() not in content and b"an-old-secret" not in content, path
@@ -91,14 +95,20 @@ def test_check_and_the_logs_name_the_statement_and_the_caller(lab, tmp_path):
     node = lab.add(serve_args=["--access-log", "json", "--access-log-file", tmp_path / "access"])
     user = new_key(node, "--read", BUCKET, statement("*", f"{BUCKET}/secret/*", effect="Deny", Sid="NoSecrets"))
     assert "allowed: statement 1 (Read)" in node.does("key", "check", user.key_name, "s3:GetObject", f"{BUCKET}/k")
-    assert "denied: statement 1 (NoSecrets)" in node.refuses("key", "check", user.key_name, "s3:GetObject", f"{BUCKET}/secret/k")
+    assert "denied: statement 1 (NoSecrets)" in node.refuses(
+        "key", "check", user.key_name, "s3:GetObject", f"{BUCKET}/secret/k"
+    )
     assert outcome(user.boto3().get_object, Bucket=BUCKET, Key="secret/k") == "AccessDenied"
     until(lambda: "NoSecrets" in (tmp_path / "access").read_text())
     entry = json.loads((tmp_path / "access").read_text().splitlines()[-1])
-    assert (entry["key_name"], entry["access_key_id"]) == (user.key_name, user.access_key) and "s3:GetObject" in entry["denial"]
+    assert (entry["key_name"], entry["access_key_id"]) == (user.key_name, user.access_key) and "s3:GetObject" in entry[
+        "denial"
+    ]
     node.refuses("key", "revoke", "nobody")
     node.wait_logged("RevokeKey")
-    created, revoked = (next(line for line in reversed(node.log().splitlines()) if name in line) for name in ("CreateKey", "RevokeKey"))
+    created, revoked = (
+        next(line for line in reversed(node.log().splitlines()) if name in line) for name in ("CreateKey", "RevokeKey")
+    )
     assert user.key_name in created and node.name in created and "no key has the name" in revoked
 
 
@@ -124,7 +134,10 @@ def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab)
     def last_use(key):
         return key_verb(other, "show", key.key_name)["last_used"]
 
-    assert outcome(caller(node, unused.access_key, "wrong").boto3().list_objects_v2, Bucket=BUCKET) == "SignatureDoesNotMatch"
+    assert (
+        outcome(caller(node, unused.access_key, "wrong").boto3().list_objects_v2, Bucket=BUCKET)
+        == "SignatureDoesNotMatch"
+    )
     used.boto3().list_objects_v2(Bucket=BUCKET)
     until(lambda: last_use(used), 60)
     recorded = last_use(used)

@@ -19,7 +19,12 @@ pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason="no no
 PEOPLE = {
     "u-ann": {"email": "ann@example.com", "email_verified": True, "preferred_username": "ann", "groups": ["staff"]},
     "u-bob": {"email": "bob@example.com", "email_verified": True, "preferred_username": "bob", "groups": ["staff"]},
-    "u-ann/x": {"email": "ann@example.com", "email_verified": False, "preferred_username": "ann/x", "groups": ["staff"]},
+    "u-ann/x": {
+        "email": "ann@example.com",
+        "email_verified": False,
+        "preferred_username": "ann/x",
+        "groups": ["staff"],
+    },
     "u-nameless": {"groups": ["staff"]},
     "u-eve": {"preferred_username": "eve", "groups": ["guests"]},
     "u-olga": {"email": "olga@example.com", "email_verified": True, "groups": ["ops", "staff"]},
@@ -73,7 +78,13 @@ class Visitor:
         return self.finish(self.authorise(subject))
 
     def s3(self, method, key):
-        return send(self.node, method, "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, "key": key}), b"", self.headers)[0]
+        return send(
+            self.node,
+            method,
+            "/api/console/s3?" + urllib.parse.urlencode({"bucket": BUCKET, "key": key}),
+            b"",
+            self.headers,
+        )[0]
 
 
 @pytest.fixture
@@ -93,7 +104,11 @@ def test_a_group_selects_the_role_and_each_person_has_a_home_folder(cluster, vis
     assert ann.post("v1/get-status", {})[0] == 403
 
     def logged_people():
-        return {json.loads(line)["person"] for line in ann.node.log().splitlines() if line.startswith("{") and "mail/ann" in line}
+        return {
+            json.loads(line)["person"]
+            for line in ann.node.log().splitlines()
+            if line.startswith("{") and "mail/ann" in line
+        }
 
     until(lambda: logged_people() == {"ann@example.com", "bob@example.com", "u-ann/x"})
     link = {"bucket": BUCKET, "key": "name/ann/x/file", "endpoint": ann.node.endpoint}
@@ -104,8 +119,12 @@ def test_a_group_selects_the_role_and_each_person_has_a_home_folder(cluster, vis
 def test_a_deny_that_names_the_role_still_covers_its_people(cluster, visit):
     ann, s3 = visit(), cluster.leader().s3(6)
     ann.sign_in("u-ann")
-    for condition, expected in [({"StringEquals": {"aws:userid": cluster.staff}}, 403), ({"StringEquals": {"aws:userid": f"{cluster.staff}:u-ann"}}, 403),
-                                ({"StringNotLike": {"aws:userid": f"{cluster.staff}:*"}}, 200), ({"StringNotEquals": {"aws:userid": cluster.staff}}, 200)]:
+    for condition, expected in [
+        ({"StringEquals": {"aws:userid": cluster.staff}}, 403),
+        ({"StringEquals": {"aws:userid": f"{cluster.staff}:u-ann"}}, 403),
+        ({"StringNotLike": {"aws:userid": f"{cluster.staff}:*"}}, 200),
+        ({"StringNotEquals": {"aws:userid": cluster.staff}}, 200),
+    ]:
         deny = statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=condition)
         s3.put_bucket_policy(Bucket=BUCKET, Policy=json.dumps({"Statement": deny}))
         assert ann.s3("PUT", "name/ann/file") == expected, condition
@@ -119,14 +138,25 @@ def test_a_name_that_cannot_be_used_escapes_no_deny(cluster, visit, subject):
     impostor.sign_in(subject)
     everything = statement("PutObject", f"{BUCKET}/*", Principal={"AWS": f"{ACCOUNT}:role/{cluster.staff}"})
     own_files = f"{BUCKET}/hr/${{jwt:email}}/*"
-    all_but_own = {key.replace("Resource", "NotResource"): value for key, value in {**everything, **statement("PutObject", own_files)}.items()}
+    all_but_own = {
+        key.replace("Resource", "NotResource"): value
+        for key, value in {**everything, **statement("PutObject", own_files)}.items()
+    }
     own_name = {"StringEquals": {"aws:PrincipalArn": "${jwt:preferred_username}"}}
-    for statements, elsewhere in [([everything, statement("PutObject", own_files, effect="Deny", Principal="*")], 200), ([all_but_own], 200),
-                                  ([everything, statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=own_name)], 403)]:
+    for statements, elsewhere in [
+        ([everything, statement("PutObject", own_files, effect="Deny", Principal="*")], 200),
+        ([all_but_own], 200),
+        ([everything, statement("PutObject", f"{BUCKET}/*", effect="Deny", Principal="*", Condition=own_name)], 403),
+    ]:
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(*statements))
-        assert [impostor.s3("PUT", key) for key in ("hr/ann@example.com/file", "elsewhere")] == [403, elsewhere], statements
+        assert [impostor.s3("PUT", key) for key in ("hr/ann@example.com/file", "elsewhere")] == [403, elsewhere], (
+            statements
+        )
     if subject == "u-ann/x":
-        s3.put_bucket_policy(Bucket=BUCKET, Policy=policy({**everything, **statement("PutObject", f"{BUCKET}/hr/${{jwt:email, 'guest'}}/*")}))
+        s3.put_bucket_policy(
+            Bucket=BUCKET,
+            Policy=policy({**everything, **statement("PutObject", f"{BUCKET}/hr/${{jwt:email, 'guest'}}/*")}),
+        )
         assert impostor.s3("PUT", "hr/guest/file") == 403
     either_name = {"StringLike": {"aws:PrincipalArn": ["${jwt:email}", "arn:*"]}}
     s3.put_bucket_policy(Bucket=BUCKET, Policy=policy({**everything, "Condition": either_name}))
@@ -147,18 +177,29 @@ def test_a_person_chooses_among_their_own_roles_once(cluster, visit):
 
     # The same token gives a program the role's rights in S3, and no admin operation.
     assumed = olga.node.boto3("sts").assume_role_with_web_identity(
-        RoleArn=f"{ACCOUNT}:role/operators", RoleSessionName="cli", WebIdentityToken=cluster.provider.tamper())
+        RoleArn=f"{ACCOUNT}:role/operators", RoleSessionName="cli", WebIdentityToken=cluster.provider.tamper()
+    )
     program = session(olga.node, assumed)
     assert outcome(program.boto3().list_objects_v2, Bucket=BUCKET) == "ok" and call(program, "get-status")[0] == 403
-    assert outcome(olga.node.boto3("sts").assume_role_with_web_identity, RoleArn=f"{ACCOUNT}:role/auditors", RoleSessionName="cli",
-                   WebIdentityToken=cluster.provider.tamper()) == "AccessDenied"
+    assert (
+        outcome(
+            olga.node.boto3("sts").assume_role_with_web_identity,
+            RoleArn=f"{ACCOUNT}:role/auditors",
+            RoleSessionName="cli",
+            WebIdentityToken=cluster.provider.tamper(),
+        )
+        == "AccessDenied"
+    )
 
 
 def test_a_session_ends_with_its_role(cluster, visit):
     person = visit()
     assert "no role accepts" in person.sign_in("u-eve")[1]["message"]
     assert person.sign_in("u-max")[1]["level"] == "observe"
-    assert [person.post(f"v1/{operation}", {"name": "auditors"})[0] for operation in ("show-key", "revoke-key")] == [200, 403]
+    assert [person.post(f"v1/{operation}", {"name": "auditors"})[0] for operation in ("show-key", "revoke-key")] == [
+        200,
+        403,
+    ]
     key_verb(cluster.leader(), "disable", "auditors")
     assert person.post("v1/get-status", {})[0] == 401 and visit().sign_in("u-max")[0] == 403
 
@@ -169,7 +210,14 @@ def test_a_role_that_excludes_people_ends_their_sessions(cluster, visit):
     key_verb(leader, "create", "changing", "--read-only-admin", *role_flags(cluster.provider, "groups=guests"))
     try:
         assert eve.sign_in("u-eve")[0] == 200
-        key_verb(leader, "update", "changing", *role_flags(cluster.provider, "groups=guests"), "--oidc-claim", "groups=others")
+        key_verb(
+            leader,
+            "update",
+            "changing",
+            *role_flags(cluster.provider, "groups=guests"),
+            "--oidc-claim",
+            "groups=others",
+        )
         assert eve.post("v1/get-status", {})[0] == 200
         report = key_verb(leader, "update", "changing", "--admin", *role_flags(cluster.provider, "groups=others"))
         assert "sessions of the role have ended" in report["warnings"][0]
@@ -178,17 +226,21 @@ def test_a_role_that_excludes_people_ends_their_sessions(cluster, visit):
         key_verb(leader, "revoke", "changing")
 
 
-@pytest.mark.parametrize("tampering, reason", [
-    ({"signer": "foreign"}, "InvalidSignature"),
-    ({"signer": "none"}, "not valid"),
-    ({"signer": "publicKeyAsSecret"}, "not valid"),
-    ({"claims": {"exp": int(time.time()) - 3600}}, "expired"),
-    ({"claims": {"nbf": int(time.time()) + 86400}}, "in the future"),
-    ({"claims": {"aud": "wiki"}}, "InvalidAudience"),
-    ({"claims": {"aud": ["wiki", "console"], "azp": "wiki"}}, "another application"),
-    ({"claims": {"iss": "https://evil.example"}}, "InvalidIssuer"),
-    ({"claims": {"nonce": None}}, "another sign-in"),
-], ids=lambda value: value if isinstance(value, str) else "".join(value.get("claims", [value.get("signer")])))
+@pytest.mark.parametrize(
+    "tampering, reason",
+    [
+        ({"signer": "foreign"}, "InvalidSignature"),
+        ({"signer": "none"}, "not valid"),
+        ({"signer": "publicKeyAsSecret"}, "not valid"),
+        ({"claims": {"exp": int(time.time()) - 3600}}, "expired"),
+        ({"claims": {"nbf": int(time.time()) + 86400}}, "in the future"),
+        ({"claims": {"aud": "wiki"}}, "InvalidAudience"),
+        ({"claims": {"aud": ["wiki", "console"], "azp": "wiki"}}, "another application"),
+        ({"claims": {"iss": "https://evil.example"}}, "InvalidIssuer"),
+        ({"claims": {"nonce": None}}, "another sign-in"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "".join(value.get("claims", [value.get("signer")])),
+)
 def test_a_forged_or_expired_token_is_refused(cluster, visit, tampering, reason):
     cluster.provider.tamper(claims={"groups": ["ops"]})
     assert visit().sign_in("u-eve")[0] == 200, "a token that the provider has signed anew is otherwise accepted"

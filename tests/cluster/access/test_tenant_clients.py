@@ -40,7 +40,14 @@ def node():
 
 
 def run(user, *command, ok=True, stdin="", **env):
-    done = subprocess.run(list(map(str, command)), env={**user.client_env(), **env}, input=stdin, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        list(map(str, command)),
+        env={**user.client_env(), **env},
+        input=stdin,
+        capture_output=True,
+        text=True,
+        timeout=300,
+    )
     assert ok is None or (done.returncode == 0) == ok, f"{command}: {done.stdout}{done.stderr}"
     return done.stdout
 
@@ -48,18 +55,36 @@ def run(user, *command, ok=True, stdin="", **env):
 @needs("restic")
 def test_restic_backs_up_with_an_append_only_key_and_cannot_forget(node, tmp_path):
     def restic(*words, ok=True):
-        return run(user, "restic", "--no-cache", "-r", f"s3:{node.endpoint}/backups", *words, ok=ok, RESTIC_PASSWORD="test")
+        return run(
+            user, "restic", "--no-cache", "-r", f"s3:{node.endpoint}/backups", *words, ok=ok, RESTIC_PASSWORD="test"
+        )
 
     node.s3().create_bucket(Bucket="backups")
     node.s3().put_bucket_versioning(Bucket="backups", VersioningConfiguration={"Status": "Enabled"})
-    user = new_key(node, "--read", "backups", statement("PutObject", "backups/*"), statement("DeleteObject", "backups/locks/*"))
+    user = new_key(
+        node, "--read", "backups", statement("PutObject", "backups/*"), statement("DeleteObject", "backups/locks/*")
+    )
     restic("init")
     for _ in range(2):
         (tmp_path / "file").write_bytes(os.urandom(3 << 20))
         restic("backup", tmp_path / "file")
     # restic retries a refused delete for minutes.
-    run(user, "timeout", "-s", "INT", "5", "restic", "--no-cache", "-r", f"s3:{node.endpoint}/backups", "forget", "--keep-last", "1",
-        ok=None, RESTIC_PASSWORD="test")
+    run(
+        user,
+        "timeout",
+        "-s",
+        "INT",
+        "5",
+        "restic",
+        "--no-cache",
+        "-r",
+        f"s3:{node.endpoint}/backups",
+        "forget",
+        "--keep-last",
+        "1",
+        ok=None,
+        RESTIC_PASSWORD="test",
+    )
     restic("unlock", "--remove-all")
     assert len(json.loads(restic("snapshots", "--json"))) == 2
     restic("check", "--read-data")
@@ -76,7 +101,9 @@ def test_the_aws_cli_assumes_a_role_from_its_profile(node, tmp_path):
     run(user, *aws, "--profile", "app", "s3", "cp", f"s3://{BUCKET}/k", tmp_path / "down", **env)
     assert (tmp_path / "down").read_bytes() == (tmp_path / "up").read_bytes()
     limit = policy(statement("ListBucket", BUCKET))
-    made = json.loads(run(user, *aws, "sts", "assume-role", "--role-arn", role, "--role-session-name", "test", "--policy", limit))
+    made = json.loads(
+        run(user, *aws, "sts", "assume-role", "--role-arn", role, "--role-session-name", "test", "--policy", limit)
+    )
     env = dict(zip(("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"), made["Credentials"].values()))
     assert " k" in run(user, *aws, "s3", "ls", BUCKET, **env)
     run(user, *aws, "s3", "rm", f"s3://{BUCKET}/k", ok=False, **env)
@@ -93,15 +120,25 @@ def test_mc_publishes_a_prefix_and_manages_lifecycle_rules(node, tmp_path):
     for key in ("open/k", "old/k"):
         s3.put_object(Bucket="site", Key=key)
     mc("anonymous", "set", "download", "h/site/open")
-    assert "download" in mc("anonymous", "get", "h/site/open") and [fetch(url + "/open/k"), fetch(url + "/old/k")] == [200, 403]
+    assert "download" in mc("anonymous", "get", "h/site/open") and [fetch(url + "/open/k"), fetch(url + "/old/k")] == [
+        200,
+        403,
+    ]
     mc("anonymous", "set", "none", "h/site/open")
     assert fetch(url + "/open/k") == 403
     mc("ilm", "rule", "add", "--prefix", "open/", "--expire-days", "30", "--noncurrent-expire-days", "7", "h/site")
     mc("ilm", "rule", "add", "--tags", "a=b&c=d", "--size-gt", "1MiB", "--expire-days", "1", "h/site")
     mc("ilm", "rule", "add", "--expire-delete-marker", "h/site")
-    assert len(json.loads(mc("ilm", "rule", "export", "h/site"))["Rules"]) == 3 and "open/" in mc("ilm", "rule", "ls", "h/site")
+    assert len(json.loads(mc("ilm", "rule", "export", "h/site"))["Rules"]) == 3 and "open/" in mc(
+        "ilm", "rule", "ls", "h/site"
+    )
     assert "Expiration" in mc("stat", "h/site/open/k")
-    past = {"ID": "past", "Status": "Enabled", "Filter": {"Prefix": "old/"}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+    past = {
+        "ID": "past",
+        "Status": "Enabled",
+        "Filter": {"Prefix": "old/"},
+        "Expiration": {"Date": "2020-01-01T00:00:00Z"},
+    }
     mc("ilm", "rule", "import", "h/site", stdin=json.dumps({"Rules": [past]}))
     until(lambda: outcome(s3.head_object, Bucket="site", Key="old/k") == "404")
     mc("ilm", "rule", "rm", "--all", "--force", "h/site")
@@ -115,21 +152,32 @@ def test_chromium_uploads_across_origins_by_form_and_by_presigned_put(node, tmp_
             self.send_response(200)
             self.send_header("Content-Type", "text/html")
             self.end_headers()
-            self.wfile.write((PAGE % json.dumps([signer.generate_presigned_post("uploads", "${filename}"), *urls])).encode())
+            self.wfile.write(
+                (PAGE % json.dumps([signer.generate_presigned_post("uploads", "${filename}"), *urls])).encode()
+            )
 
         def do_POST(self):
             results.put(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
 
     s3, results, signer = node.s3(), queue.Queue(), new_key(node, "--write", "*").boto3(signature_version="s3v4")
-    urls = [signer.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "put"}) for bucket in ("uploads", BUCKET)]
+    urls = [
+        signer.generate_presigned_url("put_object", {"Bucket": bucket, "Key": "put"}) for bucket in ("uploads", BUCKET)
+    ]
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as site:
         origin = f"http://localhost:{site.server_port}"
         s3.create_bucket(Bucket="uploads")
-        rule = {"AllowedOrigins": [origin], "AllowedMethods": ["POST", "PUT"], "AllowedHeaders": ["*"], "ExposeHeaders": ["ETag"]}
+        rule = {
+            "AllowedOrigins": [origin],
+            "AllowedMethods": ["POST", "PUT"],
+            "AllowedHeaders": ["*"],
+            "ExposeHeaders": ["ETag"],
+        }
         s3.put_bucket_cors(Bucket="uploads", CORSConfiguration={"CORSRules": [rule]})
         threading.Thread(target=site.serve_forever).start()
         flags = "--headless --disable-gpu --no-first-run --disable-background-networking --disable-component-update --disable-sync"
-        browser = subprocess.Popen(["chromium", *flags.split(), *["--no-sandbox"] * (os.geteuid() == 0), f"--user-data-dir={tmp_path}", origin])
+        browser = subprocess.Popen(
+            ["chromium", *flags.split(), *["--no-sandbox"] * (os.geteuid() == 0), f"--user-data-dir={tmp_path}", origin]
+        )
         try:
             seen = results.get(timeout=120)
         finally:

@@ -48,7 +48,9 @@ def test_a_guesser_is_throttled_and_a_client_at_its_address_is_served(lab):
 def import_short_secret(node, tmp_path):
     """Returns a client with the short secret of a new key, and one with a wrong secret."""
     (tmp_path / "secret").write_text(SHORT_SECRET)
-    node.does("key", "import", "old", "--read", BUCKET, "--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret")
+    node.does(
+        "key", "import", "old", "--read", BUCKET, "--access-key-id", "OLDKEY", "--secret-file", tmp_path / "secret"
+    )
     return RawClient(caller(node, "OLDKEY", SHORT_SECRET)), RawClient(caller(node, "OLDKEY", "wrong"))
 
 

@@ -25,8 +25,17 @@ from support.services.minio import run_import, start_import, start_minio
 
 LATER = datetime.datetime.now(datetime.timezone.utc).replace(microsecond=0) + datetime.timedelta(days=30)
 BUCKETS = ("history", "locked", "plain")
-FIELDS = ("ETag", "ContentLength", "ContentType", "ContentEncoding", "ContentDisposition", "CacheControl", "Metadata",
-          "ObjectLockMode", "ObjectLockRetainUntilDate")
+FIELDS = (
+    "ETag",
+    "ContentLength",
+    "ContentType",
+    "ContentEncoding",
+    "ContentDisposition",
+    "CacheControl",
+    "Metadata",
+    "ObjectLockMode",
+    "ObjectLockRetainUntilDate",
+)
 
 
 @pytest.fixture(params=[pytest.param("hamster", marks=pytest.mark.ci), "minio"])
@@ -78,8 +87,10 @@ class Relay:
 
 def multipart(s3, sizes, **name):
     upload = {"Bucket": name["Bucket"], "Key": name["Key"], "UploadId": s3.create_multipart_upload(**name)["UploadId"]}
-    parts = [{"PartNumber": number, "ETag": s3.upload_part(**upload, PartNumber=number, Body=os.urandom(size))["ETag"]}
-             for number, size in enumerate(sizes, 1)]
+    parts = [
+        {"PartNumber": number, "ETag": s3.upload_part(**upload, PartNumber=number, Body=os.urandom(size))["ETag"]}
+        for number, size in enumerate(sizes, 1)
+    ]
     s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
 
 
@@ -92,8 +103,17 @@ def populate(s3):
         s3.create_bucket(Bucket=bucket, **({"ObjectLockEnabledForBucket": True} if bucket == "locked" else {}))
     for key in ("a b+c%20&<ü>", "folder/", "empty", "gone"):
         s3.put_object(Bucket="plain", Key=key, Body=b"" if key in ("folder/", "empty") else key.encode())
-    s3.put_object(Bucket="plain", Key="described", Body=b"not gzip", ContentType="text/x-test", ContentEncoding="gzip", CacheControl="no-cache",
-                  ContentDisposition='inline; filename="Müller.pdf"', Metadata={"colour": "dark  blue", "tab": "a\tb"}, Tagging="a=1&b%20c=d%2Be")
+    s3.put_object(
+        Bucket="plain",
+        Key="described",
+        Body=b"not gzip",
+        ContentType="text/x-test",
+        ContentEncoding="gzip",
+        CacheControl="no-cache",
+        ContentDisposition='inline; filename="Müller.pdf"',
+        Metadata={"colour": "dark  blue", "tab": "a\tb"},
+        Tagging="a=1&b%20c=d%2Be",
+    )
     multipart(s3, [100], Bucket="plain", Key="one-part")
 
     s3.put_object(Bucket="history", Key="k", Body=b"before versioning")
@@ -104,17 +124,23 @@ def populate(s3):
             s3.delete_object(Bucket="history", Key="k")
     s3.put_object(Bucket="history", Key="deleted", Body=b"x")
     s3.delete_object(Bucket="history", Key="deleted")
-    multipart(s3, [5 * MIB + 1, 6 * MIB, 5 * MIB, 7], Bucket="history", Key="large", Tagging="kind=large", Metadata={"a": "b"})
+    multipart(
+        s3, [5 * MIB + 1, 6 * MIB, 5 * MIB, 7], Bucket="history", Key="large", Tagging="kind=large", Metadata={"a": "b"}
+    )
     s3.put_object(Bucket="history", Key="large", Body=os.urandom(MIB))
     set_versioning(s3, "history", "Suspended")
     s3.put_object(Bucket="history", Key="deleted", Body=b"null again")
 
     s3.put_object(Bucket="locked", Key="free", Body=b"written before the default")
     s3.put_object(Bucket="locked", Key="held", Body=b"h", ObjectLockLegalHoldStatus="ON")
-    multipart(s3, [5 * MIB, 1], Bucket="locked", Key="kept", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=LATER)
+    multipart(
+        s3, [5 * MIB, 1], Bucket="locked", Key="kept", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=LATER
+    )
     s3.put_object(Bucket="locked", Key="kept", Body=b"g", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=LATER)
     rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 3}}
-    s3.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+    s3.put_object_lock_configuration(
+        Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule}
+    )
     s3.put_bucket_tagging(Bucket="plain", Tagging={"TagSet": [{"Key": "team", "Value": "a"}]})
     s3.put_bucket_policy(Bucket="plain", Policy=policy(statement("GetObject", "plain/empty", Principal={"AWS": ["*"]})))
     rule = {"ID": "old", "Status": "Enabled", "Filter": {"Prefix": "tmp/"}, "Expiration": {"Days": 9}}
@@ -131,11 +157,26 @@ def contents(server):
                 name, facts = {"Bucket": bucket, "Key": version["Key"], "VersionId": version["VersionId"]}, {}
                 if kind == "Versions":
                     got = s3.get_object(**name)
-                    facts = {"md5": hashlib.md5(got["Body"].read()).hexdigest(), "held": got.get("ObjectLockLegalHoldStatus") == "ON",
-                             "tags": sorted(map(str, s3.get_object_tagging(**name)["TagSet"])), **{field: got.get(field) for field in FIELDS}}
-                found.setdefault((bucket, version["Key"], kind), []).append((version["LastModified"].replace(microsecond=0), version["IsLatest"], version["VersionId"] == "null", facts))
-        for read, field in [(s3.get_bucket_versioning, "Status"), (s3.get_object_lock_configuration, "ObjectLockConfiguration"),
-                            (s3.get_bucket_tagging, "TagSet"), (s3.get_bucket_lifecycle_configuration, "Rules")]:
+                    facts = {
+                        "md5": hashlib.md5(got["Body"].read()).hexdigest(),
+                        "held": got.get("ObjectLockLegalHoldStatus") == "ON",
+                        "tags": sorted(map(str, s3.get_object_tagging(**name)["TagSet"])),
+                        **{field: got.get(field) for field in FIELDS},
+                    }
+                found.setdefault((bucket, version["Key"], kind), []).append(
+                    (
+                        version["LastModified"].replace(microsecond=0),
+                        version["IsLatest"],
+                        version["VersionId"] == "null",
+                        facts,
+                    )
+                )
+        for read, field in [
+            (s3.get_bucket_versioning, "Status"),
+            (s3.get_object_lock_configuration, "ObjectLockConfiguration"),
+            (s3.get_bucket_tagging, "TagSet"),
+            (s3.get_bucket_lifecycle_configuration, "Rules"),
+        ]:
             found[bucket, field] = read(Bucket=bucket).get(field) if outcome(read, Bucket=bucket) == "ok" else None
     return found
 
@@ -167,7 +208,11 @@ def test_an_import_that_is_interrupted_twice_matches_the_source_and_catches_up(s
     assert contents(target) == contents(source) and fetch(f"{target.endpoint}/plain/empty") == 200
     assert [upload["UploadId"] for upload in ours.list_multipart_uploads(Bucket="history")["Uploads"]] == [own]
     totals, findings = run_import(source, target)
-    assert beside_public_access(findings) == [] and totals == {**dict.fromkeys(totals, 0), "unchanged": 33, "differences": len(findings)}
+    assert beside_public_access(findings) == [] and totals == {
+        **dict.fromkeys(totals, 0),
+        "unchanged": 33,
+        "differences": len(findings),
+    }
 
     s3.put_object(Bucket="plain", Key="described", Body=b"overwritten")
     s3.put_object_tagging(Bucket="plain", Key="empty", Tagging={"TagSet": [{"Key": "new", "Value": "tag"}]})
@@ -178,8 +223,12 @@ def test_an_import_that_is_interrupted_twice_matches_the_source_and_catches_up(s
     ours.put_object(Bucket="plain", Key="one-part", Body=b"written after the switch")
     totals, findings = run_import(source, target, code=1)
     assert (totals["copied"], totals["updated"], totals["deleted"]) == (2, 2, 0)
-    assert sorted((it["key"], it["severity"]) for it in beside_public_access(findings)) == \
-        [("gone", "differs"), ("held", "differs"), ("one-part", "differs"), ("one-part", "failed")]
+    assert sorted((it["key"], it["severity"]) for it in beside_public_access(findings)) == [
+        ("gone", "differs"),
+        ("held", "differs"),
+        ("one-part", "differs"),
+        ("one-part", "failed"),
+    ]
     assert ours.get_object(Bucket="plain", Key="one-part")["Body"].read() == b"written after the switch"
     _, findings = run_import(source, target, "--delete", "--yes")
     assert {it["severity"] for it in findings if it["key"]} == {"deleted"} and contents(target) == contents(source)
@@ -207,7 +256,9 @@ def test_what_cannot_be_carried_over_is_listed(lab):
     source, target = Lab().add(serve_args=["--sse-c-without-tls"]), lab.add()
     s3 = source.s3()
     set_versioning(s3, BUCKET, "Enabled")
-    secret = s3.put_object(Bucket=BUCKET, Key="k", Body=b"secret", SSECustomerAlgorithm="AES256", SSECustomerKey="k" * 32)["VersionId"]
+    secret = s3.put_object(
+        Bucket=BUCKET, Key="k", Body=b"secret", SSECustomerAlgorithm="AES256", SSECustomerKey="k" * 32
+    )["VersionId"]
     s3.put_object(Bucket=BUCKET, Key="k", Body=b"readable")
     s3.put_object(Bucket=BUCKET, Key="a/../dots/./", Body=b"dots")
     for _ in range(2):
@@ -238,15 +289,23 @@ def test_only_an_administrator_can_backdate(lab):
 
     def put(key, value):
         s3 = key.boto3()
-        s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header("x-amz-hamster-import", value))
+        s3.meta.events.register(
+            "before-sign.s3", lambda request, **_: request.headers.add_header("x-amz-hamster-import", value)
+        )
         return outcome(s3.put_object, Bucket=BUCKET, Key="k")
 
     assert put(new_key(node, statement("*", "*")), "modified=1000&null") == "AccessDenied"
-    assert [put(node, value) for value in ("null", "modified=99999999999999999&null", "modified=1000&null", "modified=1000&null")] == \
-        ["InvalidArgument", "InvalidArgument", "ok", "PreconditionFailed"]
+    assert [
+        put(node, value)
+        for value in ("null", "modified=99999999999999999&null", "modified=1000&null", "modified=1000&null")
+    ] == ["InvalidArgument", "InvalidArgument", "ok", "PreconditionFailed"]
     # Regression: the fields of a form become headers later, so a stranger could replace a version and escape the default retention.
     node.s3().put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("PutObject", f"{BUCKET}/*", Principal="*")))
-    fields = {"key": "k", "x-amz-hamster-import": "modified=2000000000000&null&follows=null", "file": ("file", b"replaced")}
+    fields = {
+        "key": "k",
+        "x-amz-hamster-import": "modified=2000000000000&null&follows=null",
+        "file": ("file", b"replaced"),
+    }
     assert urllib3.request("POST", f"{node.endpoint}/{BUCKET}", fields=fields).status == 403
     assert node.s3().head_object(Bucket=BUCKET, Key="k")["LastModified"].year == 1970
 
@@ -291,7 +350,10 @@ def test_a_listing_shows_tags_only_to_a_caller_who_may_read_them_all(lab):
     node.s3().put_object(Bucket=BUCKET, Key="k", Tagging="a=b")
 
     def shows_tags(server):
-        return b"<UserTags>a=b<" in RawClient(server).request("GET", f"/{BUCKET}", [("versions", ""), ("hamster-tags", "")]).body
+        return (
+            b"<UserTags>a=b<"
+            in RawClient(server).request("GET", f"/{BUCKET}", [("versions", ""), ("hamster-tags", "")]).body
+        )
 
     assert shows_tags(node) and not shows_tags(node.user)
     deny = statement("GetObjectTagging", f"{BUCKET}/k", effect="Deny", Principal="*")
@@ -337,21 +399,36 @@ def test_a_prefix_and_a_new_name_limit_what_is_copied_and_deleted(lab):
     # Regression: the source's policy made the bucket's own objects public.
     reasons = [it["reason"] for it in run_import(source, target, BUCKET, "--to-bucket", "renamed")[1]]
     assert "policy setting was not carried over" in reasons[-1] and fetch(f"{target.endpoint}/renamed/b/1") == 403
-    ours.put_bucket_policy(Bucket="renamed", Policy=policy(statement("PutObject", "renamed/kept", effect="Deny", Principal="*")))
-    assert "earlier policy setting stays in force" in run_import(source, target, BUCKET, "--to-bucket", "renamed", code=1)[1][-1]["reason"]
+    ours.put_bucket_policy(
+        Bucket="renamed", Policy=policy(statement("PutObject", "renamed/kept", effect="Deny", Principal="*"))
+    )
+    assert (
+        "earlier policy setting stays in force"
+        in run_import(source, target, BUCKET, "--to-bucket", "renamed", code=1)[1][-1]["reason"]
+    )
     run_import(source, target, BUCKET, "--to-bucket", "renamed", "--delete", "--yes")
     assert [fetch(f"{target.endpoint}/renamed/{key}") for key in ("b/1", "a/1")] == [200, 403]
     assert start_import(source, target, "--to-bucket", "renamed").wait(30) == 2
     s3.create_bucket(Bucket="private")
-    assert "policy setting of its own" in run_import(source, target, "private", "--to-bucket", "renamed", code=1)[1][0]["reason"]
+    assert (
+        "policy setting of its own"
+        in run_import(source, target, "private", "--to-bucket", "renamed", code=1)[1][0]["reason"]
+    )
     # Regression: the import of a prefix gave the whole bucket a retention that cannot be undone.
     s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
     rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Years": 10}}
-    s3.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+    s3.put_object_lock_configuration(
+        Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule}
+    )
     s3.put_object(Bucket="locked", Key="x/1")
     set_versioning(ours, "renamed", "Enabled")
     ours.delete_bucket_policy(Bucket="renamed")
-    assert "object-lock" in run_import(source, target, "locked", "--to-bucket", "renamed", "--prefix", "x/", "--merge", code=1)[1][0]["reason"]
+    assert (
+        "object-lock"
+        in run_import(source, target, "locked", "--to-bucket", "renamed", "--prefix", "x/", "--merge", code=1)[1][0][
+            "reason"
+        ]
+    )
     assert outcome(ours.get_object_lock_configuration, Bucket="renamed") == "ObjectLockConfigurationNotFoundError"
     for _ in range(2):
         run_import(source, target, "locked", "--prefix", "x/")
@@ -402,7 +479,9 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     for flags in ([], ["--dry-run"], ["--delete", "--yes"]):
         assert "remove those Allows" in run_import(source, target, *flags, code=1)[1][0]["reason"]
     assert ours.get_bucket_policy(Bucket=BUCKET)["Policy"] == stale
-    near = statement("GetObject", f"{BUCKET}/*", Principal="*", Condition={"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}})
+    near = statement(
+        "GetObject", f"{BUCKET}/*", Principal="*", Condition={"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}
+    )
     ours.put_bucket_policy(Bucket=BUCKET, Policy=policy(near))
     assert run_import(source, target, code=1)[0]["copied"] == 0
     ours.delete_bucket_policy(Bucket=BUCKET)
@@ -415,7 +494,9 @@ def test_a_later_run_copies_nothing_under_a_public_policy_that_the_source_has_dr
     run_import(source, target)
     s3.delete_bucket_lifecycle(Bucket=BUCKET)
     assert "lifecycle rules that the source lacks" in run_import(source, target, code=1)[1][0]["reason"]
-    ours.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [{**rule, "Status": "Disabled"}]})
+    ours.put_bucket_lifecycle_configuration(
+        Bucket=BUCKET, LifecycleConfiguration={"Rules": [{**rule, "Status": "Disabled"}]}
+    )
     run_import(source, target)
     source.kill()
 
@@ -436,7 +517,9 @@ def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     assert fetch(f"{target.endpoint}/{BUCKET}/k") == 403
 
     def set_ownership(client, ownership):
-        client.put_bucket_ownership_controls(Bucket=BUCKET, OwnershipControls={"Rules": [{"ObjectOwnership": ownership}]})
+        client.put_bucket_ownership_controls(
+            Bucket=BUCKET, OwnershipControls={"Rules": [{"ObjectOwnership": ownership}]}
+        )
 
     set_ownership(ours, "ObjectWriter")
     ours.put_object(Bucket=BUCKET, Key="own", ACL="public-read")
@@ -444,7 +527,9 @@ def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     set_ownership(s3, "ObjectWriter")
     assert any("ownershipControls" in it["reason"] for it in run_import(source, target)[1])
     assert fetch(f"{target.endpoint}/{BUCKET}/own") == 403
-    s3.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True, "BlockPublicPolicy": True})
+    s3.put_public_access_block(
+        Bucket=BUCKET, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True, "BlockPublicPolicy": True}
+    )
     run_import(source, target)
     set_ownership(ours, "ObjectWriter")
     ours.put_bucket_acl(Bucket=BUCKET, ACL="public-read")
@@ -452,7 +537,9 @@ def test_an_import_adds_the_sources_protections_and_revives_no_grants(lab):
     assert "make its ACL private" in run_import(source, target, code=1)[1][0]["reason"]
     s3.put_bucket_acl(Bucket=BUCKET, ACL="public-read")
     ours.delete_bucket_policy(Bucket=BUCKET)
-    s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("PutObject", f"{BUCKET}/closed/*", effect="Deny", Principal="*")))
+    s3.put_bucket_policy(
+        Bucket=BUCKET, Policy=policy(statement("PutObject", f"{BUCKET}/closed/*", effect="Deny", Principal="*"))
+    )
     assert "not the source's policy" in run_import(source, target, code=1)[1][0]["reason"]
     source.kill()
 
@@ -513,8 +600,10 @@ def test_parts_with_gaps_in_their_numbers_are_copied(source, lab):
         name = {"Bucket": BUCKET, "Key": str(numbers)}
         name["UploadId"] = s3.create_multipart_upload(**name)["UploadId"]
         bodies = [os.urandom(5 * MIB + number) for number in numbers]
-        parts = [{"PartNumber": number, "ETag": s3.upload_part(**name, PartNumber=number, Body=body)["ETag"]}
-                 for number, body in zip(numbers, bodies)]
+        parts = [
+            {"PartNumber": number, "ETag": s3.upload_part(**name, PartNumber=number, Body=body)["ETag"]}
+            for number, body in zip(numbers, bodies)
+        ]
         s3.complete_multipart_upload(**name, MultipartUpload={"Parts": parts})
         objects[name["Key"]] = b"".join(bodies)
     assert run_import(source, target)[0]["copied"] == 4
@@ -525,14 +614,48 @@ def test_parts_with_gaps_in_their_numbers_are_copied(source, lab):
 @pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
 def test_a_plain_self_signed_certificate_is_trusted_only_if_it_is_given(lab, tmp_path):
     for name in ("own", "other"):
-        subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=store", "-addext",
-                        "subjectAltName=IP:127.0.0.1", "-keyout", f"{name}.key", "-out", name], cwd=tmp_path, check=True, capture_output=True)
+        subprocess.run(
+            [
+                "openssl",
+                "req",
+                "-x509",
+                "-newkey",
+                "rsa:2048",
+                "-nodes",
+                "-subj",
+                "/CN=store",
+                "-addext",
+                "subjectAltName=IP:127.0.0.1",
+                "-keyout",
+                f"{name}.key",
+                "-out",
+                name,
+            ],
+            cwd=tmp_path,
+            check=True,
+            capture_output=True,
+        )
     certificate, key = tmp_path / "own", tmp_path / "own.key"
-    secure = Server(serve_args=["--tls-cert", certificate, "--tls-key", key, "--admin-tls-cert", certificate, "--admin-tls-key", key])
+    secure = Server(
+        serve_args=[
+            "--tls-cert",
+            certificate,
+            "--tls-key",
+            key,
+            "--admin-tls-cert",
+            certificate,
+            "--admin-tls-key",
+            key,
+        ]
+    )
     secure.start()
     source = lab.add()
     source.fill("k", 3, MIB)
-    env = {**secure.env(), "HAMSTER_SOURCE_ACCESS_KEY_ID": source.access_key, "HAMSTER_SOURCE_SECRET_ACCESS_KEY": source.secret_key}
+    env = {
+        **secure.env(),
+        "HAMSTER_SOURCE_ACCESS_KEY_ID": source.access_key,
+        "HAMSTER_SOURCE_SECRET_ACCESS_KEY": source.secret_key,
+    }
 
     def run(*words):
         return subprocess.run([binary(), *words], env=env, capture_output=True, text=True, timeout=100)

@@ -25,14 +25,51 @@ from support.services.minio import mc, needs_mc, run_import, start_minio
 SECRET = "a secret with spaces "
 BUCKETS = ("box", "box2", "public")
 FOLDERS = ("docs", "user1")
-ACTIONS = ["*", "*", "Get*", "List*", "Put*", "GetObject", "GetObjectVersion", "PutObject", "DeleteObject", "DeleteObjectVersion", "ListBucket",
-           "ListBucketVersions", "GetObjectTagging", "PutObjectTagging", "GetBucketPolicy", "GetBucketLocation", "ListAllMyBuckets",
-           "GetObjectAttributes", "ListBucketMultipartUploads"]
-PATHS = ["*", "*", "box", "box/*", "box/*", "box*", "b?x/*", "box2/*", "box/docs/*", "*/docs/*", "box/docs/file", "box/${aws:username}/*", "*2",
-         "box2/${ldap:username}/*"]
-CONDITIONS = [{"Bool": {"aws:SecureTransport": "false"}}, {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
-              {"StringEquals": {"aws:username": "user1"}}, {"StringNotLike": {"aws:username": "user1*"}},
-              {"StringLike": {"aws:UserAgent": "Boto3*"}}, {"DateGreaterThan": {"aws:CurrentTime": "2020-01-01T00:00:00Z"}}]
+ACTIONS = [
+    "*",
+    "*",
+    "Get*",
+    "List*",
+    "Put*",
+    "GetObject",
+    "GetObjectVersion",
+    "PutObject",
+    "DeleteObject",
+    "DeleteObjectVersion",
+    "ListBucket",
+    "ListBucketVersions",
+    "GetObjectTagging",
+    "PutObjectTagging",
+    "GetBucketPolicy",
+    "GetBucketLocation",
+    "ListAllMyBuckets",
+    "GetObjectAttributes",
+    "ListBucketMultipartUploads",
+]
+PATHS = [
+    "*",
+    "*",
+    "box",
+    "box/*",
+    "box/*",
+    "box*",
+    "b?x/*",
+    "box2/*",
+    "box/docs/*",
+    "*/docs/*",
+    "box/docs/file",
+    "box/${aws:username}/*",
+    "*2",
+    "box2/${ldap:username}/*",
+]
+CONDITIONS = [
+    {"Bool": {"aws:SecureTransport": "false"}},
+    {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}},
+    {"StringEquals": {"aws:username": "user1"}},
+    {"StringNotLike": {"aws:username": "user1*"}},
+    {"StringLike": {"aws:UserAgent": "Boto3*"}},
+    {"DateGreaterThan": {"aws:CurrentTime": "2020-01-01T00:00:00Z"}},
+]
 # The requests that the lines "For all keys" of the import say may be refused.
 GENERAL_DIFFERENCES = ("put with tags", "get missing", "put acl", "get attributes of a version")
 
@@ -45,7 +82,9 @@ def minio():
 
 
 def random_statement(draw, effect):
-    made = statement(" ".join(draw.sample(ACTIONS, draw.randint(1, 3))), *draw.sample(PATHS, draw.randint(1, 2)), effect=effect)
+    made = statement(
+        " ".join(draw.sample(ACTIONS, draw.randint(1, 3))), *draw.sample(PATHS, draw.randint(1, 2)), effect=effect
+    )
     if draw.random() < 0.1:
         made["NotResource"] = made.pop("Resource")
     if draw.random() < 0.2:
@@ -84,7 +123,7 @@ def create_accounts(minio, folder, draw):
         (folder / name).write_text(random_policy(draw))
         admin("policy", "create", "store", name, name)
     for number, name in enumerate(names[:16]):
-        add_user(f"user{number}", *{name, draw.choice(names[number:number + 2])})
+        add_user(f"user{number}", *{name, draw.choice(names[number : number + 2])})
         add_service_account(f"robot{number}", f"user{number}", *["--policy", draw.choice(names)] * (number % 4 > 0))
     for name in ("readonly", "writeonly", "readwrite", "consoleAdmin", "diagnostics"):
         add_user(f"{name}@example.com", name)
@@ -108,8 +147,18 @@ def requests():
     """Yields the name, the method and the arguments of requests. None changes the answer to another."""
     tags = {"TagSet": [{"Key": "a", "Value": "b"}]}
     for bucket in BUCKETS:
-        for method in ("head_bucket", "list_objects_v2", "list_object_versions", "list_multipart_uploads", "get_bucket_location",
-                       "get_bucket_policy", "get_bucket_acl", "get_bucket_versioning", "get_bucket_tagging", "delete_bucket"):
+        for method in (
+            "head_bucket",
+            "list_objects_v2",
+            "list_object_versions",
+            "list_multipart_uploads",
+            "get_bucket_location",
+            "get_bucket_policy",
+            "get_bucket_acl",
+            "get_bucket_versioning",
+            "get_bucket_tagging",
+            "delete_bucket",
+        ):
             yield method, method, {"Bucket": bucket}
         yield "tag bucket", "put_bucket_tagging", {"Bucket": bucket, "Tagging": tags}
         for folder in FOLDERS:
@@ -118,7 +167,11 @@ def requests():
             for version in ({}, {"VersionId": "null"}):
                 yield "get", "get_object", {**file, **version}
                 yield "get tags", "get_object_tagging", {**file, **version}
-                yield "get attributes" + " of a version" * bool(version), "get_object_attributes", {**file, **version, "ObjectAttributes": ["ETag"]}
+                yield (
+                    "get attributes" + " of a version" * bool(version),
+                    "get_object_attributes",
+                    {**file, **version, "ObjectAttributes": ["ETag"]},
+                )
                 yield "delete", "delete_object", {**scratch, **version}
             yield "get missing", "get_object", {"Bucket": bucket, "Key": f"{folder}/missing"}
             yield "get acl", "get_object_acl", file
@@ -132,7 +185,9 @@ def requests():
 def client(server, access_key):
     if access_key:
         return caller(server, access_key, SECRET).boto3()
-    return boto3.client("s3", endpoint_url=server.endpoint, region_name="us-east-1", config=Config(signature_version=botocore.UNSIGNED))
+    return boto3.client(
+        "s3", endpoint_url=server.endpoint, region_name="us-east-1", config=Config(signature_version=botocore.UNSIGNED)
+    )
 
 
 def is_allowed(s3, method, arguments):
@@ -155,9 +210,14 @@ def test_a_matrix_of_accounts_and_requests_gets_the_same_answers_or_the_differen
             s3.put_object(Bucket=bucket, Key=f"{folder}/file", Body=b"x")
     s3.put_object(Bucket="box", Key="docs/plain", Body=b"x")
     everyone = {"Principal": {"AWS": ["*"]}}
-    s3.put_bucket_policy(Bucket="public", Policy=policy(
-        statement("GetObject PutObject", "public/*", **everyone), statement("ListBucket", "public", **everyone),
-        statement("GetObject", "public/user1/*", effect="Deny", **everyone)))
+    s3.put_bucket_policy(
+        Bucket="public",
+        Policy=policy(
+            statement("GetObject PutObject", "public/*", **everyone),
+            statement("ListBucket", "public", **everyone),
+            statement("GetObject", "public/user1/*", effect="Deny", **everyone),
+        ),
+    )
     ids = create_accounts(minio, tmp_path, random.Random(seed))
     mc(minio, tmp_path, "admin", "cluster", "iam", "export", "store")
     lab.cluster(3)
@@ -239,8 +299,14 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
     assert "ann, ann+robot" in import_keys()[1]
     # Regression: the command revoked the key that ran it, and could not create it again.
     adm = caller(node, "adm", "adm-secret")
-    assert "runs this command" in adm.refuses("key", "import-minio", tmp_path / "store-iam-info.zip", "--replace",
-                                              "--endpoint", f"http://{node.host}:{node.admin_port}")
+    assert "runs this command" in adm.refuses(
+        "key",
+        "import-minio",
+        tmp_path / "store-iam-info.zip",
+        "--replace",
+        "--endpoint",
+        f"http://{node.host}:{node.admin_port}",
+    )
     assert outcome(adm.boto3().list_buckets) == "ok"
     assert "iam export" in node.refuses("key", "import-minio", __file__)
 
@@ -248,8 +314,12 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
 @needs_mc
 def test_mc_admin_is_told_the_command_of_hamster(lab, tmp_path):
     node = lab.add()
-    for words, advice in [("info store", "hamster status"), ("kms key status store", "hamster encrypt"), ("user add store ann ann-secret", "hamster key create"),
-                          ("policy attach store readwrite --user ann", "hamster key update")]:
+    for words, advice in [
+        ("info store", "hamster status"),
+        ("kms key status store", "hamster encrypt"),
+        ("user add store ann ann-secret", "hamster key create"),
+        ("policy attach store readwrite --user ann", "hamster key update"),
+    ]:
         assert advice in mc(node, tmp_path, "admin", *words.split(), check=False)
 
 
@@ -261,7 +331,9 @@ def test_hidden_objects_are_reported_and_their_copies_are_kept(minio, lab):
     assert run_import(minio, target)[1] == []
     s3.put_object(Bucket=BUCKET, Key="p", Body=b"parent")
     s3.put_object(Bucket=BUCKET, Key="p/folder/k", Body=b"later")
-    assert ("p/child", "differs") in [(it["key"], it["severity"]) for it in run_import(minio, target, "--delete", "--yes")[1]]
+    assert ("p/child", "differs") in [
+        (it["key"], it["severity"]) for it in run_import(minio, target, "--delete", "--yes")[1]
+    ]
     until(lambda: any("counts 3 objects, but lists 1" in it["reason"] for it in run_import(minio, target)[1]), 150)
     run_import(minio, target, "--prefix", "p/folder/")
     target.check({"p": b"parent", "p/child": b"child", "p/folder/k": b"later"})
@@ -290,7 +362,14 @@ def test_mc_anonymous_never_opens_more_of_an_imported_bucket(minio, lab, tmp_pat
     mc(minio, tmp_path, "anonymous", "set", "download", f"store/{BUCKET}/pub")
     if not is_canned:
         statements = json.loads(s3.get_bucket_policy(Bucket=BUCKET)["Policy"])["Statement"]
-        statements.append(statement("GetObjectAttributes GetObjectVersionAttributes GetObjectVersion", f"{BUCKET}/*2", f"{BUCKET}/pub*", Principal={"AWS": ["*"]}))
+        statements.append(
+            statement(
+                "GetObjectAttributes GetObjectVersionAttributes GetObjectVersion",
+                f"{BUCKET}/*2",
+                f"{BUCKET}/pub*",
+                Principal={"AWS": ["*"]},
+            )
+        )
         s3.put_bucket_policy(Bucket=BUCKET, Policy=policy(*statements))
     run_import(minio, target)
 
@@ -340,7 +419,10 @@ def test_etags_that_are_no_digests_are_reported_once(lab):
 def test_an_object_that_was_replaced_with_the_same_time_and_size_is_copied_again(minio, lab):
     target, s3 = lab.add(), minio.boto3()
     s3.create_bucket(Bucket=BUCKET)
-    s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header("x-minio-source-mtime", "2024-01-01T00:00:00.123Z"))
+    s3.meta.events.register(
+        "before-sign.s3",
+        lambda request, **_: request.headers.add_header("x-minio-source-mtime", "2024-01-01T00:00:00.123Z"),
+    )
     for body in (b"old", b"new"):
         s3.put_object(Bucket=BUCKET, Key="k", Body=body)
         run_import(minio, target)
@@ -352,7 +434,12 @@ def test_the_rights_of_users_follow_a_renamed_bucket(minio, lab, tmp_path):
     node = lab.add()
     minio.boto3().create_bucket(Bucket="secret")
     (tmp_path / "policy").write_text(policy(statement("*", "*"), statement("*", "secret/*", effect="Deny")))
-    for words in ("user add store ann ann-secret", "policy create store own policy", "policy attach store own --user ann", "cluster iam export store"):
+    for words in (
+        "user add store ann ann-secret",
+        "policy create store own policy",
+        "policy attach store own --user ann",
+        "cluster iam export store",
+    ):
         mc(minio, tmp_path, "admin", *words.split())
     assert "--rename secret=vault" in run_import(minio, node, "secret", "--to-bucket", "vault")[1][0]["reason"]
     node.does("key", "import-minio", tmp_path / "store-iam-info.zip", "--rename", "secret=vault")
@@ -364,9 +451,11 @@ def test_known_lifecycle_rules_are_kept_and_implicit_cors_is_reported(minio, lab
     target, s3 = lab.add(), minio.boto3()
     s3.create_bucket(Bucket=BUCKET)
     s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
-    rules = {"plain": "<Filter><Prefix>tmp/</Prefix></Filter><Expiration><Days>9</Days></Expiration>",
-             "all": "<Filter></Filter><Expiration><Days>90</Days><ExpiredObjectAllVersions>true</ExpiredObjectAllVersions></Expiration>",
-             "markers": "<Filter></Filter><DelMarkerExpiration><Days>1</Days></DelMarkerExpiration>"}
+    rules = {
+        "plain": "<Filter><Prefix>tmp/</Prefix></Filter><Expiration><Days>9</Days></Expiration>",
+        "all": "<Filter></Filter><Expiration><Days>90</Days><ExpiredObjectAllVersions>true</ExpiredObjectAllVersions></Expiration>",
+        "markers": "<Filter></Filter><DelMarkerExpiration><Days>1</Days></DelMarkerExpiration>",
+    }
     xml = "".join(f"<Rule><ID>{name}</ID><Status>Enabled</Status>{rest}</Rule>" for name, rest in rules.items())
     body = f"<LifecycleConfiguration>{xml}</LifecycleConfiguration>".encode()
     headers = {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
@@ -375,7 +464,9 @@ def test_known_lifecycle_rules_are_kept_and_implicit_cors_is_reported(minio, lab
     assert urllib3.request("PUT", f"{minio.endpoint}/{BUCKET}?lifecycle=", headers=signed, body=body).status == 200
     reasons = [it["reason"] for it in run_import(minio, target)[1]]
     assert len(reasons) == 3, reasons
-    for reason, words in zip(reasons, ['"all" was carried over without', '"markers" was not carried over', "--default-cors"]):
+    for reason, words in zip(
+        reasons, ['"all" was carried over without', '"markers" was not carried over', "--default-cors"]
+    ):
         assert words in reason
     kept = target.s3().get_bucket_lifecycle_configuration(Bucket=BUCKET)["Rules"]
     assert [(rule["ID"], rule["Expiration"]) for rule in kept] == [("plain", {"Days": 9}), ("all", {"Days": 90})]

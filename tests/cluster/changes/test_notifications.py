@@ -21,8 +21,17 @@ from support.services.minio import mc, needs_mc
 from support.services.receiver import Receiver, first_arrivals, key_of, notify, sequencer
 from support.terminal import Terminal, field
 
-ALL_EVENTS = [f"s3:{name}" for name in ("ObjectCreated:*", "ObjectRemoved:*", "LifecycleExpiration:*", "ObjectTagging:*", "ObjectRetention:Put",
-                                        "ObjectLegalHold:Put")]
+ALL_EVENTS = [
+    f"s3:{name}"
+    for name in (
+        "ObjectCreated:*",
+        "ObjectRemoved:*",
+        "LifecycleExpiration:*",
+        "ObjectTagging:*",
+        "ObjectRetention:Put",
+        "ObjectLegalHold:Put",
+    )
+]
 
 
 @pytest.fixture
@@ -82,15 +91,30 @@ def test_every_kind_of_change_is_delivered_in_order_and_nothing_else(lab, receiv
     expiry = {"Status": "Enabled", "Filter": {"Prefix": "a b/"}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
     s3.put_bucket_lifecycle_configuration(Bucket="box", LifecycleConfiguration={"Rules": [expiry]})
 
-    names = ["ObjectCreated:Put", "ObjectCreated:Copy", "ObjectCreated:Post", "ObjectCreated:CompleteMultipartUpload", "ObjectTagging:Put",
-             "ObjectTagging:Delete", "ObjectRetention:Put", "ObjectLegalHold:Put", "ObjectRemoved:DeleteMarkerCreated", "ObjectRemoved:Delete",
-             "LifecycleExpiration:DeleteMarkerCreated"]
+    names = [
+        "ObjectCreated:Put",
+        "ObjectCreated:Copy",
+        "ObjectCreated:Post",
+        "ObjectCreated:CompleteMultipartUpload",
+        "ObjectTagging:Put",
+        "ObjectTagging:Delete",
+        "ObjectRetention:Put",
+        "ObjectLegalHold:Put",
+        "ObjectRemoved:DeleteMarkerCreated",
+        "ObjectRemoved:Delete",
+        "LifecycleExpiration:DeleteMarkerCreated",
+    ]
     receiver.wait_for(len(names))
     assert caught_up(node)[0]["done"] == len(names)
     assert [record["eventName"] for record in receiver.records] == names and not receiver.faults
     first = receiver.records[0]
-    assert first["s3"]["object"] == {"key": "a+b/%C3%BC%2B.txt", "size": 5, "eTag": put["ETag"].strip('"'), "versionId": put["VersionId"],
-                                     "sequencer": sequencer(first)}
+    assert first["s3"]["object"] == {
+        "key": "a+b/%C3%BC%2B.txt",
+        "size": 5,
+        "eTag": put["ETag"].strip('"'),
+        "versionId": put["VersionId"],
+        "sequencer": sequencer(first),
+    }
     assert (first["s3"]["configurationId"], first["userIdentity"]["principalId"]) == ("rule0", "user")
     assert first["responseElements"]["x-amz-request-id"] == put["ResponseMetadata"]["RequestId"]
     assert node.status()["health"]["status"] == "OK" and "(notifications)" in node.screen()
@@ -129,8 +153,23 @@ def test_kafka_with_tls_and_sasl(lab, broker, tmp_path, sasl):
     node, secret = lab.add(), tmp_path / "secret"
     broker.create_topic(sasl)
     secret.write_text("wrong\n")
-    node.does("target", "add", "queue", "--kafka", broker.secure_address, "--topic", sasl, "--tls", "on", "--sasl", sasl, "--user", USER,
-              "--secret-file", secret)
+    node.does(
+        "target",
+        "add",
+        "queue",
+        "--kafka",
+        broker.secure_address,
+        "--topic",
+        sasl,
+        "--tls",
+        "on",
+        "--sasl",
+        sasl,
+        "--user",
+        USER,
+        "--secret-file",
+        secret,
+    )
     assert "certificate" in node.refuses("target", "test", "queue")
     node.does("target", "update", "queue", "--target-ca", broker.folder / "ca.pem")
     assert "sasl" in node.refuses("target", "test", "queue").lower()
@@ -149,8 +188,16 @@ def test_a_failing_target_is_reported_delays_no_other_and_resumes(lab, receiver,
     other.wait_for(20, 8)
     node.shows(lambda status: status["health"]["status"] == "WARN")
     message = node.checks()["target_failing"]
-    assert "target bad" in message and "20 changes" in message and str(fault.get("status", "timeout")) in message and "in-the-url" not in message
-    assert node.metric("hamster_rule_target_failing", target="bad") == 1 and node.metric("hamster_rule_lag_seconds", target="bad") > 0
+    assert (
+        "target bad" in message
+        and "20 changes" in message
+        and str(fault.get("status", "timeout")) in message
+        and "in-the-url" not in message
+    )
+    assert (
+        node.metric("hamster_rule_target_failing", target="bad") == 1
+        and node.metric("hamster_rule_lag_seconds", target="bad") > 0
+    )
     assert node.metric("hamster_rule_backlog_changes", target="bad") == 20
     assert "rules use the target" in node.refuses("target", "remove", "bad")
     # The earlier changes are owed even though the rule is gone.
@@ -176,7 +223,9 @@ def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, re
     receiver.start()
     assert caught_up(node)[0]["missed"] == 500 and len(receiver.events()) == 1000
     with lab.without(lab.leader()) as survivor:
-        survivor.shows(lambda status: any("dropped 500 changes" in check["message"] for check in status["health"]["checks"]))
+        survivor.shows(
+            lambda status: any("dropped 500 changes" in check["message"] for check in status["health"]["checks"])
+        )
     assert node.report("target", "acknowledge", "hook")["changes"] == 500
     node.shows(lambda status: status["health"]["status"] == "OK")
 
@@ -218,23 +267,39 @@ def test_a_restricted_key_chooses_no_address_and_learns_of_no_object_that_it_may
     node = lab.add()
     arn = receiver.add_to(node, "hook")
     listing = statement("ListBucket ListBucketVersions", BUCKET, Condition={"StringLike": {"s3:prefix": "mine/*"}})
-    tenant = new_key(node, statement("PutBucketNotification PutReplicationConfiguration ListenBucketNotification", BUCKET), listing)
+    tenant = new_key(
+        node, statement("PutBucketNotification PutReplicationConfiguration ListenBucketNotification", BUCKET), listing
+    )
     s3 = tenant.boto3()
 
     def attempt(arn, **filters):
         return outcome(lambda: notify(s3, BUCKET, arn, **filters))
 
-    assert attempt(arn, prefix="mine/") == attempt(arn + "-absent", prefix="mine/") == attempt(receiver.url, prefix="mine/") == "InvalidArgument"
+    assert (
+        attempt(arn, prefix="mine/")
+        == attempt(arn + "-absent", prefix="mine/")
+        == attempt(receiver.url, prefix="mine/")
+        == "InvalidArgument"
+    )
     node.does("target", "update", "hook", "--open-to", BUCKET)
     assert attempt(arn) == attempt(arn, prefix="theirs/") == attempt(arn, prefix="mine") == "AccessDenied"
     assert attempt(arn, prefix="mine/") == "ok"
     rule = {"Status": "Enabled", "Prefix": "", "Destination": {"Bucket": "arn:aws:s3:::other"}}
     for client in (s3, node.s3()):
-        assert outcome(client.put_bucket_replication, Bucket=BUCKET, ReplicationConfiguration={"Role": "hook", "Rules": [rule]}) == "AccessDenied"
+        assert (
+            outcome(
+                client.put_bucket_replication, Bucket=BUCKET, ReplicationConfiguration={"Role": "hook", "Rules": [rule]}
+            )
+            == "AccessDenied"
+        )
     observer = new_key(node, "--read-only-admin")
     for caller in (tenant, node.user, observer):
         assert admin.call(caller, "add-target", name="mine", webhook={"url": receiver.url})[0] == 403
-        assert admin.call(caller, "test-target", name="hook")[0] == admin.call(caller, "read-changes", bucket=BUCKET)[0] == 403
+        assert (
+            admin.call(caller, "test-target", name="hook")[0]
+            == admin.call(caller, "read-changes", bucket=BUCKET)[0]
+            == 403
+        )
     assert admin.call(tenant, "list-rules")[0] == 403 and admin.call(observer, "list-rules")[0] == 200
     assert not receiver.requests
     node.fill("theirs/", 1, 1)
@@ -257,7 +322,9 @@ def test_secrets_are_never_shown_or_stored_in_clear_and_survive_a_new_root_crede
     assert "give it again" in node.refuses("target", "update", "hook", "--webhook", "http://127.0.0.1:1/thief")
     node.does("backup", tmp_path / "backup")
     shown = node.does("target", "show", "hook", "--json") + node.does("target", "list") + node.log()
-    stored = b"".join(path.read_bytes() for path in [tmp_path / "backup", *node.data_dir.glob("raft/*")] if path.is_file())
+    stored = b"".join(
+        path.read_bytes() for path in [tmp_path / "backup", *node.data_dir.glob("raft/*")] if path.is_file()
+    )
     for secret in ("the-bearer-token", "in-the-url", receiver.signing_key):
         assert secret not in shown and secret.encode() not in stored
 
@@ -319,7 +386,12 @@ def test_the_guide_works_as_written(lab, broker, tmp_path):
 
 
 def watch(node, *flags):
-    return subprocess.Popen([binary(), "watch", "box", "--data-dir", node.data_dir, *flags], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(
+        [binary(), "watch", "box", "--data-dir", node.data_dir, *flags],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+    )
 
 
 def test_watch_prints_each_change_once_and_resumes_at_another_node_after_all_were_killed(lab):
@@ -367,10 +439,20 @@ def test_mc_watches_mirrors_and_manages_events(lab, receiver, tmp_path):
     mirror.mkdir()
     with lines.open("w") as out:
         command = ["mc", "--config-dir", tmp_path / "config"]
-        clients = [subprocess.Popen([*command, "watch", "--json", f"store/{BUCKET}"], env=env, stdout=out),
-                   subprocess.Popen([*command, "mirror", "--watch", "--remove", "--overwrite", f"store/{BUCKET}", mirror], env=env)]
+        clients = [
+            subprocess.Popen([*command, "watch", "--json", f"store/{BUCKET}"], env=env, stdout=out),
+            subprocess.Popen(
+                [*command, "mirror", "--watch", "--remove", "--overwrite", f"store/{BUCKET}", mirror], env=env
+            ),
+        ]
     try:
-        until(lambda: s3.put_object(Bucket=BUCKET, Key="ping") and "ping" in lines.read_text() and (mirror / "old.txt").exists())
+        until(
+            lambda: (
+                s3.put_object(Bucket=BUCKET, Key="ping")
+                and "ping" in lines.read_text()
+                and (mirror / "old.txt").exists()
+            )
+        )
         s3.put_object(Bucket=BUCKET, Key="dir/new ü+%41.txt", Body=b"new")
         s3.delete_object(Bucket=BUCKET, Key="old.txt")
         until(lambda: (mirror / "dir/new ü+%41.txt").exists() and not (mirror / "old.txt").exists())

@@ -66,8 +66,14 @@ def add_target(node, site, name="b"):
 
 
 def replicate(node, bucket=BOX, replica=None, target="b", name="all", prefix="", markers="Enabled"):
-    rule = {"ID": name, "Status": "Enabled", "Priority": 1, "Filter": {"Prefix": prefix}, "DeleteMarkerReplication": {"Status": markers},
-            "Destination": {"Bucket": f"arn:aws:s3:::{replica or bucket}"}}
+    rule = {
+        "ID": name,
+        "Status": "Enabled",
+        "Priority": 1,
+        "Filter": {"Prefix": prefix},
+        "DeleteMarkerReplication": {"Status": markers},
+        "Destination": {"Bucket": f"arn:aws:s3:::{replica or bucket}"},
+    }
     root(node).put_bucket_replication(Bucket=bucket, ReplicationConfiguration={"Role": target, "Rules": [rule]})
 
 
@@ -85,7 +91,13 @@ def contents(s3, bucket=BOX):
     for (key, version), facts in found.items():
         if facts["ETag"]:
             reply = s3.get_object(Bucket=bucket, Key=key, VersionId=version)
-            facts.update({name: fact for name, fact in reply.items() if name.startswith(("ObjectLock", "Content", "Metadata", "Cache"))})
+            facts.update(
+                {
+                    name: fact
+                    for name, fact in reply.items()
+                    if name.startswith(("ObjectLock", "Content", "Metadata", "Cache"))
+                }
+            )
             facts["Body"] = hash(reply["Body"].read())
             facts["Tags"] = s3.get_object_tagging(Bucket=bucket, Key=key, VersionId=version)["TagSet"]
     return found
@@ -125,10 +137,20 @@ def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, 
     replicate(node, bucket)
     data.add(node, "after ü+%")
     at = {"Bucket": bucket, "Key": "before/size-1"}
-    source.put_object(**at, Body=b"{}", ContentType="application/json", CacheControl="no-store", Metadata={"a": "b"}, Tagging="x=1&y=%C3%BC")
+    source.put_object(
+        **at,
+        Body=b"{}",
+        ContentType="application/json",
+        CacheControl="no-store",
+        Metadata={"a": "b"},
+        Tagging="x=1&y=%C3%BC",
+    )
     caught_up(node)
     assert contents(replica, bucket) == contents(source, bucket)
-    assert (source.head_object(**at)["ReplicationStatus"], replica.head_object(**at)["ReplicationStatus"]) == ("COMPLETED", "REPLICA")
+    assert (source.head_object(**at)["ReplicationStatus"], replica.head_object(**at)["ReplicationStatus"]) == (
+        "COMPLETED",
+        "REPLICA",
+    )
 
     source.put_object_tagging(**at, Tagging={"TagSet": [{"Key": "z", "Value": "2"}]})
     source.put_object_retention(**at, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": in_days(2)})
@@ -139,7 +161,12 @@ def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, 
     caught_up(node)
     assert replica.get_object_tagging(**at)["TagSet"] == []
     result = verify(node, bucket)
-    assert (result["compared"], result["repaired"], result["failed"], result["surplus"]) == (len(history(source, bucket)), 0, 0, 0)
+    assert (result["compared"], result["repaired"], result["failed"], result["surplus"]) == (
+        len(history(source, bucket)),
+        0,
+        0,
+        0,
+    )
     assert node.status()["health"]["status"] == "OK" and f"b/{bucket}" in node.screen()
     assert node.metric("hamster_rule_lag_seconds", kind="replication", bucket=bucket, rule="all") == 0
 
@@ -149,31 +176,47 @@ def test_whoever_takes_over_the_source_cannot_destroy_the_replica_unless_the_rul
     source, replica = connect(node, site, "s3:DeleteObjectVersion", ObjectLockEnabledForBucket=True)
     replicate(node, prefix="in/", markers="Disabled")
     lock = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": in_days(2), "ObjectLockLegalHoldStatus": "ON"}
-    locked = {"Bucket": BOX, "Key": "in/locked", "VersionId": source.put_object(Bucket=BOX, Key="in/locked", **lock)["VersionId"]}
+    locked = {
+        "Bucket": BOX,
+        "Key": "in/locked",
+        "VersionId": source.put_object(Bucket=BOX, Key="in/locked", **lock)["VersionId"],
+    }
     plain = source.put_object(Bucket=BOX, Key="in/plain", Body=b"precious")["VersionId"]
     source.put_object(Bucket=BOX, Key="out")
     caught_up(node)
     before = contents(replica)
     assert len(before) == 2 and status_of(source, "out") is None
     source.put_object_legal_hold(**locked, LegalHold={"Status": "OFF"})
-    source.put_object_retention(**locked, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": in_days(1)}, BypassGovernanceRetention=True)
+    source.put_object_retention(
+        **locked, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": in_days(1)}, BypassGovernanceRetention=True
+    )
     caught_up(node)
     source.delete_object(Bucket=BOX, Key="in/locked")
     source.delete_object(Bucket=BOX, Key="in/plain", VersionId=plain)
-    assert outcome(replica_key(site).boto3().put_object_legal_hold, **locked, LegalHold={"Status": "OFF"}) == "AccessDenied"
+    assert (
+        outcome(replica_key(site).boto3().put_object_legal_hold, **locked, LegalHold={"Status": "OFF"})
+        == "AccessDenied"
+    )
     assert outcome(source.delete_bucket_replication, Bucket=BOX) == "AccessDenied"
-    assert outcome(source.put_bucket_versioning, Bucket=BOX, VersioningConfiguration={"Status": "Suspended"}) == "InvalidBucketState"
+    assert (
+        outcome(source.put_bucket_versioning, Bucket=BOX, VersioningConfiguration={"Status": "Suspended"})
+        == "InvalidBucketState"
+    )
     result = verify(node)
     assert (result["repaired"], result["surplus_keys"]) == (0, ["in/plain"]) and contents(replica) == before
 
-    node.does("target", "update", "b", *key_flags(replica_key(site, BOX, "s3:DeleteObjectVersion", "s3:PutObjectLegalHold")))
+    node.does(
+        "target", "update", "b", *key_flags(replica_key(site, BOX, "s3:DeleteObjectVersion", "s3:PutObjectLegalHold"))
+    )
     replicate(node, name="all+delete-versions", prefix="in/")
     doomed = source.put_object(Bucket=BOX, Key="in/doomed")["VersionId"]
     caught_up(node)
     assert ("in/doomed", doomed) in history(replica, BOX)
     source.delete_object(Bucket=BOX, Key="in/doomed", VersionId=doomed)
     caught_up(node)
-    assert set(history(replica, BOX)) == {name for name in history(source, BOX) if name[0] != "out"} | {("in/plain", plain)}
+    assert set(history(replica, BOX)) == {name for name in history(source, BOX) if name[0] != "out"} | {
+        ("in/plain", plain)
+    }
 
 
 def test_a_hamster_converges_while_nodes_of_both_sites_are_killed(lab, remote):
@@ -204,8 +247,13 @@ def test_minio_converges_while_nodes_and_minio_are_killed(lab, minio):
         writers.survive(minio.kill, restart, lambda: len(history(replica, BOX)))
     caught_up(node, 180)
     assert current(replica) == current(source)
-    copies = {(key, replica.head_object(Bucket=BOX, Key=key, VersionId=version)["Metadata"]["hamster-version-id"]): facts["ETag"]
-              for (key, version), facts in history(replica, BOX).items() if facts["ETag"]}
+    copies = {
+        (key, replica.head_object(Bucket=BOX, Key=key, VersionId=version)["Metadata"]["hamster-version-id"]): facts[
+            "ETag"
+        ]
+        for (key, version), facts in history(replica, BOX).items()
+        if facts["ETag"]
+    }
     assert copies == {name: facts["ETag"] for name, facts in history(source, BOX).items() if facts["ETag"]}
     result = verify(node)
     assert (result["repaired"], result["failed"], result["surplus"]) == (0, 0, 0)
@@ -224,10 +272,27 @@ def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repai
             source.put_object(Bucket=bucket, Key=key, Body=os.urandom(9))
         source.delete_object(Bucket=bucket, Key="hidden")
     replica.create_bucket(Bucket=bucket, **settings)
-    policy = guide_policy(bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration")
-    policy["Statement"][0]["Action"] = [action for action in policy["Statement"][0]["Action"] if "Replicate" not in action]
+    policy = guide_policy(
+        bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration"
+    )
+    policy["Statement"][0]["Action"] = [
+        action for action in policy["Statement"][0]["Action"] if "Replicate" not in action
+    ]
     (tmp_path / "policy.json").write_text(json.dumps(policy))
-    mc(minio, tmp_path, "admin", "accesskey", "create", "store", "--access-key", "replicator", "--secret-key", "its-own-secret", "--policy", "policy.json")
+    mc(
+        minio,
+        tmp_path,
+        "admin",
+        "accesskey",
+        "create",
+        "store",
+        "--access-key",
+        "replicator",
+        "--secret-key",
+        "its-own-secret",
+        "--policy",
+        "policy.json",
+    )
     add_target(node, caller(minio, "replicator", "its-own-secret"))
     if not settings:
         with pytest.raises(Exception, match="would destroy the copy"):
@@ -239,12 +304,16 @@ def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repai
     source.put_object_tagging(**at, Tagging={"TagSet": [{"Key": "b", "Value": "2"}]})
     caught_up(node)
     assert current(replica, bucket) == current(source, bucket)
-    assert replica.get_object_tagging(**at)["TagSet"] == [{"Key": "b", "Value": "2"}] and replica.head_object(**at)["ContentType"] == "text/x"
+    assert (
+        replica.get_object_tagging(**at)["TagSet"] == [{"Key": "b", "Value": "2"}]
+        and replica.head_object(**at)["ContentType"] == "text/x"
+    )
     if settings:
         assert replica.head_object(Bucket=bucket, Key="ü +%/retained")["ObjectLockMode"] == "COMPLIANCE"
         assert replica.head_object(Bucket=bucket, Key="ü +%/held")["ObjectLockLegalHoldStatus"] == "ON"
-        assert sorted(str(facts["ETag"]) for facts in history(replica, bucket).values()) == \
-            sorted(str(facts["ETag"]) for facts in history(source, bucket).values())
+        assert sorted(str(facts["ETag"]) for facts in history(replica, bucket).values()) == sorted(
+            str(facts["ETag"]) for facts in history(source, bucket).values()
+        )
     replica.delete_object(**at, VersionId=replica.head_object(**at).get("VersionId", "null"))
     replica.put_object(Bucket=bucket, Key="stranger")
     result = verify(node, bucket)
@@ -397,7 +466,9 @@ class Operator:
     def run(self, block, repeat=False):
         name = block.place.removeprefix("site ")
         with Terminal.at(self.sites[name], self.page, self.folder) as terminal:
-            terminal.replacements = {f"https://{site.lower()}.example.com": node.endpoint for site, node in self.sites.items()}
+            terminal.replacements = {
+                f"https://{site.lower()}.example.com": node.endpoint for site, node in self.sites.items()
+            }
             for letter, key_id in self.key_ids.items():
                 terminal.run(f"{letter}_KEY_ID={key_id}")
             said = terminal.repeat(block) if repeat else terminal.run(block)
@@ -466,11 +537,17 @@ def test_only_a_key_that_is_named_a_replicator_writes_history_and_never_that_of_
     def delete(user, seconds_ahead=None, **version):
         s3, time_ms = user.boto3(), int((time.time() + (seconds_ahead or 0)) * 1000)
         value = "marker" if seconds_ahead is None else f"modified={time_ms}&id={time_ms:012x}{os.urandom(10).hex()}"
-        s3.meta.events.register("before-sign.s3", lambda request, **_: request.headers.add_header("x-amz-hamster-replica", value))
+        s3.meta.events.register(
+            "before-sign.s3", lambda request, **_: request.headers.add_header("x-amz-hamster-replica", value)
+        )
         return outcome(s3.delete_object, Bucket=BOX, Key="key", **version)
 
     replicator = replica_key(node)
-    assert [delete(node.user, 0), delete(replicator, 3600), delete(replicator, 0)] == ["AccessDenied", "InvalidArgument", "ok"]
+    assert [delete(node.user, 0), delete(replicator, 3600), delete(replicator, 0)] == [
+        "AccessDenied",
+        "InvalidArgument",
+        "ok",
+    ]
     [(_, marker)] = history(root(node), BOX)
     version = root(node).put_object(Bucket=BOX, Key="key")["VersionId"]
     deny = {"Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObjectVersion", "Resource": f"arn:aws:s3:::{BOX}/*"}
@@ -478,7 +555,11 @@ def test_only_a_key_that_is_named_a_replicator_writes_history_and_never_that_of_
     assert delete(replicator, VersionId=marker) == "AccessDenied"
     root(node).delete_bucket_policy(Bucket=BOX)
     assert delete(new_key(node, statement("* ReplicateObject", f"{BOX}/*")), 0) == "AccessDenied"
-    assert [delete(replicator, VersionId=name) for name in (version, "null", marker)] == ["AccessDenied", "AccessDenied", "ok"]
+    assert [delete(replicator, VersionId=name) for name in (version, "null", marker)] == [
+        "AccessDenied",
+        "AccessDenied",
+        "ok",
+    ]
     assert list(history(root(node), BOX)) == [("key", version)]
 
 
@@ -499,7 +580,10 @@ def either(request, lab, remote):
 def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_rollback(either):
     node, source, replica = either
     replicate(node)
-    versions = {key: source.put_object(Bucket=BOX, Key=key, Body=b"1")["VersionId"] for key in ("restored", "purged", "rolled back")}
+    versions = {
+        key: source.put_object(Bucket=BOX, Key=key, Body=b"1")["VersionId"]
+        for key in ("restored", "purged", "rolled back")
+    }
     markers = {key: source.delete_object(Bucket=BOX, Key=key)["VersionId"] for key in ("restored", "purged")}
     newer = source.put_object(Bucket=BOX, Key="rolled back", Body=b"2")["VersionId"]
     caught_up(node)
@@ -508,7 +592,9 @@ def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_ro
         source.delete_object(Bucket=BOX, Key=key, VersionId=version)
     caught_up(node)
     assert current_keys(replica) == ["restored", "rolled back"]
-    assert 'shows another version or none. That is left as it is: "rolled back"' in node.refuses("replication", "verify", BOX)
+    assert 'shows another version or none. That is left as it is: "rolled back"' in node.refuses(
+        "replication", "verify", BOX
+    )
 
 
 def test_nothing_buries_what_was_written_at_the_replica_after_a_failover(either):
@@ -545,13 +631,17 @@ def test_verify_covers_the_changes_before_it_even_if_another_verification_is_run
 
 def test_a_retention_that_the_copy_cannot_get_and_a_deletion_that_an_edit_drops_are_reported(lab, remote):
     node, site = lab.add(), remote.add()
-    source, _ = connect(node, site, "s3:DeleteObjectVersion", "s3:BypassGovernanceRetention", ObjectLockEnabledForBucket=True)
+    source, _ = connect(
+        node, site, "s3:DeleteObjectVersion", "s3:BypassGovernanceRetention", ObjectLockEnabledForBucket=True
+    )
     replicate(node, name="all+delete-versions")
     at = {"Bucket": BOX, "Key": "key"}
     source.put_object(**at, ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=in_days(100))
     doomed = source.put_object(Bucket=BOX, Key="key 2")["VersionId"]
     caught_up(node)
-    source.put_object_retention(**at, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(90)}, BypassGovernanceRetention=True)
+    source.put_object_retention(
+        **at, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(90)}, BypassGovernanceRetention=True
+    )
     until(lambda: "stricter mode" in node.checks().get("replication_failed", ""))
     source.put_object_retention(**at, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": in_days(101)})
     caught_up(node)
@@ -611,7 +701,9 @@ def test_minio_fails_visibly_for_a_key_that_it_would_confuse_and_while_its_versi
 def test_verify_ends_although_new_keys_keep_arriving(lab, remote):
     node, site = lab.add(), remote.add()
     source, _ = connect(node, site)
-    node.does("target", "update", "b", "--s3", f"http://{site.host}:{relay(site.host, site.s3_port, 100)}", *key_flags(site))
+    node.does(
+        "target", "update", "b", "--s3", f"http://{site.host}:{relay(site.host, site.s3_port, 100)}", *key_flags(site)
+    )
     replicate(node)
     verification = None
     for number in range(3000):
@@ -654,12 +746,16 @@ def test_a_deletion_follows_a_release_that_came_too_late_and_spares_the_replicas
     replica = site.boto3()
     for s3 in (root(node), replica):
         s3.create_bucket(Bucket=BOX, ObjectLockEnabledForBucket=True)
-    add_target(node, replica_key(site, BOX, "s3:DeleteObjectVersion", "s3:PutObjectLegalHold") if kind == "hamster" else site)
+    add_target(
+        node, replica_key(site, BOX, "s3:DeleteObjectVersion", "s3:PutObjectLegalHold") if kind == "hamster" else site
+    )
     replicate(node, name="all+delete-versions")
     released = source.put_object(Bucket=BOX, Key="released", Body=b"1", ObjectLockLegalHoldStatus="ON")["VersionId"]
     evidence = source.put_object(Bucket=BOX, Key="evidence", Body=b"2")["VersionId"]
     # Only for a version that has a lock do an update and a verification look at the copy's hold.
-    source.put_object(Bucket=BOX, Key="retained", Body=b"4", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=in_days(2))
+    source.put_object(
+        Bucket=BOX, Key="retained", Body=b"4", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=in_days(2)
+    )
     caught_up(node)
     for key in ("evidence", "retained"):
         replica.put_object_legal_hold(Bucket=BOX, Key=key, LegalHold={"Status": "ON"})

@@ -22,7 +22,10 @@ from support.services.provider import Provider, add_node, role_flags
 from support.services.receiver import Receiver, notify
 
 pytestmark = pytest.mark.browser
-PEOPLE = {"u-ann": {"preferred_username": "ann", "groups": ["staff"]}, "u-olga": {"preferred_username": "olga", "groups": ["ops", "staff"]}}
+PEOPLE = {
+    "u-ann": {"preferred_username": "ann", "groups": ["staff"]},
+    "u-olga": {"preferred_username": "olga", "groups": ["ops", "staff"]},
+}
 _numbers = itertools.count(1)
 
 
@@ -31,7 +34,12 @@ def cluster(request):
     provider = Provider(PEOPLE)
 
     def add(lab, **settings):
-        add_node(lab, provider, serve_args=["--website", f"127.0.0.1:{free_port()}", "--website-domain", "localhost"], **settings)
+        add_node(
+            lab,
+            provider,
+            serve_args=["--website", f"127.0.0.1:{free_port()}", "--website-domain", "localhost"],
+            **settings,
+        )
 
     with three_nodes(request.param, add) as lab:
         lab.provider = provider
@@ -77,7 +85,9 @@ def test_sign_in_theme_and_sign_out(fresh):
     page.reload()
     fresh.sees("Overview")
     expect(page.locator("body")).to_have_css("background-color", "rgb(21, 22, 23)")
-    assert page.context.cookies() == [] and fresh.node.secret_key not in page.evaluate("() => JSON.stringify([localStorage, sessionStorage])")
+    assert page.context.cookies() == [] and fresh.node.secret_key not in page.evaluate(
+        "() => JSON.stringify([localStorage, sessionStorage])"
+    )
     second = Console(page.context, fresh.node, "second")
     second.sees("Capacity")
     fresh.button("Sign out").click()
@@ -92,7 +102,9 @@ def test_a_late_refusal_of_an_earlier_session_does_not_end_the_next(fresh):
     page = fresh.sign_in(fresh.node).page
     held = []
     page.route(re.compile("late-request"), lambda route: held.append(route))
-    page.evaluate("async () => { window.late = (await import('./assets/api.js')).admin('late-request').catch((error) => error.status); }")
+    page.evaluate(
+        "async () => { window.late = (await import('./assets/api.js')).admin('late-request').catch((error) => error.status); }"
+    )
     until(lambda: page.wait_for_timeout(50) or held)
     fresh.button("Sign out").click()
     fresh.sign_in(fresh.node).sees("Capacity")
@@ -105,8 +117,12 @@ def test_single_sign_on(fresh, cluster, bucket):
     page, provider = fresh.page, cluster.provider
     provider.start()
     home = "${jwt:preferred_username}/*"
-    staff = new_key(fresh.node, *role_flags(provider, "groups=staff"), statement("PutObject", f"{bucket}/{home}"),
-                    statement("ListBucket", bucket, Condition={"StringLike": {"s3:prefix": home}}))
+    staff = new_key(
+        fresh.node,
+        *role_flags(provider, "groups=staff"),
+        statement("PutObject", f"{bucket}/{home}"),
+        statement("ListBucket", bucket, Condition={"StringLike": {"s3:prefix": home}}),
+    )
     key_verb(fresh.node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
     # The provider's pages ask for a font.
     fresh.origins += (provider.issuer, "https://fonts.")
@@ -152,7 +168,10 @@ def test_overview(console, cluster, s3):
     console.sees(re.compile(r"\d MiB used"), console.card("Capacity"))
     # The charts add up the nodes, so requests at another one show.
     other, deadline = cluster.leader().s3(6), time.monotonic() + 60
-    while console.card("Requests").locator("polyline").first.get_attribute("points").count(",") < 3 or "Out 0 B/s" in console.card("Throughput").inner_text():
+    while (
+        console.card("Requests").locator("polyline").first.get_attribute("points").count(",") < 3
+        or "Out 0 B/s" in console.card("Throughput").inner_text()
+    ):
         assert time.monotonic() < deadline
         other.get_object(Bucket=BUCKET, Key="sample0")["Body"].read()
     console.sees(re.compile(r"All nodes (?!0/s)"), console.card("Requests"))
@@ -163,7 +182,15 @@ def test_overview(console, cluster, s3):
 def test_charts_show_what_happened_before_they_were_opened(fresh, cluster):
     other = cluster.leader()
     other.fill("burst", 5, 8 * MIB)
-    fresh.node.shows(lambda status: not any(core["bytes_in_per_second"] for member in status["members"] for core in (member.get("status") or status)["cores"]))
+    fresh.node.shows(
+        lambda status: (
+            not any(
+                core["bytes_in_per_second"]
+                for member in status["members"]
+                for core in (member.get("status") or status)["cores"]
+            )
+        )
+    )
     chart = fresh.sign_in(fresh.node).card("Throughput")
     fresh.sees("In 0 B/s", chart)
     # The axis would end at 1 MiB/s without the burst.
@@ -201,7 +228,10 @@ def test_cluster_map_prediction_and_drain(console, cluster):
 
     console.button(f"Drive 1 of {node.name}: ok").click()
     console.submit(f"Drain drive 1 of {node.name}", "Drain")
-    until(lambda: node.member(node)["drives"][0]["state"] == "draining" and node.member(node)["drives"][0]["shards"] == 0, 90)
+    until(
+        lambda: node.member(node)["drives"][0]["state"] == "draining" and node.member(node)["drives"][0]["shards"] == 0,
+        90,
+    )
     console.page.keyboard.press("Escape")
     console.submit(f"Undrain drive 1 of {node.name}", "Undrain")
     assert node.member(node)["drives"][0]["state"] == "active"
@@ -213,11 +243,26 @@ def test_twenty_nodes_of_24_drives_fit_and_refreshing_keeps_the_focus_and_the_se
     def enlarge(route):
         status, turn = route.fetch().json(), next(refreshes)
         own = next(member for member in status["members"] if member["number"] == status["number"])
-        status["cores"] = [{**status["cores"][0], "core": core, "utilization": (core * 37 + turn) % 100 / 100} for core in range(64)]
+        status["cores"] = [
+            {**status["cores"][0], "core": core, "utilization": (core * 37 + turn) % 100 / 100} for core in range(64)
+        ]
         report = {"cores": status["cores"], "waits_for": []}
-        drives = [{**own["drives"][0], "number": number, "used_bytes": (number + turn) << 38, "free_bytes": 4 << 40} for number in range(1, 25)]
-        status["members"] = [{**own, "number": number, "name": f"storage-{number:02}", "zone": f"rack-{number % 4}", "role": "voter", "status": report,
-                              "drives": copy.deepcopy(drives)} for number in range(1, 21)]
+        drives = [
+            {**own["drives"][0], "number": number, "used_bytes": (number + turn) << 38, "free_bytes": 4 << 40}
+            for number in range(1, 25)
+        ]
+        status["members"] = [
+            {
+                **own,
+                "number": number,
+                "name": f"storage-{number:02}",
+                "zone": f"rack-{number % 4}",
+                "role": "voter",
+                "status": report,
+                "drives": copy.deepcopy(drives),
+            }
+            for number in range(1, 21)
+        ]
         status["members"][6]["drives"][9]["fault"] = "hung"
         status["members"][11].update(reachable=False, status=None, number=99)
         route.fulfill(json=status)
@@ -231,7 +276,10 @@ def test_twenty_nodes_of_24_drives_fit_and_refreshing_keeps_the_focus_and_the_se
     assert page.locator(".zones").bounding_box()["height"] < 950
     assert page.get_by_role("img", name="Cores of storage-01").locator("span").count() == 64
 
-    focused, used = console.button("Drive 3", console.card("Details")), console.card("drive 10 of storage-07").locator("small").first
+    focused, used = (
+        console.button("Drive 3", console.card("Details")),
+        console.card("drive 10 of storage-07").locator("small").first,
+    )
     focused.focus()
     used.evaluate("element => getSelection().selectAllChildren(element.parentElement)")
     before = used.inner_text()
@@ -283,31 +331,48 @@ def test_bucket_settings(console, s3):
     console.submit("Enable versioning", "Enable versioning")
     console.submit("Enable Object Lock", "Save", {"Default retention": "GOVERNANCE", "Days": "7"})
     console.sees("governance, 7 days")
-    foreign = {"ID": "tagged", "Status": "Enabled", "Filter": {"And": {"Prefix": "x&\ny", "Tags": [{"Key": "a", "Value": "c"}], "ObjectSizeGreaterThan": 5}},
-               "Expiration": {"Days": 99}, "NoncurrentVersionExpiration": {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2}}
+    foreign = {
+        "ID": "tagged",
+        "Status": "Enabled",
+        "Filter": {"And": {"Prefix": "x&\ny", "Tags": [{"Key": "a", "Value": "c"}], "ObjectSizeGreaterThan": 5}},
+        "Expiration": {"Days": 99},
+        "NoncurrentVersionExpiration": {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2},
+    }
     s3.put_bucket_lifecycle_configuration(Bucket="photos", LifecycleConfiguration={"Rules": [foreign]})
     console.button("Add rule", console.card("Lifecycle")).click()
     console.dialog.get_by_text("Only objects with tags").click()
-    for label, value, refusal in [("Name", "all", None), ("Expire objects", "1", "in the whole bucket. Limit it"), ("Value of tag 1", "temporary", "needs a key")]:
+    for label, value, refusal in [
+        ("Name", "all", None),
+        ("Expire objects", "1", "in the whole bucket. Limit it"),
+        ("Value of tag 1", "temporary", "needs a key"),
+    ]:
         console.dialog.get_by_label(label).first.fill(value)
         if refusal:
             console.button("Save", console.dialog).click()
             console.sees(refusal, console.dialog)
     console.close_dialog()
-    console.submit("Add rule", "Save", {"Name": "logs", "Prefix": "logs/<", "Expire objects": "30"}, console.card("Lifecycle"))
+    console.submit(
+        "Add rule", "Save", {"Name": "logs", "Prefix": "logs/<", "Expire objects": "30"}, console.card("Lifecycle")
+    )
     console.sees("Expire objects after 30 days")
     added = {"ID": "logs", "Status": "Enabled", "Filter": {"Prefix": "logs/<"}, "Expiration": {"Days": 30}}
     assert s3.get_bucket_lifecycle_configuration(Bucket="photos")["Rules"] == [foreign, added]
     console.button("Edit", console.card("Lifecycle")).first.click()
     console.look("lifecycle-rule")
     console.close_dialog()
-    console.submit("Edit", "Save", {"Expire objects": "100", "Enabled": False}, console.card("Lifecycle").get_by_role("row").nth(1))
+    console.submit(
+        "Edit", "Save", {"Expire objects": "100", "Enabled": False}, console.card("Lifecycle").get_by_role("row").nth(1)
+    )
     edited = {**foreign, "Status": "Disabled", "Expiration": {"Days": 100}}
     assert s3.get_bucket_lifecycle_configuration(Bucket="photos")["Rules"] == [edited, added]
     console.submit("Add rule", "Save", {"Origins": "https://app.example.com", "PUT": True}, console.card("CORS"))
     console.submit("Edit", "Save", {"cache the answer": "60", "GET": False}, console.card("CORS"))
     [rule] = s3.get_bucket_cors(Bucket="photos")["CORSRules"]
-    assert (rule["AllowedOrigins"], rule["AllowedMethods"], rule["MaxAgeSeconds"]) == (["https://app.example.com"], ["PUT"], 60)
+    assert (rule["AllowedOrigins"], rule["AllowedMethods"], rule["MaxAgeSeconds"]) == (
+        ["https://app.example.com"],
+        ["PUT"],
+        60,
+    )
     console.submit("Enable website", "Save", {"Error document": "404.html"})
     console.sees("The bucket is private", console.card("Website"))
     console.submit("Edit policy", "Save", {"Policy": "{}"}, closes=False)
@@ -330,7 +395,9 @@ def test_bucket_settings(console, s3):
 
 
 def test_a_restricted_key_edits_the_rules_that_it_may(fresh, s3, bucket):
-    console = fresh.sign_in(new_key(fresh.node, statement("GetBucketCORS PutBucketCORS GetLifecycleConfiguration", bucket)))
+    console = fresh.sign_in(
+        new_key(fresh.node, statement("GetBucketCORS PutBucketCORS GetLifecycleConfiguration", bucket))
+    )
     console.go(f"bucket?bucket={bucket}")
     console.sees("nothing expires")
     console.submit("Add rule", "Save", {"Origins": "https://a.example"})
@@ -376,7 +443,11 @@ def test_versions_tags_retention_and_shards(console, cluster, s3):
     console.button("Place legal hold").click()
     expect(console.button("Lift legal hold")).to_be_visible()
     head = s3.head_object(**name)
-    assert (head["ObjectLockMode"], head["ObjectLockRetainUntilDate"].year, head["ObjectLockLegalHoldStatus"]) == ("GOVERNANCE", 2099, "ON")
+    assert (head["ObjectLockMode"], head["ObjectLockRetainUntilDate"].year, head["ObjectLockLegalHoldStatus"]) == (
+        "GOVERNANCE",
+        2099,
+        "ON",
+    )
     for node in cluster.running():
         console.sees(node.name, console.card("Shards"))
     console.look("object")
@@ -385,7 +456,10 @@ def test_versions_tags_retention_and_shards(console, cluster, s3):
 
 
 def shown_pair(console):
-    return caller(console.node, *(console.dialog.get_by_label(label, exact=True).input_value() for label in ("Access key ID", "Secret key")))
+    return caller(
+        console.node,
+        *(console.dialog.get_by_label(label, exact=True).input_value() for label in ("Access key ID", "Secret key")),
+    )
 
 
 def test_keys(console, bucket, tmp_path):
@@ -396,7 +470,13 @@ def test_keys(console, bucket, tmp_path):
     environment = {"HOME": str(tmp_path), "PATH": f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"}
     for client, interpreter in (("aws CLI", "sh"), ("rclone", "sh"), ("boto3", sys.executable)):
         console.dialog.get_by_label("Client").select_option(client)
-        ran = subprocess.run([interpreter, "-c", console.card("Snippet").inner_text()], env=environment, capture_output=True, text=True, timeout=120)
+        ran = subprocess.run(
+            [interpreter, "-c", console.card("Snippet").inner_text()],
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
         assert ran.returncode == 0 and bucket in ran.stdout, ran
     console.close_dialog()
     assert outcome(key.boto3().put_object, Bucket=bucket, Key="k") == "ok"
@@ -409,7 +489,10 @@ def test_keys(console, bucket, tmp_path):
     assert "Not recorded" not in row.inner_text() and outcome(old.boto3().get_object, Bucket=bucket, Key="k") == "ok"
     console.look("keys")
     console.submit("Edit gallery", "Save", {"may write": ""})
-    assert [outcome(call, Bucket=bucket, Key="k") for call in (key.boto3().put_object, key.boto3().get_object)] == ["AccessDenied", "ok"]
+    assert [outcome(call, Bucket=bucket, Key="k") for call in (key.boto3().put_object, key.boto3().get_object)] == [
+        "AccessDenied",
+        "ok",
+    ]
     console.submit("Revoke gallery", "Revoke")
     assert outcome(key.boto3().get_object, Bucket=bucket, Key="k") == "InvalidAccessKeyId"
 
@@ -462,9 +545,14 @@ def test_a_stalled_upload_ends_and_a_task_outlives_its_session_on_the_screen(fre
     key, held = new_key(fresh.node, "--read", bucket, "--write", bucket), []
     console = fresh.sign_in(key)
     console.page.clock.install()
-    console.page.route(re.compile("key=stalled"), lambda route: held.append(route) if route.request.method == "PUT" else route.continue_())
+    console.page.route(
+        re.compile("key=stalled"),
+        lambda route: held.append(route) if route.request.method == "PUT" else route.continue_(),
+    )
     console.go(f"objects?bucket={bucket}")
-    console.page.locator("input[type=file][multiple]").set_input_files({"name": "stalled", "mimeType": "text/plain", "buffer": b"x"})
+    console.page.locator("input[type=file][multiple]").set_input_files(
+        {"name": "stalled", "mimeType": "text/plain", "buffer": b"x"}
+    )
     until(lambda: console.page.wait_for_timeout(50) or held)
     console.page.clock.fast_forward(61_000)
     until(lambda: console.page.wait_for_timeout(50) or len(held) == 2)
@@ -478,10 +566,17 @@ def test_a_read_only_administrator_is_offered_no_change(fresh, bucket):
     console, page = fresh.sign_in(new_key(fresh.node, "--read-only-admin")), fresh.page
     console.sees("Read-only administrator")
     console.sees("Capacity")
-    for address, shown in (("cluster", "What if"), ("keys", "read-only admin"), ("buckets", bucket), (f"bucket?bucket={bucket}", "No quota")):
+    for address, shown in (
+        ("cluster", "What if"),
+        ("keys", "read-only admin"),
+        ("buckets", bucket),
+        (f"bucket?bucket={bucket}", "No quota"),
+    ):
         console.go(address)
         console.sees(shown, page.locator("main"))
-        expect(page.get_by_role("button", name=re.compile("^(Drain|Undrain|Create key|Edit key|Rotate|Revoke|Set quota)"))).to_have_count(0)
+        expect(
+            page.get_by_role("button", name=re.compile("^(Drain|Undrain|Create key|Edit key|Rotate|Revoke|Set quota)"))
+        ).to_have_count(0)
 
 
 def test_a_frozen_node_does_not_look_healthy(browser, lab):
@@ -501,7 +596,11 @@ def test_the_overview_shows_how_far_each_rule_is_behind(console, cluster):
     notify(s3, bucket, receiver.add_to(node, bucket))
     receiver.status = 500
     s3.put_object(Bucket=bucket, Key="late")
-    row = console.page.get_by_role("region", name="Notifications and replication").get_by_role("row").filter(has_text=bucket)
+    row = (
+        console.page.get_by_role("region", name="Notifications and replication")
+        .get_by_role("row")
+        .filter(has_text=bucket)
+    )
     expect(row).to_contain_text(re.compile(r"failing\s*[1-9]\d* s"), timeout=30_000)
     console.look("rules")
     receiver.status = 200

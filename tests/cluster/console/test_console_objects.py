@@ -124,7 +124,12 @@ def test_sorting_and_paging_in_both_directions(console, bucket):
 
 def test_hostile_names_are_shown_downloaded_moved_and_deleted(console, bucket):
     for name in HOSTILE:
-        bucket.put(f"odd/{name}", body=b"<script>alert(1)</script>" + name.encode(), ContentType="text/html", Metadata={"x": HOSTILE[0]})
+        bucket.put(
+            f"odd/{name}",
+            body=b"<script>alert(1)</script>" + name.encode(),
+            ContentType="text/html",
+            Metadata={"x": HOSTILE[0]},
+        )
     for name in HOSTILE:
         console.go(f"objects?bucket={bucket.name}&prefix=odd/")
         console.sees("gpj.\\u{202e}exe")
@@ -146,7 +151,9 @@ def test_hostile_names_are_shown_downloaded_moved_and_deleted(console, bucket):
 
 def test_folders_are_uploaded_by_dropping_and_by_choosing(console, bucket, tmp_path):
     # A browser lists a dropped folder in batches of 100.
-    files = {f"trip/day1/{number:03}": b"%d" % number for number in range(105)} | {"trip/large.bin": os.urandom(20 * MIB)}
+    files = {f"trip/day1/{number:03}": b"%d" % number for number in range(105)} | {
+        "trip/large.bin": os.urandom(20 * MIB)
+    }
     for path, body in files.items():
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / path).write_bytes(body)
@@ -174,7 +181,11 @@ def test_folders_are_uploaded_by_dropping_and_by_choosing(console, bucket, tmp_p
 def test_one_question_about_replacing(console, bucket):
     bucket.put("a", "b")
     console.go(f"objects?bucket={bucket.name}")
-    for answer, summary, content in (("Cancel", "Cancelled.", b"a"), ("Skip", "Uploaded 1 of 3 files, and skipped 2.", b"a"), ("Replace", "Uploaded 3 of 3", b"new")):
+    for answer, summary, content in (
+        ("Cancel", "Cancelled.", b"a"),
+        ("Skip", "Uploaded 1 of 3 files, and skipped 2.", b"a"),
+        ("Replace", "Uploaded 3 of 3", b"new"),
+    ):
         choose_files(console, a=b"new", b=b"new", c=b"new")
         console.sees("objects exist already", console.dialog)
         if answer == "Skip":
@@ -226,12 +237,16 @@ def test_a_selection_is_deleted_after_a_dialog_that_names_it(console, bucket):
 
 def test_a_bucket_is_emptied_and_what_stays_is_named(console, bucket):
     bucket.keep_versions()
-    bucket.s3.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    bucket.s3.put_object_lock_configuration(
+        Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"}
+    )
     bucket.put("held", ObjectLockLegalHoldStatus="ON")
     bucket.s3.delete_object(Bucket=bucket.name, Key="held")
     # Delete markers are the quickest way to more than one page of versions.
     for _ in range(2):
-        bucket.s3.delete_objects(Bucket=bucket.name, Delete={"Objects": [{"Key": f"k{number}"} for number in range(600)]})
+        bucket.s3.delete_objects(
+            Bucket=bucket.name, Delete={"Objects": [{"Key": f"k{number}"} for number in range(600)]}
+        )
     bucket.s3.create_multipart_upload(Bucket=bucket.name, Key="open")
     console.go(f"bucket?bucket={bucket.name}")
     console.submit("Empty bucket", "Empty", {"to confirm": "another"}, closes=False)
@@ -241,12 +256,22 @@ def test_a_bucket_is_emptied_and_what_stays_is_named(console, bucket):
     console.button("Empty", console.dialog).click()
     console.sees("Deleted 1,200 versions.1 failure.held: ", console.card("Changes"))
     console.look("emptied")
-    assert (bucket.version_count(), bucket.keys()) == (2, []) and "Uploads" not in bucket.s3.list_multipart_uploads(Bucket=bucket.name)
+    assert (bucket.version_count(), bucket.keys()) == (2, []) and "Uploads" not in bucket.s3.list_multipart_uploads(
+        Bucket=bucket.name
+    )
 
 
 def test_copy_and_move(console, bucket):
     other = Bucket(bucket.s3)
-    bucket.put("docs/a", "docs/sub/b", "top", Metadata={"owner": "ann"}, Tagging="t=1", StorageClass="STANDARD_IA", WebsiteRedirectLocation="/x")
+    bucket.put(
+        "docs/a",
+        "docs/sub/b",
+        "top",
+        Metadata={"owner": "ann"},
+        Tagging="t=1",
+        StorageClass="STANDARD_IA",
+        WebsiteRedirectLocation="/x",
+    )
     other.put("backup/top", body=b"theirs")
     console.go(f"objects?bucket={bucket.name}")
     selection = select(console, "docs/", "top")
@@ -258,9 +283,18 @@ def test_copy_and_move(console, bucket):
     console.submit("Move", "Move", {"To the bucket": other.name, "To the folder": "backup"}, selection)
     console.button("Skip", console.dialog).click()
     console.sees("Moved 2 of 3 objects, and skipped 1.")
-    assert (bucket.keys(), other.keys(), other.get("backup/top")) == (["top"], ["backup/docs/a", "backup/docs/sub/b", "backup/top"], b"theirs")
+    assert (bucket.keys(), other.keys(), other.get("backup/top")) == (
+        ["top"],
+        ["backup/docs/a", "backup/docs/sub/b", "backup/top"],
+        b"theirs",
+    )
     moved = other.s3.get_object(Bucket=other.name, Key="backup/docs/a")
-    assert [moved[field] for field in ("Metadata", "TagCount", "StorageClass", "WebsiteRedirectLocation")] == [{"owner": "ann"}, 1, "STANDARD_IA", "/x"]
+    assert [moved[field] for field in ("Metadata", "TagCount", "StorageClass", "WebsiteRedirectLocation")] == [
+        {"owner": "ann"},
+        1,
+        "STANDARD_IA",
+        "/x",
+    ]
     expect(names(console)).to_have_text(["top"])
     console.submit("Copy", "Copy", {"Name": "second"}, select(console, "top"))
     expect(names(console)).to_have_text(["second", "top"])
@@ -288,26 +322,57 @@ def test_a_folder_is_downloaded_as_a_zip(console, bucket):
     bucket.put("f/a b+ä.txt", "f/sub/c", "f/../evil", "f/_.._/evil", "f/secret", "other")
     bucket.put("f/", "f/empty/", body=b"")
     bucket.put("f/large", body=large)
-    bucket.s3.put_bucket_policy(Bucket=bucket.name, Policy=policy(statement("GetObject", f"{bucket.name}/f/secret", effect="Deny", Principal="*")))
+    bucket.s3.put_bucket_policy(
+        Bucket=bucket.name,
+        Policy=policy(statement("GetObject", f"{bucket.name}/f/secret", effect="Deny", Principal="*")),
+    )
     console.go(f"objects?bucket={bucket.name}&prefix=f/")
     archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"), "f.zip")))
     assert archive.testzip() is None
-    assert archive.namelist() == ["_.._/evil", "_.._/evil (2)", "a b+ä.txt", "empty/", "large", "sub/c", "MISSING-FILES.txt"]
+    assert archive.namelist() == [
+        "_.._/evil",
+        "_.._/evil (2)",
+        "a b+ä.txt",
+        "empty/",
+        "large",
+        "sub/c",
+        "MISSING-FILES.txt",
+    ]
     assert archive.read("large") == large and archive.read("MISSING-FILES.txt") == b"f/secret: 403 Forbidden\n"
     expect(console.button("Download f/secret")).to_have_count(0)
-    archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download", select(console, "f/sub/", "f/large")))))
+    archive = zipfile.ZipFile(
+        io.BytesIO(console.download(console.button("Download", select(console, "f/sub/", "f/large"))))
+    )
     assert archive.namelist() == ["large", "sub/c"]
 
 
 def test_metadata_is_edited_and_all_else_stays(console, bucket):
     name = {"Bucket": bucket.name, "Key": "k"}
-    bucket.s3.put_bucket_ownership_controls(Bucket=bucket.name, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]})
+    bucket.s3.put_bucket_ownership_controls(
+        Bucket=bucket.name, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]}
+    )
     bucket.keep_versions()
-    bucket.s3.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
-    bucket.put("k", Metadata={"a": "1", "b": "2"}, Tagging="t=1", ContentLanguage="de", StorageClass="ONEZONE_IA", ACL="public-read",
-               ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate="2099-01-01T00:00:00Z")
+    bucket.s3.put_object_lock_configuration(
+        Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"}
+    )
+    bucket.put(
+        "k",
+        Metadata={"a": "1", "b": "2"},
+        Tagging="t=1",
+        ContentLanguage="de",
+        StorageClass="ONEZONE_IA",
+        ACL="public-read",
+        ObjectLockMode="GOVERNANCE",
+        ObjectLockRetainUntilDate="2099-01-01T00:00:00Z",
+    )
     console.go(f"object?bucket={bucket.name}&key=k")
-    changes = {"Content-Type": "text/csv", "Cache-Control": "max-age=60", "Key of entry 1": "", "Key of entry 3": "City", "Value of entry 3": "Köln " * 20 + "x"}
+    changes = {
+        "Content-Type": "text/csv",
+        "Cache-Control": "max-age=60",
+        "Key of entry 1": "",
+        "Key of entry 3": "City",
+        "Value of entry 3": "Köln " * 20 + "x",
+    }
     console.submit("Edit metadata", "Save", changes)
     console.sees("Köln " * 20 + "x", console.card("Properties"))
     stored = bucket.s3.get_object(**name)
@@ -325,7 +390,9 @@ def test_metadata_is_edited_and_all_else_stays(console, bucket):
 def test_editing_metadata_keeps_a_lock_that_was_set_after_the_page_had_loaded(console, bucket):
     name = {"Bucket": bucket.name, "Key": "k"}
     bucket.keep_versions()
-    bucket.s3.put_object_lock_configuration(Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
+    bucket.s3.put_object_lock_configuration(
+        Bucket=bucket.name, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"}
+    )
     bucket.put("k")
     console.go(f"object?bucket={bucket.name}&key=k")
     console.button("Edit metadata").click()
@@ -341,7 +408,12 @@ def png():
         return struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
 
     rows = b"".join(b"\0" + bytes(range(240)) for _ in range(120))
-    return b"\x89PNG\r\n\x1a\n" + chunk(b"IHDR", struct.pack(">IIBBBBB", 240, 120, 8, 0, 0, 0, 0)) + chunk(b"IDAT", zlib.compress(rows)) + chunk(b"IEND", b"")
+    return (
+        b"\x89PNG\r\n\x1a\n"
+        + chunk(b"IHDR", struct.pack(">IIBBBBB", 240, 120, 8, 0, 0, 0, 0))
+        + chunk(b"IDAT", zlib.compress(rows))
+        + chunk(b"IEND", b"")
+    )
 
 
 def wav():
@@ -364,18 +436,31 @@ RECORD_VIDEO = """async () => {
     }
     return [...new Uint8Array(await new Blob(chunks).arrayBuffer())];
 }"""
-PDF = (b"%PDF-1.4\n1 0 obj<</Type/Catalog/Pages 2 0 R>>endobj\n2 0 obj<</Type/Pages/Kids[3 0 R]/Count 1>>endobj\n"
-       b"3 0 obj<</Type/Page/Parent 2 0 R/MediaBox[0 0 200 100]/Contents 4 0 R>>endobj\n"
-       b"4 0 obj<</Length 26>>stream\n1 0 0 rg 20 20 160 60 re f\nendstream endobj\ntrailer<</Root 1 0 R>>\n%%EOF")
+PDF = (
+    b"%PDF-1.4\n1 0 obj<</Type/Catalog/Pages 2 0 R>>endobj\n2 0 obj<</Type/Pages/Kids[3 0 R]/Count 1>>endobj\n"
+    b"3 0 obj<</Type/Page/Parent 2 0 R/MediaBox[0 0 200 100]/Contents 4 0 R>>endobj\n"
+    b"4 0 obj<</Length 26>>stream\n1 0 0 rg 20 20 160 60 re f\nendstream endobj\ntrailer<</Root 1 0 R>>\n%%EOF"
+)
 THEFT = b'<svg xmlns="http://www.w3.org/2000/svg" width="50" height="50"><script>alert(localStorage.token)</script><circle cx="25" cy="25" r="20"/></svg>'
 
 
 def test_previews(console, bucket):
     page, shown = console.page, console.card("Preview")
-    files = {"a.png": png(), "a.wav": wav(), "a.webm": bytes(page.evaluate(RECORD_VIDEO)), "a.pdf": PDF, "a.log": "é".encode() * MIB, "a.bin": bytes(9)}
+    files = {
+        "a.png": png(),
+        "a.wav": wav(),
+        "a.webm": bytes(page.evaluate(RECORD_VIDEO)),
+        "a.pdf": PDF,
+        "a.log": "é".encode() * MIB,
+        "a.bin": bytes(9),
+    }
     for key, body in files.items():
         bucket.put(key, body=body)
-    for key, element, field, value in (("a.png", "img", "naturalWidth", 240), ("a.wav", "audio", "duration", 2), ("a.webm", "video", "videoWidth", 320)):
+    for key, element, field, value in (
+        ("a.png", "img", "naturalWidth", 240),
+        ("a.wav", "audio", "duration", 2),
+        ("a.webm", "video", "videoWidth", 320),
+    ):
         console.go(f"object?bucket={bucket.name}&key={key}")
         expect(shown.locator(element)).to_have_js_property(field, value)
     console.look("preview-video")
@@ -387,7 +472,9 @@ def test_previews(console, bucket):
     page.get_by_role("button", name="Load the preview").click()
     expect(shown.locator("iframe")).to_be_visible()
     # The browser's own viewer has taken over.
-    until(lambda: page.wait_for_timeout(50) or any(frame.url.startswith("chrome-extension://") for frame in page.frames))
+    until(
+        lambda: page.wait_for_timeout(50) or any(frame.url.startswith("chrome-extension://") for frame in page.frames)
+    )
     console.look("preview-pdf")
 
 
@@ -412,7 +499,9 @@ def test_no_preview_runs_in_the_origin_of_the_console(console, bucket):
     session = {"authorization": "Bearer " + page.evaluate("() => localStorage.token")}
     for kind in ("text/html", "text/javascript", "application/xhtml+xml", "image/svg+xml; x"):
         request = {"bucket": bucket.name, "key": "a.svg", "content_type": kind}
-        assert page.request.post(f"{url(console.node)}/api/console/preview", data=request, headers=session).status == 400
+        assert (
+            page.request.post(f"{url(console.node)}/api/console/preview", data=request, headers=session).status == 400
+        )
     console.button("Sign out").click()
     console.sees("Secret key")
     assert page.request.get(link).status == 401
@@ -420,19 +509,25 @@ def test_no_preview_runs_in_the_origin_of_the_console(console, bucket):
 
 def test_a_public_bucket_is_marked_wherever_it_appears(console, bucket, cluster):
     bucket.put("k")
-    bucket.s3.put_bucket_policy(Bucket=bucket.name, Policy=policy(statement("GetObject", f"{bucket.name}/*", Principal="*")))
+    bucket.s3.put_bucket_policy(
+        Bucket=bucket.name, Policy=policy(statement("GetObject", f"{bucket.name}/*", Principal="*"))
+    )
     private, marks = Bucket(bucket.s3), console.page.locator(".mark .badge")
     console.go("buckets")
     rows = console.page.get_by_role("row")
     console.sees("public", rows.filter(has=console.page.get_by_role("link", name=bucket.name, exact=True)))
-    expect(rows.filter(has=console.page.get_by_role("link", name=private.name, exact=True)).locator(".badge")).to_have_count(0)
+    expect(
+        rows.filter(has=console.page.get_by_role("link", name=private.name, exact=True)).locator(".badge")
+    ).to_have_count(0)
     for page in ("bucket?", "object?key=k&", "objects?"):
         console.go(f"{page}bucket={bucket.name}")
         expect(marks).to_have_text(["public"])
     console.button("Copy", select(console, "k")).click()
     console.sees(f"{bucket.name} (public)", console.dialog)
     console.close_dialog()
-    bucket.s3.put_public_access_block(Bucket=bucket.name, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True})
+    bucket.s3.put_public_access_block(
+        Bucket=bucket.name, PublicAccessBlockConfiguration={"RestrictPublicBuckets": True}
+    )
     console.page.reload()
     expect(console.button("Upload files")).to_be_visible()
     expect(marks).to_have_count(0)
@@ -456,7 +551,10 @@ def test_a_reader_is_offered_no_change(fresh, bucket):
     console.look("reader")
     console.follow("k")
     console.sees("No tags")
-    assert offered(console) == {"Download", "Share"} and console.card("Retention").count() == console.card("Shards").count() == 0
+    assert (
+        offered(console) == {"Download", "Share"}
+        and console.card("Retention").count() == console.card("Shards").count() == 0
+    )
     console.go(f"bucket?bucket={bucket.name}")
     expect(console.page.locator("main h2")).to_have_text(["Versioning", "Object Lock"])
     assert offered(console) == set()
@@ -484,4 +582,7 @@ def test_a_key_is_led_to_its_folders(fresh, bucket):
     choose_files(console, taken=bytes(8 * MIB), new=b"new")
     console.button("Skip", console.dialog).click()
     console.sees("Uploaded 1 of 2 files, and skipped 1.")
-    assert bucket.get("inbox/taken") == b"inbox/taken" and outcome(bucket.s3.head_object, Bucket=bucket.name, Key="inbox/new") == "ok"
+    assert (
+        bucket.get("inbox/taken") == b"inbox/taken"
+        and outcome(bucket.s3.head_object, Bucket=bucket.name, Key="inbox/new") == "ok"
+    )

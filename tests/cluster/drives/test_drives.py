@@ -24,7 +24,12 @@ def numbers(status):
 def wait_named(node, path, *faults):
     """Waits until status gives one of `faults` for the drive at `path`, and warns of it. Returns the drive's entry."""
     until(lambda: node.drive(path)["fault"] in faults, 60, f"{path} to be {faults}")
-    node.shows(lambda status: status["health"]["status"] != "OK" and any(str(path) in check["message"] for check in status["health"]["checks"]))
+    node.shows(
+        lambda status: (
+            status["health"]["status"] != "OK"
+            and any(str(path) in check["message"] for check in status["health"]["checks"])
+        )
+    )
     return node.drive(path)
 
 
@@ -41,7 +46,9 @@ def test_a_missing_drive_is_skipped_and_then_replaced(lab):
     node = lab.add(drives=3)
     objects, lost = mixed(node, "before"), node.drives[1]
     data = lab.healed()
-    assert (data["profile"], data["tolerates"]["drives"], data["tolerates"]["nodes"]) == ("2+1", 0, 0), "one file system"
+    assert (data["profile"], data["tolerates"]["drives"], data["tolerates"]["nodes"]) == ("2+1", 0, 0), (
+        "one file system"
+    )
     assert "metadata" in node.screen()
     check_without(node, lost, objects)
     assert "--replaces-drive 2" in wait_named(node, lost, "missing")["cause"] and not lost.exists()
@@ -231,7 +238,9 @@ def hung_at_the_start(node, point):
 
 
 @pytest.mark.root
-@pytest.mark.parametrize("fault", [hung, read_only, unmounted, unmounted_at_the_start, read_only_at_the_start, hung_at_the_start])
+@pytest.mark.parametrize(
+    "fault", [hung, read_only, unmounted, unmounted_at_the_start, read_only_at_the_start, hung_at_the_start]
+)
 def test_a_faulty_drive_is_named_and_skipped_until_it_works_again(lab, fault):
     node, point = node_with_own_disk(lab)
     objects = mixed(node, "before")
@@ -254,7 +263,11 @@ def test_a_full_drive_is_named_and_skipped(lab):
     objects, ballast = mixed(node, "before"), disk.fill(point, 20 * MIB)
     # More than the space that the drive has already reserved.
     objects.update(node.fill("during", 20, 16 * MIB))
-    node.shows(lambda status: any(str(point) in check["message"] and "full" in check["message"] for check in status["health"]["checks"]))
+    node.shows(
+        lambda status: any(
+            str(point) in check["message"] and "full" in check["message"] for check in status["health"]["checks"]
+        )
+    )
     assert node.blobs("other_profile") and not node.blobs("unavailable", "lost")
     node.restart()
     node.check(objects)
@@ -481,14 +494,23 @@ def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     node = lab.add(drives=0)
     objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
     question = node.refuses("drive", "add", paths[0])
-    assert "file system of the data directory" in question and "will move to the new" in question and not list(paths[0].iterdir())
+    assert (
+        "file system of the data directory" in question
+        and "will move to the new" in question
+        and not list(paths[0].iterdir())
+    )
     with Load(lab).running(objects):
         assert "drive 0 is being drained" in node.does("drive", "add", paths[0], "--yes")
         for number, path in enumerate(paths[1:], 2):
             assert f"is drive {number}" in node.does("drive", "add", path, "--yes")
         node.shows(lambda status: numbers(status) == [1, 2, 3] and status["data"]["profile"] == "2+1")
     assert all(str(path) in node.does("drive", "list", "--json") for path in paths)
-    for path, cause in ((paths[0], "in use"), (paths[0] / "in", "in use"), (node.data_dir, "restart"), ("/absent/drive", "does not exist")):
+    for path, cause in (
+        (paths[0], "in use"),
+        (paths[0] / "in", "in use"),
+        (node.data_dir, "restart"),
+        ("/absent/drive", "does not exist"),
+    ):
         assert cause in node.refuses("drive", "add", path, "--yes")
     lab.healed()
     node.kill()

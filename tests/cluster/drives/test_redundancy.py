@@ -173,7 +173,9 @@ def test_a_download_survives_the_repair_of_its_object(lab):
         s3, at, parts = first.s3(6), {"Bucket": BUCKET, "Key": "k"}, [os.urandom(5 * MIB) for _ in range(12)]
         upload = {**at, "UploadId": s3.create_multipart_upload(**at)["UploadId"]}
         etags = [s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"] for n, part in enumerate(parts, 1)]
-        s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": n, "ETag": tag} for n, tag in enumerate(etags, 1)]})
+        s3.complete_multipart_upload(
+            **upload, MultipartUpload={"Parts": [{"PartNumber": n, "ETag": tag} for n, tag in enumerate(etags, 1)]}
+        )
         first.shows(lambda status: status["data"]["other_profile"]["blobs"] == 12)
         stream = first.s3().get_object(**at)["Body"]
         received = [stream.read(BLOCK)]
@@ -181,7 +183,9 @@ def test_a_download_survives_the_repair_of_its_object(lab):
     def is_replaced():
         # A client that reads nothing is disconnected.
         received.append(stream.read(BLOCK))
-        return sum(node.metric("hamster_index_entries") for node in lab.nodes) == 12 * 6 and not first.blobs("other_profile")
+        return sum(node.metric("hamster_index_entries") for node in lab.nodes) == 12 * 6 and not first.blobs(
+            "other_profile"
+        )
 
     until(is_replaced, 60, "the old shards to be deleted")
     assert b"".join(received) + stream.read() == b"".join(parts)

@@ -34,7 +34,9 @@ def test_a_replacement_that_has_not_started_leaves_the_pinned_profile_alone(lab)
     first.s3(6).delete_bucket_tagging(Bucket=BUCKET)
     new = lab.node(drives=4)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
-    new.does("join", "--token", token, "--replaces", lost.name, "--listen", f"{new.host}:{new.cluster_port}", *new.labels())
+    new.does(
+        "join", "--token", token, "--replaces", lost.name, "--listen", f"{new.host}:{new.cluster_port}", *new.labels()
+    )
     time.sleep(3)
     assert first.status()["data"]["profile"] == "8+4" and not first.job("drain")["done_blobs"]
     new.start()

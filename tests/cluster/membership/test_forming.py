@@ -15,7 +15,10 @@ def peers(lab, count, **settings):
     nodes = [lab.node(extra_env={"HAMSTER_CLUSTER_SECRET": SECRET}, **settings) for _ in range(count)]
     for node in nodes:
         node.founded = True
-        node.joining = [*node.labels(), *(flag for peer in nodes for flag in ("--peer", f"127.0.0.1:{peer.cluster_port}"))]
+        node.joining = [
+            *node.labels(),
+            *(flag for peer in nodes for flag in ("--peer", f"127.0.0.1:{peer.cluster_port}")),
+        ]
     return nodes
 
 
@@ -67,7 +70,9 @@ def test_a_start_on_a_bare_mount_point_evicts_nobody(lab):
         third.log_path.unlink()
         third.extra_env["HAMSTER_REPLACES"] = left_over
         third.spawn()
-        third.wait_logged(f"mount its volume and start it again. If its data is permanently lost, add --replaces {member}")
+        third.wait_logged(
+            f"mount its volume and start it again. If its data is permanently lost, add --replaces {member}"
+        )
         assert first.member(third)["node_id"] == member and not has_identity(third)
 
     code, said = third.verb("serve", *third.joining, "--replaces", third.name)
@@ -198,7 +203,9 @@ def test_a_readmission_names_the_drive_that_was_left_out_and_can_be_repeated_for
 
     def readmit(drive):
         token = leader.cli("token", "--data-dir", leader.data_dir).split()[-1]
-        return node.does("join", "--readmit", "--token", token, "--listen", f"{node.host}:{node.cluster_port}", "--drive", drive)
+        return node.does(
+            "join", "--readmit", "--token", token, "--listen", f"{node.host}:{node.cluster_port}", "--drive", drive
+        )
 
     assert f"({node.drives[1]}) was not given" in readmit(node.drives[0])
     assert "was not given" not in readmit(node.drives[1])

@@ -42,7 +42,9 @@ def test_a_token_can_come_from_a_file_that_is_deleted_later(lab, tmp_path):
 def ask_to_join(node, text, node_id, replaces=""):
     """Sends a join request that asks for a certificate for `node_id` with a new key."""
     key = node.data_dir.with_name("stranger.key")
-    request = peer.openssl("req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER")
+    request = peer.openssl(
+        "req", "-new", "-newkey", "ed25519", "-nodes", "-keyout", key, "-subj", "/CN=x", "-outform", "DER"
+    )
     record = {1: bytes(16), 2: uuid.UUID(node_id).bytes, 4: "x", 5: "127.0.0.1:1", 6: "x", 7: "x"}
     fields = {1: text, 2: record, 3: request, 5: int(time.time() * 1000), 9: node.member(node)["generation"]}
     Peer(node).call(peer.JOIN, fields | ({7: replaces} if replaces else {}), peer.JOINED)

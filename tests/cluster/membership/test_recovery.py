@@ -29,7 +29,9 @@ def mixed(node, prefix="k"):
 
 def refusal(node, through):
     """Returns why the cluster of `through` refuses to readmit `node`."""
-    return node.refuses("join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1])
+    return node.refuses(
+        "join", "--readmit", "--token", through.cli("token", "--data-dir", through.data_dir).split()[-1]
+    )
 
 
 def recover(node, *flags):
@@ -80,7 +82,11 @@ def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_re
 
 def test_three_of_five_nodes_are_lost(lab):
     nodes = lab.cluster(5)
-    objects, (kept, other), lost = nodes[0].fill("k", 40, 3000) | nodes[0].fill("large", 3, 300_000), nodes[1:3], [nodes[0], *nodes[3:]]
+    objects, (kept, other), lost = (
+        nodes[0].fill("k", 40, 3000) | nodes[0].fill("large", 3, 300_000),
+        nodes[1:3],
+        [nodes[0], *nodes[3:]],
+    )
     for node in nodes:
         node.kill()
     for node in lost:
@@ -92,7 +98,11 @@ def test_three_of_five_nodes_are_lost(lab):
     kept.does("optimize", "--cancel")
     other.readmit(kept, "--force")
     lab.settle()
-    other.shows(lambda status: all(drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]))
+    other.shows(
+        lambda status: all(
+            drive["verified"] for member in status["members"] if member["reachable"] for drive in member["drives"]
+        )
+    )
     unreadable = damaged(other)
     assert {"large0", "large1", "large2"} <= set(unreadable) < set(alone)
     warnings = [other.does("remove", "--node", node.name, "--force", "--yes") for node in lost]
@@ -118,7 +128,10 @@ def test_can_stop_and_drain_say_that_a_recovery_has_paused_repair(lab):
     recover(first)
     for node in others[:2]:
         node.readmit(first, "--force")
-    until(lambda: "first readmit or remove the nodes" in first.verb("can-stop")[1], what="can-stop to name the left-out nodes")
+    until(
+        lambda: "first readmit or remove the nodes" in first.verb("can-stop")[1],
+        what="can-stop to name the left-out nodes",
+    )
     assert "no shard moves until" in first.does("drain", "--node", others[0].name, "--no-wait", "--yes")
 
 
@@ -218,7 +231,9 @@ def test_an_interrupted_recovery_is_repeated(lab):
     second.does("recover", "--force")
     took = time.monotonic() - began
     for step in range(1, 20):
-        process = subprocess.Popen([binary(), "recover", "--force", "--data-dir", second.data_dir], stdout=subprocess.DEVNULL)
+        process = subprocess.Popen(
+            [binary(), "recover", "--force", "--data-dir", second.data_dir], stdout=subprocess.DEVNULL
+        )
         time.sleep(took * step / 20)
         process.kill()
         process.wait()
@@ -258,7 +273,11 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
 
 def contents(directories):
     """Describes every file in these directories in a way that any write changes."""
-    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for directory in directories for path in directory.rglob("*")}
+    return {
+        path: (path.stat().st_size, path.stat().st_mtime_ns)
+        for directory in directories
+        for path in directory.rglob("*")
+    }
 
 
 @pytest.mark.ci
@@ -270,8 +289,13 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
     objects |= mixed(real, "later")
     real.stop()
     before, scratch = contents(real.drives), lab.node(drives=0)
-    assert f"takes over these drives: {real.drives[0]}." in scratch.verb("recover", "--from", file, "--drive", real.drives[0])[1]
-    assert f"left untouched, and count as missing: {real.drives[0]}, {real.drives[1]}." in recover(scratch, "--from", file)
+    assert (
+        f"takes over these drives: {real.drives[0]}."
+        in scratch.verb("recover", "--from", file, "--drive", real.drives[0])[1]
+    )
+    assert f"left untouched, and count as missing: {real.drives[0]}, {real.drives[1]}." in recover(
+        scratch, "--from", file
+    )
     assert scratch.s3(6).list_objects_v2(Bucket=BUCKET)["KeyCount"] == 10
     scratch.does("recover", "--confirm")
     assert [scratch.drive(path, real)["fault"] for path in real.drives] == ["missing"] * 2
@@ -294,8 +318,10 @@ def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
     kept.add(nodes[1], "a")
     deleted = nodes[0].fill("deleted", 1, 300_000)
     lab.follower().does("tune", "--backup-interval", "1s")
+
     def backups():
         return stored_backups(nodes[2])
+
     first = until(backups)[0]
     until(lambda: not first.exists() and len(backups()) == 4)
     nodes[0].does("tune", "--backup-interval", "default")
@@ -341,11 +367,15 @@ def overwrite_log(node):
 DAMAGE = {
     "log": overwrite_log,
     "no-log": lambda node: shutil.rmtree(node.data_dir / "raft"),
-    "store": lambda node: disk.overwrite([path for path in (node.data_dir / "meta").rglob("*") if path.is_file() and path.stat().st_size < 1 << 20]),
+    "store": lambda node: disk.overwrite(
+        [path for path in (node.data_dir / "meta").rglob("*") if path.is_file() and path.stat().st_size < 1 << 20]
+    ),
 }
 
 
-@pytest.mark.parametrize("kind, index", [pytest.param("log", 0, marks=pytest.mark.ci), ("no-log", 1), ("store", 0), ("store", 2)])
+@pytest.mark.parametrize(
+    "kind, index", [pytest.param("log", 0, marks=pytest.mark.ci), ("no-log", 1), ("store", 0), ("store", 2)]
+)
 def test_a_node_with_damaged_metadata_resynchronises_and_keeps_its_shards(lab, kind, index):
     nodes = lab.cluster(3)
     objects, node, other = mixed(nodes[0]), nodes[index], nodes[index - 1]
@@ -408,8 +438,10 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
 def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
     first = lab.add()
     objects = mixed(first)
+
     def backups():
         return stored_backups(first)
+
     first.does("tune", "--backup-interval", "1s")
     until(backups)
     first.does("tune", "--backup-interval", "default")
@@ -499,13 +531,18 @@ def test_a_restored_directory_takes_no_drive_from_the_environment_of_the_service
 
     # If it was no test, a further recovery takes the drives that were forgotten.
     explained = recover(scratch, *(flag for path in real.drives for flag in ("--drive", path)))
-    assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}, {newer}." in explained and "left untouched" not in explained
+    assert (
+        f"takes over these drives: {real.drives[0]}, {real.drives[1]}, {newer}." in explained
+        and "left untouched" not in explained
+    )
     scratch.check(objects)
 
 
 def ranking(node):
     """Returns the entries by which `recover` tells the operator to compare survivors, the most significant first."""
-    return [(int(term), int(index)) for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.verb("recover")[1])]
+    return [
+        (int(term), int(index)) for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.verb("recover")[1])
+    ]
 
 
 @pytest.mark.ci

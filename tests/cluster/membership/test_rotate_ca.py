@@ -40,8 +40,10 @@ def test_a_rotation_locks_out_the_old_certificates_and_tokens(lab):
     shutil.copy(first.data_dir / "addresses", old)
     late = lab.node()
     late.init()
+
     def with_old_identity():
         return subprocess.run([binary(), "status", "--data-dir", old], capture_output=True).returncode
+
     assert with_old_identity() == 0
     rotate(lab, lab.follower())
     assert with_old_identity() == 3 and "rotate-ca" in late.refusal()

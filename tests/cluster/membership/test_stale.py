@@ -44,7 +44,9 @@ def test_a_node_with_only_its_identity_is_refused_and_can_be_replaced(lab, index
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize("stopped, in_place", [(True, False), (False, False), (False, True)], ids=["cold", "live", "in-place"])
+@pytest.mark.parametrize(
+    "stopped, in_place", [(True, False), (False, False), (False, True)], ids=["cold", "live", "in-place"]
+)
 def test_a_restored_backup_does_not_outvote_acknowledged_writes(lab, stopped, in_place):
     a, b, c = lab.cluster(3)
     if stopped:

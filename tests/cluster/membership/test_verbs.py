@@ -75,7 +75,9 @@ def at_a_terminal(node, answer, *verb):
     with open(ours, "wb", 0) as keyboard, open(theirs, "rb", 0) as terminal:
         keyboard.write(answer.encode())
         command = [binary(), *verb, "--data-dir", node.data_dir]
-        return subprocess.run(command, env=node.env(), stdin=terminal, stdout=terminal, stderr=terminal, timeout=120).returncode
+        return subprocess.run(
+            command, env=node.env(), stdin=terminal, stdout=terminal, stderr=terminal, timeout=120
+        ).returncode
 
 
 def test_a_drain_goes_on_when_nobody_watches_and_after_a_restart(lab):
@@ -135,7 +137,9 @@ def test_a_forced_removal_states_the_loss_and_damaged_lists_it(lab):
     for node in dead:
         asked.wait_down(node)
     lab.leader()
-    count = asked.shows(lambda status: status["health"]["status"] == "ERROR" and status["data"]["unavailable"]["blobs"])["data"]["unavailable"]["blobs"]
+    count = asked.shows(
+        lambda status: status["health"]["status"] == "ERROR" and status["data"]["unavailable"]["blobs"]
+    )["data"]["unavailable"]["blobs"]
     listed = asked.report("damaged")["objects"]
     assert len(listed) == count and {(entry["bucket"], entry["state"]) for entry in listed} == {(BUCKET, "unavailable")}
     assert asked.report("damaged", "--limit", "1")["truncated"]
@@ -146,7 +150,9 @@ def test_a_forced_removal_states_the_loss_and_damaged_lists_it(lab):
         assert f"{count} blobs" in asked.does("remove", "--node", node.name, "--force", "--yes")
     asked.shows(lambda status: status["data"]["lost"]["blobs"] == count)
     lost = {entry["key"] for entry in listed}
-    assert {(entry["key"], entry["state"]) for entry in asked.report("damaged")["objects"]} == {(key, "lost") for key in lost}
+    assert {(entry["key"], entry["state"]) for entry in asked.report("damaged")["objects"]} == {
+        (key, "lost") for key in lost
+    }
     asked.check({key: body for key, body in objects.items() if key not in lost})
     for key in lost:
         assert key in asked.verb("damaged")[1]
@@ -167,7 +173,9 @@ def test_a_pinned_profile_spreads_over_many_drives(lab):
     objects.update({**asked.fill("after", 5, MIB), **mixed(asked)})
     data = lab.healed()
     assert "8+4" in asked.does("profile") and (data["profile"], data["other_profile"]["blobs"]) == ("8+4", 0)
-    assert (data["tolerates"]["drives"], data["tolerates"]["nodes"]) == (1, 1), "the drives of a node share a file system"
+    assert (data["tolerates"]["drives"], data["tolerates"]["nodes"]) == (1, 1), (
+        "the drives of a node share a file system"
+    )
     with lab.without(nodes[0]) as survivor:
         survivor.check({**objects, **mixed(survivor, "degraded")})
     assert "--yes" in asked.refuses("profile", "auto")
@@ -183,7 +191,14 @@ def test_optimize_waits_for_a_node_that_is_about_to_serve(lab):
     first = lab.cluster(2)[0]
     first.fill("k", 3, MIB)
     third = lab.node()
-    third.does("join", "--token", first.cli("token", "--data-dir", first.data_dir).split()[-1], "--listen", f"{third.host}:{third.cluster_port}", *third.labels())
+    third.does(
+        "join",
+        "--token",
+        first.cli("token", "--data-dir", first.data_dir).split()[-1],
+        "--listen",
+        f"{third.host}:{third.cluster_port}",
+        *third.labels(),
+    )
     assert f"{third.name} has joined but does not serve yet" in first.refuses("optimize")
     threading.Timer(1, third.spawn).start()
     first.does("optimize")
@@ -217,15 +232,28 @@ def test_tune_reaches_every_node_and_survives_restarts(lab):
     asked = lab.follower()
     absent, defaults = lab.follower(asked), asked.does("tune")
     with lab.without(absent):
-        asked.does("tune", "--repair-rate", "77MiB", "--scrub-rate", "33MiB", "--scrub-interval", "9d", "--out-delay", "42m")
+        asked.does(
+            "tune", "--repair-rate", "77MiB", "--scrub-rate", "33MiB", "--scrub-interval", "9d", "--out-delay", "42m"
+        )
         asked.does("tune", "--node", absent.name, "--zone", "moon", "--host", "crater", "--capacity", "3TiB")
     for node in nodes:
         node.kill()
     start_together(nodes)
     for node in nodes:
         assert re.search(r"77.*33.*\b9 ?d.*\b42 ?m", node.does("tune"), re.DOTALL)
-        assert [node.member(absent)[label] for label in ("zone", "host", "capacity_bytes")] == ["moon", "crater", 3 << 40]
-    asked.does("tune", *(word for flag in ("--repair-rate", "--scrub-rate", "--scrub-interval", "--out-delay") for word in (flag, "default")))
+        assert [node.member(absent)[label] for label in ("zone", "host", "capacity_bytes")] == [
+            "moon",
+            "crater",
+            3 << 40,
+        ]
+    asked.does(
+        "tune",
+        *(
+            word
+            for flag in ("--repair-rate", "--scrub-rate", "--scrub-interval", "--out-delay")
+            for word in (flag, "default")
+        ),
+    )
     assert asked.does("tune") == defaults
 
 
@@ -249,7 +277,9 @@ def test_a_scrub_finds_corruption_that_nobody_reads(lab, trigger):
         disk.rot(path, range(20_000, 4 * MIB, 200_000))
     with lab.without(absent):
         code, said = asked.verb(*trigger)
-        assert (code == 1 and "damaged shard" in said and f"{absent.name} is down" in said) or trigger[0] == "tune", said
+        assert (code == 1 and "damaged shard" in said and f"{absent.name} is down" in said) or trigger[0] == "tune", (
+            said
+        )
         asked.wait_logged("a shard is missing or corrupt")
         asked.wait_logged("scrub finished")
     lab.healed()

@@ -57,7 +57,7 @@ def test_more_range_reads_than_link_channels_do_not_deadlock(follower):
             for wire, request in zip(wires, requests):
                 wire.send(request)
         replies = [wire.final() for wire in wires]
-    assert all(reply.status == 503 or reply.body == body[at:at + 4096] for reply, at in zip(replies, starts))
+    assert all(reply.status == 503 or reply.body == body[at : at + 4096] for reply, at in zip(replies, starts))
     follower.check(follower.fill("after", 2, 200_000))
 
 
@@ -75,10 +75,16 @@ def test_stalled_downloads_block_nobody_and_survive_a_delete(follower):
 
 def test_a_download_of_many_parts_survives_a_delete(lab, follower):
     """Regression: only the part being read was pinned, unless all parts were on the local node."""
-    s3, at, parts = follower.s3(6), {"Bucket": BUCKET, "Key": "parts"}, [os.urandom(5 * MIB) for _ in range(6)] + [b"end"]
+    s3, at, parts = (
+        follower.s3(6),
+        {"Bucket": BUCKET, "Key": "parts"},
+        [os.urandom(5 * MIB) for _ in range(6)] + [b"end"],
+    )
     upload = {**at, "UploadId": s3.create_multipart_upload(**at)["UploadId"]}
     etags = [s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"] for n, part in enumerate(parts, 1)]
-    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": n, "ETag": tag} for n, tag in enumerate(etags, 1)]})
+    s3.complete_multipart_upload(
+        **upload, MultipartUpload={"Parts": [{"PartNumber": n, "ETag": tag} for n, tag in enumerate(etags, 1)]}
+    )
     until(lambda: all(node.metric("hamster_index_entries") for node in lab.nodes), what="the metrics")
     body = s3.get_object(**at)["Body"]
     s3.delete_object(**at)
@@ -91,11 +97,11 @@ def test_stalled_uploads_block_nobody_and_complete(follower):
     body, raw = os.urandom(200 * KIB), RawClient(follower.user)
     with connections(raw, CROWD + 100) as wires:
         for n, wire in enumerate(wires):
-            wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[:-60 * KIB])
+            wire.send(raw.prepare("PUT", f"/{BUCKET}/up{n}", body=body)[: -60 * KIB])
             if n % 10 == 0:
                 follower.fill("beside", 1, 200 * KIB)
         for wire in wires:
-            wire.send(body[-60 * KIB:])
+            wire.send(body[-60 * KIB :])
             assert wire.final().status == 200
     follower.check({f"up{n}": body for n in range(0, CROWD, 10)})
 
@@ -166,6 +172,7 @@ def make_leader(lab, node):
 
 def put_statuses(node):
     """The statuses of some concurrent small and large PUTs, without retries."""
+
     def put(size):
         return RawClient(node.user).request("PUT", f"/{BUCKET}/{os.urandom(8).hex()}", body=bytes(size)).status
 
@@ -192,7 +199,9 @@ def test_writes_avoid_a_faulty_disk_until_it_recovers(lab, fault):
     with fault(sick):
         until(is_noticed, what="the fault to be noticed")
         assert put_statuses(writer) == {200}
-        until(lambda: sick.metric("hamster_disk_fault") and writer.metric("hamster_peer_disk_fault"), what="the metrics")
+        until(
+            lambda: sick.metric("hamster_disk_fault") and writer.metric("hamster_peer_disk_fault"), what="the metrics"
+        )
         writer.check(objects)
     until(lambda: not seen(), what="the disk to recover")
     stored = sick.metric("hamster_index_entries")

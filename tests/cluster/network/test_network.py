@@ -105,8 +105,11 @@ def test_the_failed_deletes_of_a_key_do_not_run_after_it_is_revoked(network):
     objects = "".join(f"<Object><Key>k{number}</Key></Object>" for number in range(count))
     body = f"<Delete>{objects}</Delete>".encode()
     with contextlib.closing(Session(deleter)) as session:
-        extra = {"content-length": str(len(body)), "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode(),
-                 "expect": "100-continue"}
+        extra = {
+            "content-length": str(len(body)),
+            "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode(),
+            "expect": "100-continue",
+        }
         head = session.signer.headers("POST", session.host, f"/{BUCKET}", [("delete", "")], extra, UNSIGNED)
         session.wire = Wire(cut_off.s3_port, 60, host=cut_off.host)
         session.wire.send(head_bytes("POST", f"/{BUCKET}?delete=", head))
@@ -225,7 +228,9 @@ def test_a_long_upload_survives_a_link_that_flaps_more_often_than_it_lasts(netwo
     def attempt(key):
         with contextlib.closing(Session(other)) as session:
             path = f"/{BUCKET}/{key}"
-            head = session.signer.headers("PUT", session.host, path, [], {"content-length": str(40 * len(piece))}, UNSIGNED)
+            head = session.signer.headers(
+                "PUT", session.host, path, [], {"content-length": str(40 * len(piece))}, UNSIGNED
+            )
             session.wire = Wire(other.s3_port, 60, host=other.host)
             try:
                 session.wire.send(head_bytes("PUT", path, head))
@@ -258,7 +263,12 @@ def test_a_node_that_stays_down_is_not_blamed_on_its_links(lab):
     lab.settle()
     # A blob has a shard on every node only once the breaker allows that again.
     stored = stopped.metric("hamster_peer_received_bytes_total", link="data")
-    until(lambda: leader.fill("k", 1, 2 * MIB) and stopped.metric("hamster_peer_received_bytes_total", link="data") > stored + 2 * MIB)
+    until(
+        lambda: (
+            leader.fill("k", 1, 2 * MIB)
+            and stopped.metric("hamster_peer_received_bytes_total", link="data") > stored + 2 * MIB
+        )
+    )
     stopped.kill()
     until(lambda: (leader.member(stopped)["last_contact_ms"] or 0) > 5000)
     until(lambda: "link_faulty" not in other.checks(), 30, "status to stop blaming the links")
@@ -284,8 +294,13 @@ def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path, ca
     for number in range(3):
         clock = tmp_path / f"clock{number}"
         clock.write_text("+0\n")
-        env = {"LD_PRELOAD": FAKETIME[0], "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1",
-               "FAKETIME_DONT_FAKE_MONOTONIC": "0", "NO_FAKE_STAT": "1"}
+        env = {
+            "LD_PRELOAD": FAKETIME[0],
+            "FAKETIME_TIMESTAMP_FILE": str(clock),
+            "FAKETIME_NO_CACHE": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "0",
+            "NO_FAKE_STAT": "1",
+        }
         clocks[lab.add(extra_env=env)] = clock
     lab.settle()
     leader = lab.leader()
@@ -299,7 +314,9 @@ def test_a_leader_whose_clock_stood_still_serves_no_stale_read(lab, tmp_path, ca
         other.wait_down(leader)
         other.fill("k", 1, 5)
         # The read waits in the leader's socket, so it is the first thing that the leader sees.
-        session.wire.send(head_bytes("HEAD", path, session.signer.headers("HEAD", session.host, path, (), {}, UNSIGNED)))
+        session.wire.send(
+            head_bytes("HEAD", path, session.signer.headers("HEAD", session.host, path, (), {}, UNSIGNED))
+        )
         clocks[leader].write_text(f"-{time.monotonic() - paused_at - 0.05:.3f}\n")
         leader.process.send_signal(signal.SIGCONT)
         reply = session.wire.final(True)

@@ -27,9 +27,14 @@ WORKING = 256
 
 def request(caller, operation, key, body=b""):
     """Returns the bytes of a presigned request."""
-    url = caller.boto3(signature_version="s3v4").generate_presigned_url(f"{operation}_object", {"Bucket": BUCKET, "Key": key})
+    url = caller.boto3(signature_version="s3v4").generate_presigned_url(
+        f"{operation}_object", {"Bucket": BUCKET, "Key": key}
+    )
     url = urllib.parse.urlsplit(url)
-    return f"{operation.upper()} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body
+    return (
+        f"{operation.upper()} {url.path}?{url.query} HTTP/1.1\r\nHost: {url.netloc}\r\nContent-Length: {len(body)}\r\n\r\n".encode()
+        + body
+    )
 
 
 @contextlib.contextmanager
@@ -67,14 +72,22 @@ def shed(node, **labels):
 def test_a_flood_causes_no_election_and_marks_nobody_down(lab):
     nodes = lab.cluster(3)
     nodes[0].fill("large", 1, MIB)
+
     def put(node):
         return (node, request(node.user, "put", "small", bytes(4096)))
+
     with flood([put(nodes[1])] * WORKING) as statuses:
         time.sleep(5)
     assert set(statuses) == {200} and shed(nodes[1]) == 0
 
     term, logs = nodes[0].status()["raft"]["term"], [len(node.log()) for node in nodes]
-    with flood([client for node in nodes for client in [put(node)] * 3000 + [(node, request(node.user, "get", "large0"))] * 300]) as statuses:
+    with flood(
+        [
+            client
+            for node in nodes
+            for client in [put(node)] * 3000 + [(node, request(node.user, "get", "large0"))] * 300
+        ]
+    ) as statuses:
         # On a busy machine, the clients need longer than the checks below to connect.
         until(lambda: statuses[200], 60, "the flood to begin")
         for _ in range(10):
@@ -91,11 +104,19 @@ def test_requests_that_queue_for_a_second_are_shed_by_class_and_retried_by_the_s
     # refused at the read barrier, before it queues.
     lab.cluster(2, cores=1)[0].fill("k", 1, 1000)
     leader, follower = lab.leader(), lab.follower()
-    clients = [leader.boto3(retries={"mode": mode, "total_max_attempts": 10}) for mode in ("legacy", "standard", "adaptive")]
+    clients = [
+        leader.boto3(retries={"mode": mode, "total_max_attempts": 10}) for mode in ("legacy", "standard", "adaptive")
+    ]
     refused = set()
     for s3 in clients:
-        s3.meta.events.register("needs-retry.s3", lambda response, s3=s3, **_: refused.add(s3) if response and response[0].status_code == 503 else None)
-    with flood([(leader, request(leader, "delete", "absent"))] * (WORKING + 1)), concurrent.futures.ThreadPoolExecutor() as pool:
+        s3.meta.events.register(
+            "needs-retry.s3",
+            lambda response, s3=s3, **_: refused.add(s3) if response and response[0].status_code == 503 else None,
+        )
+    with (
+        flood([(leader, request(leader, "delete", "absent"))] * (WORKING + 1)),
+        concurrent.futures.ThreadPoolExecutor() as pool,
+    ):
         # Without a quorum the deletes stay at work, and the next ones queue.
         follower.process.send_signal(signal.SIGSTOP)
         until(lambda: shed(leader, **{"class": "delete"}))

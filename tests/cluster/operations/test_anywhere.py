@@ -56,10 +56,15 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     node = lab.node(data_dir=folder / "data", drives=0)
     node.founded, node.command = True, lambda: [*user, program, "quickstart"]
     node.extra_env = {
-        "HAMSTER_DATA_DIR": str(node.data_dir), "HAMSTER_BUCKET": f"{BUCKET},second", "HAMSTER_CORES": "2",
-        "HAMSTER_S3": f"{node.host}:{node.s3_port}", "HAMSTER_LISTEN": f"{node.host}:{node.cluster_port}",
-        "HAMSTER_ADMIN": f"{node.host}:{node.admin_port}", "HAMSTER_ZONE": "rack",
-        "HAMSTER_NO_S3": "false", "HAMSTER_TLS_CERT": "",
+        "HAMSTER_DATA_DIR": str(node.data_dir),
+        "HAMSTER_BUCKET": f"{BUCKET},second",
+        "HAMSTER_CORES": "2",
+        "HAMSTER_S3": f"{node.host}:{node.s3_port}",
+        "HAMSTER_LISTEN": f"{node.host}:{node.cluster_port}",
+        "HAMSTER_ADMIN": f"{node.host}:{node.admin_port}",
+        "HAMSTER_ZONE": "rack",
+        "HAMSTER_NO_S3": "false",
+        "HAMSTER_TLS_CERT": "",
     }
     sandboxed(node, "io_uring").start()
     node.import_user()
@@ -198,7 +203,7 @@ def test_a_cgroup_quota_limits_the_cores_and_turns_pinning_off(lab):
     node = lab.node(cores=len(cpus))
     node.init()
     command = node.command()
-    del command[command.index("--cores"):command.index("--cores") + 2]
+    del command[command.index("--cores") : command.index("--cores") + 2]
     node.command = lambda: ["unshare", "--mount", "sh", "-c", limit, "sh", *command]
     node.start()
     assert len(until(lambda: node.status()["cores"])) == 1

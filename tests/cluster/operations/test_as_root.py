@@ -34,7 +34,13 @@ class ServiceNode(Member):
 
     def run_as_root(self, command, *flags):
         """Runs `serve` or `quickstart` as root with this node's flags. It must end by itself."""
-        return subprocess.run([binary(), command, *Member.command(self)[2:], *flags], env=self.env(), capture_output=True, text=True, timeout=30)
+        return subprocess.run(
+            [binary(), command, *Member.command(self)[2:], *flags],
+            env=self.env(),
+            capture_output=True,
+            text=True,
+            timeout=30,
+        )
 
 
 @pytest.fixture
@@ -59,7 +65,14 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
     second = ServiceNode(place, "node2")
     lab.nodes += [first, second]
     first.start()
-    second.does("join", "--token-file", write_token(first, place), "--listen", f"127.0.0.1:{second.cluster_port}", *second.labels())
+    second.does(
+        "join",
+        "--token-file",
+        write_token(first, place),
+        "--listen",
+        f"127.0.0.1:{second.cluster_port}",
+        *second.labels(),
+    )
     second.start()
     lab.settle()
     first.set_up()
@@ -82,7 +95,14 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
         shutil.rmtree(node.data_dir)
     first.does("recover", "--force", "--from", backup, *first.drive_flags())
     first.start()
-    readmit = ["--readmit", "--token-file", write_token(first, place), *second.drive_flags(), "--listen", f"127.0.0.1:{second.cluster_port}"]
+    readmit = [
+        "--readmit",
+        "--token-file",
+        write_token(first, place),
+        *second.drive_flags(),
+        "--listen",
+        f"127.0.0.1:{second.cluster_port}",
+    ]
     second.data_dir.mkdir()
     assert f"run `chown {SERVICE} {second.data_dir}`" in second.verb("join", *readmit)[1]
     second.data_dir.rmdir()
@@ -98,7 +118,9 @@ def test_a_node_of_the_service_user_refuses_to_run_as_root(place, lab):
 
     def refuses(command, *flags):
         done = node.run_as_root(command, *flags)
-        assert done.returncode == 3 and f"belongs to the user {SERVICE}" in done.stderr and not node.foreign_files(), done
+        assert done.returncode == 3 and f"belongs to the user {SERVICE}" in done.stderr and not node.foreign_files(), (
+            done
+        )
 
     refuses("quickstart")
     node.start()
@@ -112,7 +134,9 @@ def test_a_node_of_the_service_user_refuses_to_run_as_root(place, lab):
 
 def test_init_says_that_a_new_directory_in_that_of_the_service_user_belongs_to_root(place):
     os.chown(place, SERVICE, SERVICE)
-    done = subprocess.run([binary(), "init", "--data-dir", place / "data"], capture_output=True, text=True, timeout=30, check=True)
+    done = subprocess.run(
+        [binary(), "init", "--data-dir", place / "data"], capture_output=True, text=True, timeout=30, check=True
+    )
     assert f"run `chown -R {SERVICE} {place / 'data'}`" in done.stderr
 
 

@@ -34,7 +34,9 @@ def test_a_node_that_waits_for_a_quorum_is_live_and_exits_on_sigterm(lab):
     b.spawn()
     b.wait_unready("quorum")
     assert b.admin("/health/live")[0] == 200
-    assert urllib.request.build_opener(urllib.request.ProxyHandler({})).open(b.endpoint + "/-/health/live").status == 200
+    assert (
+        urllib.request.build_opener(urllib.request.ProxyHandler({})).open(b.endpoint + "/-/health/live").status == 200
+    )
     with pytest.raises(ClientError, match="ServiceUnavailable"):
         b.s3().list_buckets()
     assert "quorum" in b.verb("status")[1]
@@ -46,7 +48,11 @@ def test_a_node_with_another_secret_region_or_master_key_is_not_ready(lab, tmp_p
     key.write_bytes(os.urandom(32))
     a, _, c = lab.cluster(3, serve_args=["--master-key-file", key])
     a.cli("encrypt", "--data-dir", a.data_dir)
-    mistakes = [("secret_key", "mistyped-secret", "root credential"), ("region", "eu-west-1", "region"), ("serve_args", [], "master key")]
+    mistakes = [
+        ("secret_key", "mistyped-secret", "root credential"),
+        ("region", "eu-west-1", "region"),
+        ("serve_args", [], "master key"),
+    ]
     for setting, wrong, reason in mistakes:
         right = getattr(c, setting)
         c.kill()
@@ -66,7 +72,10 @@ def test_the_root_credential_changes_without_downtime(lab):
     old_clients, old_pair = [root_client(node) for node in nodes], (nodes[0].access_key, nodes[0].secret_key)
     for node in nodes:
         node.stop()
-        node.extra_env = {"HAMSTER_OLD_ACCESS_KEY_ID": node.access_key, "HAMSTER_OLD_SECRET_ACCESS_KEY": node.secret_key}
+        node.extra_env = {
+            "HAMSTER_OLD_ACCESS_KEY_ID": node.access_key,
+            "HAMSTER_OLD_SECRET_ACCESS_KEY": node.secret_key,
+        }
         node.access_key, node.secret_key = "NEWKEY", "the-new-secret"
         node.start()
         lab.settle()
@@ -100,7 +109,9 @@ def test_the_log_reports_elections_outages_and_repair(lab):
     before = len(survivor.log().splitlines())
 
     def wait_for(text):
-        until(lambda: any(text in json.loads(line)["message"] for line in survivor.log().split("\n")[before:-1]), 60, text)
+        until(
+            lambda: any(text in json.loads(line)["message"] for line in survivor.log().split("\n")[before:-1]), 60, text
+        )
 
     leader.kill()
     wait_for(f"member {leader.name} is down")

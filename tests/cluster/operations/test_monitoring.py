@@ -7,7 +7,7 @@ import pytest
 from support.nodes.server import ROOT
 
 SOURCES = ("packaging/grafana-dashboard.json", "packaging/prometheus-alerts.yml", "docs/reference/metrics.md")
-SELECTOR = re.compile(r'(hamster_\w+)\{([^}]*)\}')
+SELECTOR = re.compile(r"(hamster_\w+)\{([^}]*)\}")
 MATCHER = re.compile(r'(\w+)=~?"([^"]*)"')
 # A healthy, idle node has none of the series that these select.
 SEEN_ONLY_LATER = {

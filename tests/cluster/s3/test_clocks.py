@@ -18,8 +18,15 @@ def add(lab, folder):
     """Starts a node whose wall clock follows a file."""
     clock = folder / f"clock{len(lab.nodes)}"
     clock.write_text("+0\n")
-    node = lab.add(extra_env={"LD_PRELOAD": LIBRARY[0], "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_CACHE_DURATION": "1",
-                              "FAKETIME_DONT_FAKE_MONOTONIC": "1", "NO_FAKE_STAT": "1"})
+    node = lab.add(
+        extra_env={
+            "LD_PRELOAD": LIBRARY[0],
+            "FAKETIME_TIMESTAMP_FILE": str(clock),
+            "FAKETIME_CACHE_DURATION": "1",
+            "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+            "NO_FAKE_STAT": "1",
+        }
+    )
     node.clock = clock
     return node
 
@@ -35,7 +42,9 @@ def set_clock(node, offset):
 def lock(s3, seconds):
     """Writes a version under a COMPLIANCE retention. Returns a function that tries to delete it."""
     end = datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(seconds=seconds)
-    version = s3.put_object(Bucket="locked", Key="k", Body=b"x", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=end)
+    version = s3.put_object(
+        Bucket="locked", Key="k", Body=b"x", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=end
+    )
 
     def delete():
         try:
@@ -76,7 +85,9 @@ def test_a_clock_that_was_ahead_leaves_no_trace(lab, tmp_path):
     s3 = follower.s3(6)
     s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
     rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 1}}
-    s3.put_object_lock_configuration(Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+    s3.put_object_lock_configuration(
+        Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule}
+    )
     set_clock(leader, "+3650d")
     follower.fill("meanwhile", 1, 1)
     set_clock(leader, "+0")
@@ -98,8 +109,13 @@ def expiring(s3):
     held = s3.put_object(Bucket="locked", Key="k", ObjectLockLegalHoldStatus="ON")["VersionId"]
     current = [s3.put_object(Bucket="locked", Key="k")["VersionId"] for _ in range(2)][-1]
     s3.create_multipart_upload(Bucket="locked", Key="k")
-    rule = {"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}, "NoncurrentVersionExpiration": {"NoncurrentDays": 1},
-            "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1}}
+    rule = {
+        "Status": "Enabled",
+        "Filter": {},
+        "Expiration": {"Days": 1},
+        "NoncurrentVersionExpiration": {"NoncurrentDays": 1},
+        "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 1},
+    }
     s3.put_bucket_lifecycle_configuration(Bucket="locked", LifecycleConfiguration={"Rules": [rule]})
     return [current, held]
 

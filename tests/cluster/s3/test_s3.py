@@ -131,7 +131,9 @@ def test_paging_past_a_null_version_repeats_and_skips_nothing(s3, bucket, at, ch
 
 def test_an_upload_without_an_algorithm_gets_crc64_whatever_its_parts_send(s3, at):
     upload(s3, at)
-    assert s3.get_object_attributes(**at, ObjectAttributes=["Checksum"])["Checksum"]["ChecksumCRC64NVME"] == "rosUhgp5mIg="
+    assert (
+        s3.get_object_attributes(**at, ObjectAttributes=["Checksum"])["Checksum"]["ChecksumCRC64NVME"] == "rosUhgp5mIg="
+    )
 
 
 def test_attributes_show_a_composite_checksum_without_its_part_count(s3, at):
@@ -143,14 +145,22 @@ def test_attributes_show_a_composite_checksum_without_its_part_count(s3, at):
 def test_a_marker_inside_a_common_prefix_has_passed_it(s3, bucket):
     for key in ("d/1", "d/2", "e/1"):
         s3.put_object(Bucket=bucket, Key=key)
-    for call, marker in ((s3.list_objects, "Marker"), (s3.list_objects_v2, "StartAfter"), (s3.list_object_versions, "KeyMarker")):
+    for call, marker in (
+        (s3.list_objects, "Marker"),
+        (s3.list_objects_v2, "StartAfter"),
+        (s3.list_object_versions, "KeyMarker"),
+    ):
         assert call(Bucket=bucket, Delimiter="/", **{marker: "d/1"})["CommonPrefixes"] == [{"Prefix": "e/"}]
 
 
 def test_a_delete_marker_has_no_tags(s3, bucket, at):
     versioning(s3, bucket)
     s3.delete_object(**at)
-    for call, more in ((s3.get_object_tagging, {}), (s3.delete_object_tagging, {}), (s3.put_object_tagging, {"Tagging": {"TagSet": []}})):
+    for call, more in (
+        (s3.get_object_tagging, {}),
+        (s3.delete_object_tagging, {}),
+        (s3.put_object_tagging, {"Tagging": {"TagSet": []}}),
+    ):
         with pytest.raises(ClientError, match="MethodNotAllowed"):
             call(**at, **more)
 

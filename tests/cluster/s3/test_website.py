@@ -60,7 +60,11 @@ class Site:
 
     def visit(self, path, method="GET", **headers):
         connection = http.client.HTTPConnection(self.node.host, self.node.website_port, timeout=60)
-        connection.request(method, path, headers={"Host": self.host, **{name.replace("_", "-"): value for name, value in headers.items()}})
+        connection.request(
+            method,
+            path,
+            headers={"Host": self.host, **{name.replace("_", "-"): value for name, value in headers.items()}},
+        )
         reply = connection.getresponse()
         reply.body = reply.read()
         connection.close()
@@ -94,7 +98,11 @@ def test_indexes_folders_and_error_documents(site):
     # The range and the conditions concern the page that was asked for.
     assert site.page("/missing", Range="bytes=0-1", If_None_Match="*") == (404, big)
     head = site.visit("/missing", "HEAD")
-    assert (head.status, head.headers["content-length"], head.headers["x-amz-error-code"]) == (404, str(MIB), "NoSuchKey")
+    assert (head.status, head.headers["content-length"], head.headers["x-amz-error-code"]) == (
+        404,
+        str(MIB),
+        "NoSuchKey",
+    )
     assert site.page("/", Range="bytes=0-4") == (206, b"index")
     assert site.page("/", If_None_Match=site.visit("/").headers["etag"]) == (304, b"")
     site.s3.delete_bucket_website(Bucket=site.bucket)
@@ -109,11 +117,19 @@ def test_only_what_is_public_is_served(site):
         site.put(key)
     site.put("private/moved", WebsiteRedirectLocation="/secret-target")
     assert site.page("/open/page")[0] == 403
-    outsiders = statement("GetObject", f"{site.bucket}/open/members", effect="Deny", Principal="*",
-                          Condition={"StringNotLike": {"aws:Referer": "https://club.example/*"}})
+    outsiders = statement(
+        "GetObject",
+        f"{site.bucket}/open/members",
+        effect="Deny",
+        Principal="*",
+        Condition={"StringNotLike": {"aws:Referer": "https://club.example/*"}},
+    )
     site.publish("open/*", outsiders)
     assert site.page(f"/open/page?versionId={old}&response-content-type=text/html") == (200, b"open/page")
-    assert [site.page("/open/members", **headers)[0] for headers in ({}, {"Referer": "https://club.example/a"})] == [403, 200]
+    assert [site.page("/open/members", **headers)[0] for headers in ({}, {"Referer": "https://club.example/a"})] == [
+        403,
+        200,
+    ]
     for path in ("/private", "/private/", "/private/moved", "/open/missing", "/?list-type=2"):
         status, page = site.page(path)
         assert status == 403 and b"AccessDenied" in page and b"private/error" not in page, path
@@ -130,7 +146,9 @@ def test_the_host_name_picks_the_bucket(cluster):
     site.configure(**INDEX)
     site.publish()
     site.put("index.html")
-    site.s3.put_bucket_cors(Bucket=site.bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]})
+    site.s3.put_bucket_cors(
+        Bucket=site.bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]}
+    )
     for site.host in ("www.shop.example", "WWW.Shop.Example.:8080", f"www.shop.example.{DOMAIN}"):
         assert site.visit("/", Origin="https://a.example").headers["access-control-allow-origin"] == "*"
         assert site.page("/") == (200, b"index.html")
@@ -142,7 +160,15 @@ def test_the_host_name_picks_the_bucket(cluster):
 def test_routing_rules(site):
     rules = [
         {"Condition": {"KeyPrefixEquals": "docs/"}, "Redirect": {"ReplaceKeyPrefixWith": "manual/"}},
-        {"Condition": {"KeyPrefixEquals": "shop"}, "Redirect": {"Protocol": "https", "HostName": "shop.example", "HttpRedirectCode": "307", "ReplaceKeyWith": "start"}},
+        {
+            "Condition": {"KeyPrefixEquals": "shop"},
+            "Redirect": {
+                "Protocol": "https",
+                "HostName": "shop.example",
+                "HttpRedirectCode": "307",
+                "ReplaceKeyWith": "start",
+            },
+        },
         {"Condition": {"HttpErrorCodeReturnedEquals": "404"}, "Redirect": {"ReplaceKeyPrefixWith": "#!/"}},
     ]
     site.configure(**INDEX, RoutingRules=rules)
@@ -172,21 +198,31 @@ def test_an_object_can_stand_for_a_redirect(site):
     assert site.page("/old") == (301, "https://a.example/") and site.s3.head_object(**name)["Metadata"] == {"a": "b"}
     upload = site.s3.create_multipart_upload(**name, WebsiteRedirectLocation="/parts")["UploadId"]
     etag = site.s3.upload_part(**name, UploadId=upload, PartNumber=1, Body=b"x")["ETag"]
-    site.s3.complete_multipart_upload(**name, UploadId=upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
+    site.s3.complete_multipart_upload(
+        **name, UploadId=upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]}
+    )
     assert site.page("/old") == (301, "/parts")
-    assert outcome(site.s3.put_object, **name, WebsiteRedirectLocation="javascript:alert(1)") == "InvalidRedirectLocation"
+    assert (
+        outcome(site.s3.put_object, **name, WebsiteRedirectLocation="javascript:alert(1)") == "InvalidRedirectLocation"
+    )
 
 
-@pytest.mark.parametrize("configuration, code", [
-    ({}, "InvalidArgument"),
-    ({"IndexDocument": {"Suffix": "a/b"}}, "InvalidArgument"),
-    ({**INDEX, "RedirectAllRequestsTo": {"HostName": "a.example"}}, "InvalidArgument"),
-    ({"RedirectAllRequestsTo": {"HostName": "https://a.example"}}, "InvalidArgument"),
-    ({**INDEX, "RoutingRules": [{"Redirect": {"Protocol": "javascript"}}]}, "InvalidRequest"),
-    ({**INDEX, "RoutingRules": [{"Redirect": {"HttpRedirectCode": "200"}}]}, "InvalidRequest"),
-    ({**INDEX, "RoutingRules": [{"Redirect": {"ReplaceKeyWith": "a", "ReplaceKeyPrefixWith": "b"}}]}, "InvalidRequest"),
-    ({**INDEX, "RoutingRules": [{"Redirect": {"ReplaceKeyWith": "a"}}] * 51}, "InvalidRequest"),
-])
+@pytest.mark.parametrize(
+    "configuration, code",
+    [
+        ({}, "InvalidArgument"),
+        ({"IndexDocument": {"Suffix": "a/b"}}, "InvalidArgument"),
+        ({**INDEX, "RedirectAllRequestsTo": {"HostName": "a.example"}}, "InvalidArgument"),
+        ({"RedirectAllRequestsTo": {"HostName": "https://a.example"}}, "InvalidArgument"),
+        ({**INDEX, "RoutingRules": [{"Redirect": {"Protocol": "javascript"}}]}, "InvalidRequest"),
+        ({**INDEX, "RoutingRules": [{"Redirect": {"HttpRedirectCode": "200"}}]}, "InvalidRequest"),
+        (
+            {**INDEX, "RoutingRules": [{"Redirect": {"ReplaceKeyWith": "a", "ReplaceKeyPrefixWith": "b"}}]},
+            "InvalidRequest",
+        ),
+        ({**INDEX, "RoutingRules": [{"Redirect": {"ReplaceKeyWith": "a"}}] * 51}, "InvalidRequest"),
+    ],
+)
 def test_an_invalid_configuration_is_refused(site, configuration, code):
     assert outcome(site.s3.put_bucket_website, Bucket=site.bucket, WebsiteConfiguration=configuration) == code
     assert outcome(site.s3.get_bucket_website, Bucket=site.bucket) == "NoSuchWebsiteConfiguration"
@@ -212,11 +248,23 @@ def test_visitors_cannot_take_all_connections(lab):
 @pytest.mark.skipif(not shutil.which("openssl"), reason="no openssl")
 def test_the_website_port_has_a_certificate_of_its_own(lab, tmp_path):
     cert, key = tmp_path / "cert", tmp_path / "key"
-    subprocess.run(["openssl", *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(),
-                    "-out", cert, "-keyout", key], check=True, capture_output=True)
+    subprocess.run(
+        [
+            "openssl",
+            *"req -x509 -newkey rsa:2048 -nodes -subj /CN=test -addext subjectAltName=IP:127.0.0.1".split(),
+            "-out",
+            cert,
+            "-keyout",
+            key,
+        ],
+        check=True,
+        capture_output=True,
+    )
     node = add_node(lab, "--website-tls-cert", cert, "--website-tls-key", key)
     site = Site(node, node)
     site.configure(RedirectAllRequestsTo={"HostName": "new.example"})
-    connection = http.client.HTTPSConnection(node.host, node.website_port, context=ssl.create_default_context(cafile=cert), timeout=60)
+    connection = http.client.HTTPSConnection(
+        node.host, node.website_port, context=ssl.create_default_context(cafile=cert), timeout=60
+    )
     connection.request("GET", "/a", headers={"Host": site.host})
     assert connection.getresponse().headers["location"] == "https://new.example/a"

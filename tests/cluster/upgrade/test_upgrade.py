@@ -79,7 +79,9 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     root = node.data_dir.parent
     # A minimal Debian has no xz for tar to call.
     archive = lzma.decompress(fixture.read_bytes())
-    subprocess.run(["tar", "--extract", "--no-same-owner", "--file", "-", "--directory", root], input=archive, check=True)
+    subprocess.run(
+        ["tar", "--extract", "--no-same-owner", "--file", "-", "--directory", root], input=archive, check=True
+    )
     node.founded, node.drives = True, sorted(root.glob("drive-*"))
     node.serve_args += ["--master-key-file", root / "master.key"]
     if source == "backup":
@@ -97,7 +99,12 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     assert node.report("tune")["out_delay_ms"] == expected["out_delay_ms"]
     for bucket in (entry["Name"] for entry in s3.list_buckets()["Buckets"]):
         sizes = [version["Size"] for version in s3.list_object_versions(Bucket=bucket).get("Versions", [])]
-        parts = [part["Size"] for at, _ in expected["uploads"] if at["Bucket"] == bucket for part in s3.list_parts(**at)["Parts"]]
+        parts = [
+            part["Size"]
+            for at, _ in expected["uploads"]
+            if at["Bucket"] == bucket
+            for part in s3.list_parts(**at)["Parts"]
+        ]
         usage = until(lambda: (report := node.report("quota", bucket))["objects"] is not None and report)
         assert (usage["objects"], usage["bytes"], usage["upload_bytes"]) == (len(sizes), sum(sizes), sum(parts))
     for pair in expected.get("keys", []):

@@ -21,11 +21,30 @@ from support.nodes.server import binary, temp_dir
 from support.services.receiver import Receiver, notify
 from support.services.tokens import public_key, token
 
-pytestmark = [pytest.mark.serial, pytest.mark.skipif(not previous_release.is_in_history(), reason="no history: the previous release is built from a commit")]
+pytestmark = [
+    pytest.mark.serial,
+    pytest.mark.skipif(
+        not previous_release.is_in_history(), reason="no history: the previous release is built from a commit"
+    ),
+]
 
 ISSUER = "https://id.example"
-SETTINGS = ["get_public_access_block", *(f"get_bucket_{name}" for name in (
-    "policy", "cors", "lifecycle_configuration", "ownership_controls", "acl", "tagging", "encryption", "versioning"))]
+SETTINGS = [
+    "get_public_access_block",
+    *(
+        f"get_bucket_{name}"
+        for name in (
+            "policy",
+            "cors",
+            "lifecycle_configuration",
+            "ownership_controls",
+            "acl",
+            "tagging",
+            "encryption",
+            "versioning",
+        )
+    ),
+]
 CHECKSUMS = ("CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256")
 WEBSITE = {"IndexDocument": {"Suffix": "index.html"}}
 
@@ -49,11 +68,22 @@ class Features:
         s3 = root(node)
         bucket = {"Bucket": "settings"}
         s3.create_bucket(**bucket, ObjectOwnership="ObjectWriter")
-        s3.put_bucket_policy(**bucket, Policy=policy(
-            statement("GetObject", "settings/public/*", Principal="*"),
-            statement("DeleteObject", "settings/public/*", effect="Deny", Principal="*")))
-        s3.put_bucket_cors(**bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]})
-        rule = {"ID": "past", "Status": "Enabled", "Filter": {"Prefix": "expiring/"}, "Expiration": {"Date": "2020-01-01T00:00:00Z"}}
+        s3.put_bucket_policy(
+            **bucket,
+            Policy=policy(
+                statement("GetObject", "settings/public/*", Principal="*"),
+                statement("DeleteObject", "settings/public/*", effect="Deny", Principal="*"),
+            ),
+        )
+        s3.put_bucket_cors(
+            **bucket, CORSConfiguration={"CORSRules": [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]}
+        )
+        rule = {
+            "ID": "past",
+            "Status": "Enabled",
+            "Filter": {"Prefix": "expiring/"},
+            "Expiration": {"Date": "2020-01-01T00:00:00Z"},
+        }
         s3.put_bucket_lifecycle_configuration(**bucket, LifecycleConfiguration={"Rules": [rule]})
         s3.put_bucket_tagging(**bucket, Tagging={"TagSet": [{"Key": "team", "Value": "storage"}]})
         encryption = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
@@ -78,12 +108,23 @@ class Features:
     def _write_objects(self, s3):
         self._put(s3, "settings", "public/by policy", 100)
         self._put(s3, "settings", "by-acl", 100, ACL="public-read")
-        self._put(s3, "settings", "private", 100, Tagging="a=1&b=2", Metadata={"owner": "ann"}, ContentType="text/plain",
-                  CacheControl="no-cache", StorageClass="STANDARD_IA")
+        self._put(
+            s3,
+            "settings",
+            "private",
+            100,
+            Tagging="a=1&b=2",
+            Metadata={"owner": "ann"},
+            ContentType="text/plain",
+            CacheControl="no-cache",
+            StorageClass="STANDARD_IA",
+        )
         for algorithm in CHECKSUMS:
             self._put(s3, "settings", algorithm, 200_000, ChecksumAlgorithm=algorithm)
         for size in (100, MIB):
-            self._put(s3, "settings", f"sse-c-{size}", size, {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32})
+            self._put(
+                s3, "settings", f"sse-c-{size}", size, {"SSECustomerAlgorithm": "AES256", "SSECustomerKey": "k" * 32}
+            )
         form = s3.generate_presigned_post("settings", "by form")
         assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("name", b"form")}).status == 204
         self.objects.append(({"Bucket": "settings", "Key": "by form"}, b"form"))
@@ -99,20 +140,40 @@ class Features:
         self.administrator = new_key(node, "--admin")
         self.revoked = new_key(node, "--read", "settings")
         key_verb(node, "revoke", self.revoked.key_name)
-        assumed = self.reader.boto3("sts").assume_role(RoleArn=f"{ACCOUNT}:role/{self.reader.key_name}", RoleSessionName="old", DurationSeconds=7200)
+        assumed = self.reader.boto3("sts").assume_role(
+            RoleArn=f"{ACCOUNT}:role/{self.reader.key_name}", RoleSessionName="old", DurationSeconds=7200
+        )
         self.temporary = session(node, assumed)
         keys = temp_dir("oidc") / "keys.json"
         keys.write_text(json.dumps({"keys": [public_key()]}))
-        self.role = new_key(node, "--oidc-issuer", ISSUER, "--oidc-audience", "hamster", "--oidc-subject", "ann", "--oidc-keys", str(keys),
-                            "--read", "settings").key_name
+        self.role = new_key(
+            node,
+            "--oidc-issuer",
+            ISSUER,
+            "--oidc-audience",
+            "hamster",
+            "--oidc-subject",
+            "ann",
+            "--oidc-keys",
+            str(keys),
+            "--read",
+            "settings",
+        ).key_name
         self.web_identity = self._assume_role(node)
         presigner = self.reader.boto3(signature_version="s3v4")
-        self.presigned = presigner.generate_presigned_url("get_object", {"Bucket": "settings", "Key": "private"}, ExpiresIn=7200)
+        self.presigned = presigner.generate_presigned_url(
+            "get_object", {"Bucket": "settings", "Key": "private"}, ExpiresIn=7200
+        )
 
     def _assume_role(self, node):
         identity = token({"iss": ISSUER, "aud": "hamster", "sub": "ann", "exp": int(time.time()) + 7200})
         sts = node.boto3("sts")
-        return session(node, sts.assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{self.role}", RoleSessionName="ann", WebIdentityToken=identity))
+        return session(
+            node,
+            sts.assume_role_with_web_identity(
+                RoleArn=f"{ACCOUNT}:role/{self.role}", RoleSessionName="ann", WebIdentityToken=identity
+            ),
+        )
 
     def _import_a_bucket(self, node):
         source = Member(name="source", cores=1, drives=0)
@@ -120,8 +181,14 @@ class Features:
         versioned(root(source), "imported")
         self._put(root(source), "imported", "key", 300_000)
         root(source).delete_object(Bucket="imported", Key="key")
-        env = {**node.env(), "HAMSTER_SOURCE_ACCESS_KEY_ID": source.access_key, "HAMSTER_SOURCE_SECRET_ACCESS_KEY": source.secret_key}
-        subprocess.run([node.cli_binary, "import", "--from", source.endpoint, "--to", node.endpoint], env=env, check=True)
+        env = {
+            **node.env(),
+            "HAMSTER_SOURCE_ACCESS_KEY_ID": source.access_key,
+            "HAMSTER_SOURCE_SECRET_ACCESS_KEY": source.secret_key,
+        }
+        subprocess.run(
+            [node.cli_binary, "import", "--from", source.endpoint, "--to", node.endpoint], env=env, check=True
+        )
         source.kill()
         source.delete()
         # The copy may have another id.
@@ -158,7 +225,9 @@ class Features:
             client = root(at(node, user))
             assert outcome(client.get_object, Bucket="settings", Key="private") == "ok"
             assert outcome(client.put_object, Bucket="settings", Key="private") == "AccessDenied"
-        assert outcome(root(at(node, self.revoked)).get_object, Bucket="settings", Key="private") == "InvalidAccessKeyId"
+        assert (
+            outcome(root(at(node, self.revoked)).get_object, Bucket="settings", Key="private") == "InvalidAccessKeyId"
+        )
         assert call(at(node, self.administrator), "get-status")[0] == 200
 
     def check_expiry(self, node):
@@ -166,8 +235,12 @@ class Features:
         s3 = root(node)
         s3.put_object(Bucket="settings", Key="expiring/key")
         rules = s3.get_bucket_lifecycle_configuration(Bucket="settings")["Rules"]
-        s3.put_bucket_lifecycle_configuration(Bucket="settings", LifecycleConfiguration={"Rules": [{**rules[0], "ID": "again"}]})
-        until(lambda: outcome(s3.head_object, Bucket="settings", Key="expiring/key") == "404", 60, "the object to expire")
+        s3.put_bucket_lifecycle_configuration(
+            Bucket="settings", LifecycleConfiguration={"Rules": [{**rules[0], "ID": "again"}]}
+        )
+        until(
+            lambda: outcome(s3.head_object, Bucket="settings", Key="expiring/key") == "404", 60, "the object to expire"
+        )
 
 
 def in_whole_seconds(facts):
@@ -203,7 +276,10 @@ def form_cluster(lab, program):
     for path in (first_key, second_key):
         path.write_bytes(os.urandom(32))
     for zone in "aabc":
-        node = lab.node(zone=zone, serve_args=["--sse-c-without-tls", "--master-key-file", first_key, "--new-master-key-file", second_key])
+        node = lab.node(
+            zone=zone,
+            serve_args=["--sse-c-without-tls", "--master-key-file", first_key, "--new-master-key-file", second_key],
+        )
         node.binary = program
         node.cli_binary = program
         node.start()

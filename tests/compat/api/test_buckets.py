@@ -46,7 +46,9 @@ def test_creating_ones_own_bucket_again_is_no_error_in_us_east_1(s3, bucket):
     assert next(b for b in s3.list_buckets()["Buckets"] if b["Name"] == bucket)["CreationDate"] == created
 
 
-@pytest.mark.parametrize("name", ["ab", "UpperCase", "under_score", "a" * 64, "dots..twice", "-dash-first", "192.168.5.4", "dash-last-"])
+@pytest.mark.parametrize(
+    "name", ["ab", "UpperCase", "under_score", "a" * 64, "dots..twice", "-dash-first", "192.168.5.4", "dash-last-"]
+)
 def test_a_bad_bucket_name_is_refused(s3, refused, name):
     with refused(400, "InvalidBucketName"):
         s3.create_bucket(Bucket=name)

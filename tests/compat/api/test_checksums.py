@@ -62,12 +62,18 @@ def test_a_part_range_gives_no_whole_checksum(s3, bucket):
 
 
 def upload(s3, bucket, algorithm, kind, bodies):
-    created = s3.create_multipart_upload(Bucket=bucket, Key="k", ChecksumAlgorithm=algorithm, **({"ChecksumType": kind} if kind else {}))
+    created = s3.create_multipart_upload(
+        Bucket=bucket, Key="k", ChecksumAlgorithm=algorithm, **({"ChecksumType": kind} if kind else {})
+    )
     assert created["ChecksumAlgorithm"] == algorithm
     parts = []
     for number, body in enumerate(bodies, 1):
-        summed = {"ChecksumAlgorithm": algorithm} if algorithm in COMPUTED else {field(algorithm): checksum(algorithm, body)}
-        reply = s3.upload_part(Bucket=bucket, Key="k", UploadId=created["UploadId"], PartNumber=number, Body=body, **summed)
+        summed = (
+            {"ChecksumAlgorithm": algorithm} if algorithm in COMPUTED else {field(algorithm): checksum(algorithm, body)}
+        )
+        reply = s3.upload_part(
+            Bucket=bucket, Key="k", UploadId=created["UploadId"], PartNumber=number, Body=body, **summed
+        )
         parts.append({"PartNumber": number, "ETag": reply["ETag"], field(algorithm): reply[field(algorithm)]})
     return created["UploadId"], parts
 
@@ -106,10 +112,22 @@ def test_a_full_object_checksum_is_that_of_all_bytes(s3, bucket, algorithm, refu
     want = slow_checksum(algorithm, b"".join(bodies))
     wrong = slow_checksum(algorithm, b"other")
     with refused(400, "BadDigest"):
-        s3.complete_multipart_upload(Bucket=bucket, Key="k", UploadId=upload_id, MultipartUpload={"Parts": parts},
-                                     ChecksumType="FULL_OBJECT", **{field(algorithm): wrong})
-    done = s3.complete_multipart_upload(Bucket=bucket, Key="k", UploadId=upload_id, MultipartUpload={"Parts": parts},
-                                        ChecksumType="FULL_OBJECT", **{field(algorithm): want})
+        s3.complete_multipart_upload(
+            Bucket=bucket,
+            Key="k",
+            UploadId=upload_id,
+            MultipartUpload={"Parts": parts},
+            ChecksumType="FULL_OBJECT",
+            **{field(algorithm): wrong},
+        )
+    done = s3.complete_multipart_upload(
+        Bucket=bucket,
+        Key="k",
+        UploadId=upload_id,
+        MultipartUpload={"Parts": parts},
+        ChecksumType="FULL_OBJECT",
+        **{field(algorithm): want},
+    )
     assert done[field(algorithm)] == want and done["ChecksumType"] == "FULL_OBJECT"
     reply = s3.get_object(Bucket=bucket, Key="k", ChecksumMode="ENABLED")
     assert reply["Body"].read() == b"".join(bodies) and reply[field(algorithm)] == want
@@ -159,14 +177,18 @@ def test_an_upload_without_a_checksum_gets_crc64nvme(server, bucket):
     s3.put_object(Bucket=bucket, Key="src", Body=source)
     upload_id = s3.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]
     where = {"Bucket": bucket, "Key": "k", "UploadId": upload_id}
-    bodies = [value(1, PART), source[5:PART + 5], value(2, 1000)]
+    bodies = [value(1, PART), source[5 : PART + 5], value(2, 1000)]
     first = s3.upload_part(**where, PartNumber=2, Body=bodies[0])
-    copied = s3.upload_part_copy(**where, PartNumber=5, CopySource={"Bucket": bucket, "Key": "src"}, CopySourceRange=f"bytes=5-{PART + 4}")
+    copied = s3.upload_part_copy(
+        **where, PartNumber=5, CopySource={"Bucket": bucket, "Key": "src"}, CopySourceRange=f"bytes=5-{PART + 4}"
+    )
     last = s3.upload_part(**where, PartNumber=9, Body=bodies[2])
     assert last["ChecksumCRC64NVME"] == checksum("crc64nvme", bodies[2])
     assert "ChecksumAlgorithm" not in s3.list_parts(**where), "nobody asked for one"
-    parts = [{"PartNumber": number, "ETag": etag} for number, etag in
-             ((2, first["ETag"]), (5, copied["CopyPartResult"]["ETag"]), (9, last["ETag"]))]
+    parts = [
+        {"PartNumber": number, "ETag": etag}
+        for number, etag in ((2, first["ETag"]), (5, copied["CopyPartResult"]["ETag"]), (9, last["ETag"]))
+    ]
     done = s3.complete_multipart_upload(**where, MultipartUpload={"Parts": parts})
     want = slow_checksum("CRC64NVME", b"".join(bodies))
     assert (done["ChecksumCRC64NVME"], done["ChecksumType"]) == (want, "FULL_OBJECT")
@@ -196,8 +218,9 @@ def test_a_complete_must_fit_the_checksum_of_its_upload(s3, bucket, algorithm, k
 def test_an_upload_without_algorithm_takes_parts_with_any(s3, bucket):
     upload_id = s3.create_multipart_upload(Bucket=bucket, Key="k")["UploadId"]
     part = s3.upload_part(Bucket=bucket, Key="k", UploadId=upload_id, PartNumber=1, Body=b"x")
-    s3.complete_multipart_upload(Bucket=bucket, Key="k", UploadId=upload_id,
-                                 MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]})
+    s3.complete_multipart_upload(
+        Bucket=bucket, Key="k", UploadId=upload_id, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]}
+    )
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"x"
 
 

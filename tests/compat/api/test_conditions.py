@@ -29,10 +29,16 @@ def status(call, **args):
 def test_reads_obey_each_condition_alone(s3, bucket, put):
     etag, modified = put
     cases = [
-        ({"IfMatch": etag}, 200), ({"IfMatch": etag.strip('"')}, 200), ({"IfMatch": OTHER}, 412), ({"IfMatch": "*"}, 200),
-        ({"IfNoneMatch": etag}, 304), ({"IfNoneMatch": OTHER}, 200),
-        ({"IfModifiedSince": modified}, 304), ({"IfModifiedSince": modified - HOUR}, 200),
-        ({"IfUnmodifiedSince": modified}, 200), ({"IfUnmodifiedSince": modified - HOUR}, 412),
+        ({"IfMatch": etag}, 200),
+        ({"IfMatch": etag.strip('"')}, 200),
+        ({"IfMatch": OTHER}, 412),
+        ({"IfMatch": "*"}, 200),
+        ({"IfNoneMatch": etag}, 304),
+        ({"IfNoneMatch": OTHER}, 200),
+        ({"IfModifiedSince": modified}, 304),
+        ({"IfModifiedSince": modified - HOUR}, 200),
+        ({"IfUnmodifiedSince": modified}, 200),
+        ({"IfUnmodifiedSince": modified - HOUR}, 412),
     ]
     for operation in (s3.get_object, s3.head_object):
         for condition, want in cases:
@@ -115,7 +121,9 @@ def test_complete_multipart_obeys_if_none_match(s3, bucket, put, refused):
         upload_id = s3.create_multipart_upload(Bucket=bucket, Key=key)["UploadId"]
         part = s3.upload_part(Bucket=bucket, Key=key, UploadId=upload_id, PartNumber=1, Body=b"part")
         parts = {"Parts": [{"PartNumber": 1, "ETag": part["ETag"]}]}
-        return s3.complete_multipart_upload(Bucket=bucket, Key=key, UploadId=upload_id, MultipartUpload=parts, **condition)
+        return s3.complete_multipart_upload(
+            Bucket=bucket, Key=key, UploadId=upload_id, MultipartUpload=parts, **condition
+        )
 
     with refused(412, "PreconditionFailed"):
         upload("k", IfNoneMatch="*")
@@ -174,8 +182,13 @@ def test_a_missing_bucket_comes_before_a_condition(s3, refused):
     for call in (
         lambda: s3.put_object(Bucket="no-such-bucket", Key="k", Body=b"x", IfMatch='"x"'),
         lambda: s3.delete_object(Bucket="no-such-bucket", Key="k", IfMatch='"x"'),
-        lambda: s3.complete_multipart_upload(Bucket="no-such-bucket", Key="k", UploadId="0" * 32, IfMatch='"x"',
-                                             MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": "x"}]}),
+        lambda: s3.complete_multipart_upload(
+            Bucket="no-such-bucket",
+            Key="k",
+            UploadId="0" * 32,
+            IfMatch='"x"',
+            MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": "x"}]},
+        ),
     ):
         with refused(404, "NoSuchBucket"):
             call()

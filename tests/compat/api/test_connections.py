@@ -29,8 +29,10 @@ def by_core(node, name):
 def moved_since(node, before, least):
     """Returns the body bytes that each core has received since `before`, excluding bytes that arrived with a head.
     Waits until they total `least` and every core has published its metrics, which it does once a second."""
+
     def moved():
         return [now - then for now, then in zip(by_core(node, "hamster_received_bytes_total"), before)]
+
     wait_for(lambda: sum(moved()) >= least, True)
     time.sleep(1.5)
     return moved()
@@ -153,7 +155,9 @@ class own_log:
         from support.nodes.server import temp_dir
 
         self.path = temp_dir("log") / "access.log"
-        self.node = own_server(serve_args=[*args, "--access-log", "json", "--access-log-file", str(self.path)], **settings)
+        self.node = own_server(
+            serve_args=[*args, "--access-log", "json", "--access-log-file", str(self.path)], **settings
+        )
         self.raw = RawClient(self.node)
 
     def lines(self, count):
@@ -181,7 +185,7 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
         with raw.connect(source=(source, 0)) as wire:
             if pieces:
                 for at in range(len(header)):
-                    wire.send(header[at:at + 1])
+                    wire.send(header[at : at + 1])
                     time.sleep(0.002)
                 header = b""
             wire.send(header + raw.prepare("GET", "/", headers=headers))
@@ -211,7 +215,12 @@ def test_a_trusted_proxy_names_the_client_and_a_stranger_names_nobody(own_server
 def test_a_proxy_header_that_is_malformed_or_never_ends_closes_the_connection(own_server):
     node = own_server(serve_args=["--trust-proxy", f"{PROXY}/32"])
     raw = RawClient(node)
-    for bad in (b"PROXY TCP4 there 192.0.2.1 1 2\r\n", b"PROXY " + b"x" * 200, binary(0x21, 0x12, bytes(12)), binary(0x21, 0x11, bytes(2000))):
+    for bad in (
+        b"PROXY TCP4 there 192.0.2.1 1 2\r\n",
+        b"PROXY " + b"x" * 200,
+        binary(0x21, 0x12, bytes(12)),
+        binary(0x21, 0x11, bytes(2000)),
+    ):
         with raw.connect(source=(PROXY, 0)) as wire:
             wire.send(bad)
             assert wire.closed_within(5), bad[:40]
@@ -225,7 +234,14 @@ def test_a_proxy_header_that_is_malformed_or_never_ends_closes_the_connection(ow
 
 def test_a_proxy_header_precedes_the_handshake_of_tls(own_server, tmp_path):
     certificate(tmp_path, "proxied")
-    args = ["--tls-cert", str(tmp_path / "cert.pem"), "--tls-key", str(tmp_path / "key.pem"), "--trust-proxy", f"{PROXY}/32"]
+    args = [
+        "--tls-cert",
+        str(tmp_path / "cert.pem"),
+        "--tls-key",
+        str(tmp_path / "key.pem"),
+        "--trust-proxy",
+        f"{PROXY}/32",
+    ]
     log = own_log(own_server, args)
     context = ssl.create_default_context(cafile=str(tmp_path / "cert.pem"))
     for count, (header, expected) in enumerate([(ipv4("203.0.113.8", 9), "203.0.113.8"), (b"", PROXY)], 1):

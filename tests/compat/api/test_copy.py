@@ -15,7 +15,14 @@ OTHER = '"00000000000000000000000000000000"'
 
 @pytest.fixture
 def source(s3, bucket):
-    s3.put_object(Bucket=bucket, Key="src", Body=b"source body", Metadata={"a": "1"}, ContentType="text/plain", CacheControl="no-cache")
+    s3.put_object(
+        Bucket=bucket,
+        Key="src",
+        Body=b"source body",
+        Metadata={"a": "1"},
+        ContentType="text/plain",
+        CacheControl="no-cache",
+    )
     return {"Bucket": bucket, "Key": "src"}
 
 
@@ -34,9 +41,21 @@ def test_a_copy_takes_bytes_and_metadata(s3, bucket, source):
 
 
 def test_the_replace_directive_takes_the_requests_metadata(s3, bucket, source):
-    s3.copy_object(Bucket=bucket, Key="dst", CopySource=source, MetadataDirective="REPLACE", Metadata={"b": "2"}, ContentType="text/css")
+    s3.copy_object(
+        Bucket=bucket,
+        Key="dst",
+        CopySource=source,
+        MetadataDirective="REPLACE",
+        Metadata={"b": "2"},
+        ContentType="text/css",
+    )
     got, data = read(s3, bucket, "dst")
-    assert data == b"source body" and got["Metadata"] == {"b": "2"} and got["ContentType"] == "text/css" and "CacheControl" not in got
+    assert (
+        data == b"source body"
+        and got["Metadata"] == {"b": "2"}
+        and got["ContentType"] == "text/css"
+        and "CacheControl" not in got
+    )
 
 
 def test_the_copy_directive_ignores_the_requests_metadata(s3, bucket, source):
@@ -61,12 +80,16 @@ def test_new_metadata_keeps_the_parts_unless_the_bucket_keeps_the_old_version(s3
     name = {"Bucket": bucket, "Key": "video"}
     bodies = [b"a" * (5 << 20), b"b"]
     upload = s3.create_multipart_upload(**name, Tagging="old=1")["UploadId"]
-    parts = [{"PartNumber": number, "ETag": s3.upload_part(**name, UploadId=upload, PartNumber=number, Body=body)["ETag"]}
-             for number, body in enumerate(bodies, 1)]
+    parts = [
+        {"PartNumber": number, "ETag": s3.upload_part(**name, UploadId=upload, PartNumber=number, Body=body)["ETag"]}
+        for number, body in enumerate(bodies, 1)
+    ]
     etag = s3.complete_multipart_upload(**name, UploadId=upload, MultipartUpload={"Parts": parts})["ETag"]
 
     def set_mode(mode, **more):
-        return s3.copy_object(**name, CopySource=name, MetadataDirective="REPLACE", Metadata={"mode": mode}, **more)["CopyObjectResult"]
+        return s3.copy_object(**name, CopySource=name, MetadataDirective="REPLACE", Metadata={"mode": mode}, **more)[
+            "CopyObjectResult"
+        ]
 
     written = s3.head_object(**name)["LastModified"]
     time.sleep(1)
@@ -115,7 +138,9 @@ def test_a_copy_onto_itself_may_name_the_storage_class(s3, bucket, source, refus
     version = s3.list_object_versions(Bucket=bucket)["Versions"][0]
     assert version["StorageClass"] == "STANDARD_IA"
     s3.copy_object(Bucket=bucket, Key="dst", CopySource=source)
-    assert "StorageClass" not in s3.head_object(Bucket=bucket, Key="dst"), "a copy has the class that it names, not its source's"
+    assert "StorageClass" not in s3.head_object(Bucket=bucket, Key="dst"), (
+        "a copy has the class that it names, not its source's"
+    )
     s3.copy_object(Bucket=bucket, Key="src", CopySource=source, StorageClass="STANDARD")
     assert "StorageClass" not in s3.head_object(Bucket=bucket, Key="src")
     with refused(400, "InvalidStorageClass"):
@@ -135,12 +160,18 @@ def test_a_copy_obeys_its_conditions(s3, bucket, source, refused):
     head = s3.head_object(**source)
     etag, modified = head["ETag"], head["LastModified"]
     good = [
-        {"CopySourceIfMatch": etag}, {"CopySourceIfNoneMatch": OTHER}, {"CopySourceIfModifiedSince": modified - HOUR},
-        {"CopySourceIfUnmodifiedSince": modified}, {"CopySourceIfMatch": etag, "CopySourceIfUnmodifiedSince": modified - HOUR},
+        {"CopySourceIfMatch": etag},
+        {"CopySourceIfNoneMatch": OTHER},
+        {"CopySourceIfModifiedSince": modified - HOUR},
+        {"CopySourceIfUnmodifiedSince": modified},
+        {"CopySourceIfMatch": etag, "CopySourceIfUnmodifiedSince": modified - HOUR},
     ]
     bad = [
-        {"CopySourceIfMatch": OTHER}, {"CopySourceIfNoneMatch": etag}, {"CopySourceIfModifiedSince": modified},
-        {"CopySourceIfUnmodifiedSince": modified - HOUR}, {"CopySourceIfNoneMatch": etag, "CopySourceIfModifiedSince": modified - HOUR},
+        {"CopySourceIfMatch": OTHER},
+        {"CopySourceIfNoneMatch": etag},
+        {"CopySourceIfModifiedSince": modified},
+        {"CopySourceIfUnmodifiedSince": modified - HOUR},
+        {"CopySourceIfNoneMatch": etag, "CopySourceIfModifiedSince": modified - HOUR},
     ]
     for condition in good:
         s3.copy_object(Bucket=bucket, Key="dst", CopySource=source, **condition)
@@ -197,4 +228,6 @@ def test_a_copy_outlives_its_source(s3, bucket, source):
 def test_a_copy_can_ask_for_a_checksum(s3, bucket, source):
     result = s3.copy_object(Bucket=bucket, Key="dst", CopySource=source, ChecksumAlgorithm="SHA256")["CopyObjectResult"]
     assert result["ChecksumSHA256"]
-    assert s3.head_object(Bucket=bucket, Key="dst", ChecksumMode="ENABLED")["ChecksumSHA256"] == result["ChecksumSHA256"]
+    assert (
+        s3.head_object(Bucket=bucket, Key="dst", ChecksumMode="ENABLED")["ChecksumSHA256"] == result["ChecksumSHA256"]
+    )

@@ -33,7 +33,7 @@ def test_what_the_disk_spoils_is_not_sent_and_is_counted(own_server, tmp_path_di
     body = value(900, SIZE)
     s3.put_object(Bucket="bucket", Key="spoiled", Body=body)
     s3.put_object(Bucket="bucket", Key="sound", Body=body[::-1])
-    rot(server.data_dir, body[place:place + 64])
+    rot(server.data_dir, body[place : place + 64])
     with pytest.raises(Exception) as caught:
         s3.get_object(Bucket="bucket", Key="spoiled")["Body"].read()
     if place < MIB:
@@ -42,7 +42,10 @@ def test_what_the_disk_spoils_is_not_sent_and_is_counted(own_server, tmp_path_di
         assert not isinstance(caught.value, ClientError), "it has to break off after it began"
     assert s3.get_object(Bucket="bucket", Key="sound")["Body"].read() == body[::-1]
     # Undamaged ranges can still be read.
-    assert s3.get_object(Bucket="bucket", Key="spoiled", Range=f"bytes={2 * MIB}-{3 * MIB}")["Body"].read() == body[2 * MIB:3 * MIB + 1]
+    assert (
+        s3.get_object(Bucket="bucket", Key="spoiled", Range=f"bytes={2 * MIB}-{3 * MIB}")["Body"].read()
+        == body[2 * MIB : 3 * MIB + 1]
+    )
     server.wait_for_metric("hamster_corrupt_reads_total", 1)
     server.stop()
     lines = [json.loads(line) for line in log.read_text().splitlines()]

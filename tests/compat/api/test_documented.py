@@ -22,7 +22,11 @@ def section(title):
 def members(shape, *locations):
     """The names on the wire of a shape's members in these locations, by their names in boto3."""
     found = shape.members.items() if shape else ()
-    return {name: member.serialization["name"] for name, member in found if member.serialization.get("location") in locations}
+    return {
+        name: member.serialization["name"]
+        for name, member in found
+        if member.serialization.get("location") in locations
+    }
 
 
 def named_in(title):
@@ -37,7 +41,9 @@ def test_every_operation_is_named():
 
 def test_every_header_is_named():
     patterns = re.findall(r"`([\w*-]+)`", section("Headers").lower())
-    shapes = [shape for each in OPERATIONS if each.name not in ELSEWHERE for shape in (each.input_shape, each.output_shape)]
+    shapes = [
+        shape for each in OPERATIONS if each.name not in ELSEWHERE for shape in (each.input_shape, each.output_shape)
+    ]
     headers = {name.lower() for shape in shapes for name in members(shape, "header", "headers").values()}
     assert [name for name in headers if not any(fnmatch.fnmatch(name, pattern) for pattern in patterns)] == []
 
@@ -49,6 +55,10 @@ def test_no_refused_operation_is_taken_for_another(raw, bucket):
     for operation in refused:
         path, _, query = operation.http["requestUri"].replace("{Bucket}", bucket).replace("{Key+}", "k").partition("?")
         shape = operation.input_shape
-        required = [(sent, "1") for name, sent in members(shape, "querystring").items() if name in shape.required_members]
-        reply = raw.request(operation.http["method"], path, urllib.parse.parse_qsl(query, keep_blank_values=True) + required)
+        required = [
+            (sent, "1") for name, sent in members(shape, "querystring").items() if name in shape.required_members
+        ]
+        reply = raw.request(
+            operation.http["method"], path, urllib.parse.parse_qsl(query, keep_blank_values=True) + required
+        )
         assert reply.status == 501 and operation.name in reply.message, (operation.name, reply)

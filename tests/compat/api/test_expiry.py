@@ -16,13 +16,20 @@ TAG = {"Key": "temporary", "Value": "yes"}
 
 
 def set_rules(s3, bucket, *rules):
-    rules = [{"ID": str(number), "Status": "Enabled", "Filter": {"Prefix": ""}, **rule} for number, rule in enumerate(rules)]
+    rules = [
+        {"ID": str(number), "Status": "Enabled", "Filter": {"Prefix": ""}, **rule} for number, rule in enumerate(rules)
+    ]
     s3.put_bucket_lifecycle_configuration(Bucket=bucket, LifecycleConfiguration={"Rules": rules})
     return rules
 
 
 def test_objects_expire_if_they_match_the_whole_filter(s3, bucket):
-    objects = [("a/kept-small", 1, "temporary=yes"), ("a/kept-tag", 5, "temporary=no"), ("b/kept", 5, "temporary=yes"), ("a/z", 5, "temporary=yes")]
+    objects = [
+        ("a/kept-small", 1, "temporary=yes"),
+        ("a/kept-tag", 5, "temporary=no"),
+        ("b/kept", 5, "temporary=yes"),
+        ("a/z", 5, "temporary=yes"),
+    ]
     for key, size, tagging in objects:
         s3.put_object(Bucket=bucket, Key=key, Body=bytes(size), Tagging=tagging)
     matching = {"And": {"Prefix": "a/", "Tags": [TAG], "ObjectSizeGreaterThan": 1, "ObjectSizeLessThan": 6}}
@@ -47,20 +54,30 @@ def test_a_current_version_gets_a_marker_and_only_a_lone_marker_is_removed(s3, b
 
 
 def test_replies_say_when_an_object_or_an_upload_ends(s3, bucket):
-    set_rules(s3, bucket, {"Expiration": {"Days": 9}}, {"Expiration": {"Days": 3}, "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 2}})
+    set_rules(
+        s3,
+        bucket,
+        {"Expiration": {"Days": 9}},
+        {"Expiration": {"Days": 3}, "AbortIncompleteMultipartUpload": {"DaysAfterInitiation": 2}},
+    )
     written, read = s3.put_object(Bucket=bucket, Key="k"), s3.head_object(Bucket=bucket, Key="k")
-    date = email.utils.parsedate_to_datetime(re.fullmatch(r'expiry-date="(.+ 00:00:00 GMT)", rule-id="1"', read["Expiration"])[1])
+    date = email.utils.parsedate_to_datetime(
+        re.fullmatch(r'expiry-date="(.+ 00:00:00 GMT)", rule-id="1"', read["Expiration"])[1]
+    )
     assert written["Expiration"] == read["Expiration"] and (date - read["LastModified"]).days == 3
     assert s3.create_multipart_upload(Bucket=bucket, Key="k")["AbortRuleId"] == "1"
 
 
-@pytest.mark.parametrize("rule,code", [
-    ({"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}], "Expiration": {"Days": 2}}, "NotImplemented"),
-    ({"Expiration": {"Days": 0}}, "InvalidArgument"),
-    ({"Expiration": {"Days": 1, **PAST}}, "MalformedXML"),
-    ({"Filter": {"Prefix": "a", "Tag": TAG}, "Expiration": PAST}, "MalformedXML"),
-    ({}, "InvalidRequest"),
-])
+@pytest.mark.parametrize(
+    "rule,code",
+    [
+        ({"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}], "Expiration": {"Days": 2}}, "NotImplemented"),
+        ({"Expiration": {"Days": 0}}, "InvalidArgument"),
+        ({"Expiration": {"Days": 1, **PAST}}, "MalformedXML"),
+        ({"Filter": {"Prefix": "a", "Tag": TAG}, "Expiration": PAST}, "MalformedXML"),
+        ({}, "InvalidRequest"),
+    ],
+)
 def test_a_rule_that_is_not_understood_is_refused(s3, bucket, rule, code):
     assert outcome(lambda: set_rules(s3, bucket, rule)) == code
     assert outcome(s3.get_bucket_lifecycle_configuration, Bucket=bucket) == "NoSuchLifecycleConfiguration"
@@ -80,10 +97,21 @@ def test_a_quota_is_exact_for_writers_at_all_nodes(servers, server, s3, bucket):
         outcomes = list(pool.map(put, range(24)))
     assert sorted(outcomes) == ["QuotaExceeded"] * 17 + ["ok"] * 7 and put(outcomes.index("ok")) == "ok"
     assert quota("--objects", "none") == (7, 700, 0)
-    upload = {"Bucket": bucket, "Key": "big", "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="big")["UploadId"]}
+    upload = {
+        "Bucket": bucket,
+        "Key": "big",
+        "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="big")["UploadId"],
+    }
     etag = s3.upload_part(**upload, PartNumber=1, Body=bytes(250))["ETag"]
-    assert outcome(s3.upload_part, **upload, PartNumber=2, Body=bytes(51)) == "QuotaExceeded" and quota() == (7, 700, 250)
-    assert outcome(s3.copy_object, Bucket=bucket, Key="copy", CopySource=f"{bucket}/{outcomes.index('ok')}") == "QuotaExceeded"
+    assert outcome(s3.upload_part, **upload, PartNumber=2, Body=bytes(51)) == "QuotaExceeded" and quota() == (
+        7,
+        700,
+        250,
+    )
+    assert (
+        outcome(s3.copy_object, Bucket=bucket, Key="copy", CopySource=f"{bucket}/{outcomes.index('ok')}")
+        == "QuotaExceeded"
+    )
     s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
     assert quota() == (8, 950, 0)
     server.wait_for_metric("hamster_bucket_bytes", 950, seconds=30, bucket=bucket)

@@ -132,8 +132,12 @@ def test_a_chunked_body_is_taken(raw, bucket, parts):
 def test_aws_chunked_inside_chunked_is_taken(raw, bucket):
     path = f"/{bucket}/k"
     body = sigv4.unsigned_chunks([BODY], ("x-amz-checksum-crc32", sigv4.checksum("crc32", BODY)))
-    extra = {"transfer-encoding": "chunked", "content-encoding": "aws-chunked", "x-amz-trailer": "x-amz-checksum-crc32",
-             "x-amz-decoded-content-length": str(len(BODY))}
+    extra = {
+        "transfer-encoding": "chunked",
+        "content-encoding": "aws-chunked",
+        "x-amz-trailer": "x-amz-checksum-crc32",
+        "x-amz-decoded-content-length": str(len(BODY)),
+    }
     head = raw.signer.headers("PUT", raw.host, path, (), extra, sigv4.STREAMING_UNSIGNED_TRAILER)
     assert raw.exchange(head_bytes("PUT", path, head) + chunked([body[:1000], body[1000:]])).status == 200
     assert raw.request("GET", path).body == BODY
@@ -146,9 +150,15 @@ def test_a_put_without_length_is_411(raw, bucket):
 
 
 GARBAGE = [
-    b"\x00\x01\x02\x03\r\n\r\n", b"GET\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-    b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(500), b"GET / HTTP/1.1\r\nhost\r\n\r\n", b"GET /a b HTTP/1.1\r\nhost: x\r\n\r\n",
-    b"GET / HTTP/1.1\r\nhost: x\r\nx-\x00: y\r\n\r\n", b"GET /%zz HTTP/1.1\r\nhost: x\r\n\r\n",
+    b"\x00\x01\x02\x03\r\n\r\n",
+    b"GET\r\n\r\n",
+    b"GET / HTTP/9.9\r\n\r\n",
+    b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(500),
+    b"GET / HTTP/1.1\r\nhost\r\n\r\n",
+    b"GET /a b HTTP/1.1\r\nhost: x\r\n\r\n",
+    b"GET / HTTP/1.1\r\nhost: x\r\nx-\x00: y\r\n\r\n",
+    b"GET /%zz HTTP/1.1\r\nhost: x\r\n\r\n",
 ]
 
 

@@ -3,7 +3,23 @@
 import pytest
 
 TREE = ["a", "a/1", "a/2", "a/b/1", "b", "b!", "b/1", "c", "photos/x.jpg", "photos/y.jpg", "z"]
-ODD = ["sp ace", "plus+", "amp&", "lt<gt>", 'quote"', "per%cent", "new\nline", "tab\t", "ümlaut", "日本", "🐹", "a\u0001b", "\\back", "?q=1", "#frag"]
+ODD = [
+    "sp ace",
+    "plus+",
+    "amp&",
+    "lt<gt>",
+    'quote"',
+    "per%cent",
+    "new\nline",
+    "tab\t",
+    "ümlaut",
+    "日本",
+    "🐹",
+    "a\u0001b",
+    "\\back",
+    "?q=1",
+    "#frag",
+]
 
 
 @pytest.fixture
@@ -67,7 +83,14 @@ def test_pages_of_keys_and_prefixes_join_without_gaps_or_duplicates(s3, tree, pa
 
 
 def test_start_after_is_exclusive_and_may_name_no_key(s3, tree):
-    assert keys(s3.list_objects_v2(Bucket=tree, StartAfter="b")) == ["b!", "b/1", "c", "photos/x.jpg", "photos/y.jpg", "z"]
+    assert keys(s3.list_objects_v2(Bucket=tree, StartAfter="b")) == [
+        "b!",
+        "b/1",
+        "c",
+        "photos/x.jpg",
+        "photos/y.jpg",
+        "z",
+    ]
     page = s3.list_objects_v2(Bucket=tree, StartAfter="bb")
     assert keys(page)[0] == "c" and page["StartAfter"] == "bb"
     assert keys(s3.list_objects_v2(Bucket=tree, StartAfter="zz")) == []

@@ -34,7 +34,9 @@ class Upload:
 
     def complete(self, parts=None, **extra):
         parts = parts if parts is not None else [{"PartNumber": n, "ETag": e} for n, e in sorted(self.etags.items())]
-        return self.s3.complete_multipart_upload(**self.where, UploadId=self.id, MultipartUpload={"Parts": parts}, **extra)
+        return self.s3.complete_multipart_upload(
+            **self.where, UploadId=self.id, MultipartUpload={"Parts": parts}, **extra
+        )
 
     def abort(self):
         return self.s3.abort_multipart_upload(**self.where, UploadId=self.id)
@@ -73,7 +75,13 @@ def test_parts_uploaded_out_of_order_become_one_object(s3, bucket, bodies, refus
     assert read(s3, bucket, "k") == whole
     entry = s3.list_objects_v2(Bucket=bucket)["Contents"][0]
     assert entry["Size"] == len(whole) and entry["ETag"] == etag_of(bodies)
-    for start, end in [(PART - 1, PART + 1), (PART, PART + 5), (2 * PART + 12344, 2 * PART + 12346), (len(whole) - 3, len(whole)), (10, 2 * PART)]:
+    for start, end in [
+        (PART - 1, PART + 1),
+        (PART, PART + 5),
+        (2 * PART + 12344, 2 * PART + 12346),
+        (len(whole) - 3, len(whole)),
+        (10, 2 * PART),
+    ]:
         assert read(s3, bucket, "k", Range=f"bytes={start}-{end - 1}") == whole[start:end]
 
 
@@ -179,7 +187,9 @@ def result_of(reply):
     return {name: value for name, value in reply.items() if name != "ResponseMetadata"}
 
 
-@pytest.mark.parametrize("asked", [{}, {"ChecksumAlgorithm": "SHA256"}, {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}])
+@pytest.mark.parametrize(
+    "asked", [{}, {"ChecksumAlgorithm": "SHA256"}, {"ChecksumAlgorithm": "CRC32", "ChecksumType": "FULL_OBJECT"}]
+)
 @pytest.mark.slow
 def test_a_repeated_complete_gets_the_first_answer_even_after_a_restart(own_server, refused, bodies, asked):
     """Regression: a retry after a lost response got 404, so the client uploaded everything again."""
@@ -196,7 +206,9 @@ def test_a_repeated_complete_gets_the_first_answer_even_after_a_restart(own_serv
     assert result_of(upload.complete(parts, IfNoneMatch="*")) == result_of(first)
     node.kill()
     node.start()
-    assert result_of(upload.complete(parts, IfNoneMatch="*")) == result_of(first) and first["ETag"] == etag_of([bodies[0], bodies[2]])
+    assert result_of(upload.complete(parts, IfNoneMatch="*")) == result_of(first) and first["ETag"] == etag_of(
+        [bodies[0], bodies[2]]
+    )
     for calls in (lambda: upload.complete(parts[:1]), upload.list, upload.abort, lambda: upload.part(3, b"x")):
         with refused(404, "NoSuchUpload"):
             calls()
@@ -344,9 +356,16 @@ def test_list_parts_pages(s3, bucket):
     page = upload.list()
     assert [(p["PartNumber"], p["Size"]) for p in page["Parts"]] == [(1, 1), (2, 2), (3, 3), (5, 5), (8, 8)]
     assert all(p["ETag"] == upload.etags[p["PartNumber"]] and p["LastModified"] for p in page["Parts"])
-    assert page["UploadId"] == upload.id and page["StorageClass"] == "STANDARD" and page["Initiator"]["ID"] and page["Owner"]["ID"]
+    assert (
+        page["UploadId"] == upload.id
+        and page["StorageClass"] == "STANDARD"
+        and page["Initiator"]["ID"]
+        and page["Owner"]["ID"]
+    )
     page = upload.list(MaxParts=2)
-    assert [p["PartNumber"] for p in page["Parts"]] == [1, 2] and page["IsTruncated"] and page["NextPartNumberMarker"] == 2
+    assert (
+        [p["PartNumber"] for p in page["Parts"]] == [1, 2] and page["IsTruncated"] and page["NextPartNumberMarker"] == 2
+    )
     page = upload.list(MaxParts=10, PartNumberMarker=3)
     assert [p["PartNumber"] for p in page["Parts"]] == [5, 8] and not page["IsTruncated"]
 
@@ -356,11 +375,16 @@ def test_list_uploads_pages_and_groups(s3, bucket):
     want = sorted((u.where["Key"], u.id) for u in made)
     everything = s3.list_multipart_uploads(Bucket=bucket)
     assert sorted((u["Key"], u["UploadId"]) for u in everything["Uploads"]) == want
-    assert [u["Key"] for u in everything["Uploads"]] == ["a/1", "a/1", "a/2", "b", "c/1"] and not everything["IsTruncated"]
+    assert [u["Key"] for u in everything["Uploads"]] == ["a/1", "a/1", "a/2", "b", "c/1"] and not everything[
+        "IsTruncated"
+    ]
     entry = everything["Uploads"][0]
     assert entry["Initiated"].year >= 2024 and entry["StorageClass"] == "STANDARD"
     page = s3.list_multipart_uploads(Bucket=bucket, Delimiter="/")
-    assert [u["Key"] for u in page["Uploads"]] == ["b"] and [p["Prefix"] for p in page["CommonPrefixes"]] == ["a/", "c/"]
+    assert [u["Key"] for u in page["Uploads"]] == ["b"] and [p["Prefix"] for p in page["CommonPrefixes"]] == [
+        "a/",
+        "c/",
+    ]
     page = s3.list_multipart_uploads(Bucket=bucket, Prefix="a/")
     assert [u["Key"] for u in page["Uploads"]] == ["a/1", "a/1", "a/2"]
     seen, marker = [], {}
@@ -391,7 +415,10 @@ def test_part_copy_whole_and_by_range(s3, bucket, refused):
     source = {"Bucket": bucket, "Key": "src"}
     upload = Upload(s3, bucket, "dst")
     reply = upload.copy(1, source)
-    assert reply["CopyPartResult"]["ETag"] == f'"{hashlib.md5(body).hexdigest()}"' and reply["CopyPartResult"]["LastModified"]
+    assert (
+        reply["CopyPartResult"]["ETag"] == f'"{hashlib.md5(body).hexdigest()}"'
+        and reply["CopyPartResult"]["LastModified"]
+    )
     upload.copy(2, source, CopySourceRange=f"bytes=1000-{PART + 999}")
     upload.copy(3, source, CopySourceRange=f"bytes={12 * MIB - 10}-{12 * MIB - 1}")
     for bad in ("bytes=0-", "bytes=-5", "0-5", "bytes=5-2"):
@@ -402,7 +429,7 @@ def test_part_copy_whole_and_by_range(s3, bucket, refused):
             upload.copy(4, source, CopySourceRange=far)
         assert caught.value.response["Error"]["Code"] in ("InvalidArgument", "InvalidRange")
     upload.complete()
-    assert read(s3, bucket, "dst") == body + body[1000:PART + 1000] + body[-10:]
+    assert read(s3, bucket, "dst") == body + body[1000 : PART + 1000] + body[-10:]
 
 
 def test_part_copy_obeys_conditions_and_misses(s3, bucket, refused):

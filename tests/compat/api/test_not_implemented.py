@@ -2,13 +2,20 @@
 
 import pytest
 
-SELECT = {"Expression": "select * from s3object", "ExpressionType": "SQL", "InputSerialization": {"CSV": {}}, "OutputSerialization": {"CSV": {}}}
+SELECT = {
+    "Expression": "select * from s3object",
+    "ExpressionType": "SQL",
+    "InputSerialization": {"CSV": {}},
+    "OutputSerialization": {"CSV": {}},
+}
 
 BUCKET_CALLS = {
     "PutBucketLogging": {"BucketLoggingStatus": {}},
 }
 OBJECT_CALLS = {
-    "RestoreObject": {"RestoreRequest": {"Days": 1}}, "SelectObjectContent": SELECT, "GetObjectTorrent": {},
+    "RestoreObject": {"RestoreRequest": {"Days": 1}},
+    "SelectObjectContent": SELECT,
+    "GetObjectTorrent": {},
 }
 
 
@@ -32,8 +39,18 @@ def test_object_operations_answer_with_their_name(s3, bucket, refused, name):
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"untouched"
 
 
-@pytest.mark.parametrize("method,query", [("PUT", "renameObject"), ("PUT", "encryption"), ("PUT", "legal-hold"),
-                                          ("PUT", "retention"), ("PUT", "acl"), ("POST", "restore"), ("POST", "select")])
+@pytest.mark.parametrize(
+    "method,query",
+    [
+        ("PUT", "renameObject"),
+        ("PUT", "encryption"),
+        ("PUT", "legal-hold"),
+        ("PUT", "retention"),
+        ("PUT", "acl"),
+        ("POST", "restore"),
+        ("POST", "select"),
+    ],
+)
 def test_a_subresource_is_not_taken_for_the_object(s3, raw, bucket, method, query):
     s3.put_object(Bucket=bucket, Key="k", Body=b"untouched")
     reply = raw.request(method, f"/{bucket}/k", query=[(query, "")])
@@ -41,11 +58,16 @@ def test_a_subresource_is_not_taken_for_the_object(s3, raw, bucket, method, quer
     assert s3.get_object(Bucket=bucket, Key="k")["Body"].read() == b"untouched"
 
 
-@pytest.mark.parametrize("headers", [
-    {"x-amz-write-offset-bytes": "3"}, {"x-amz-server-side-encryption": "aws:kms"},
-    {"x-amz-object-lock-event-hold": "ON"}, {"x-amz-object-lock-event-hold-duration-days": "1"},
-    {"x-amz-if-match-initiated-time": "Thu, 01 Jan 2026 00:00:00 GMT"},
-])
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"x-amz-write-offset-bytes": "3"},
+        {"x-amz-server-side-encryption": "aws:kms"},
+        {"x-amz-object-lock-event-hold": "ON"},
+        {"x-amz-object-lock-event-hold-duration-days": "1"},
+        {"x-amz-if-match-initiated-time": "Thu, 01 Jan 2026 00:00:00 GMT"},
+    ],
+)
 def test_a_header_that_would_change_the_meaning_is_not_ignored(raw, bucket, headers):
     reply = raw.request("PUT", f"/{bucket}/k", headers=headers, body=b"x")
     assert (reply.status, reply.code) == (501, "NotImplemented"), reply
@@ -64,9 +86,12 @@ def test_the_s3_errors_have_all_fields(raw, bucket):
 
 def test_a_405_lists_the_allowed_methods(raw, bucket):
     for method, path, query, allowed in (
-        ("DELETE", "/", (), "GET, POST, OPTIONS"), ("POST", f"/{bucket}/k", (), "GET, HEAD, PUT, DELETE, OPTIONS"),
-        ("PATCH", f"/{bucket}", (), "GET, HEAD, PUT, POST, DELETE, OPTIONS"), ("PUT", f"/{bucket}", [("location", "")], "GET, OPTIONS"),
-        ("DELETE", f"/{bucket}/k", [("acl", "")], "GET, PUT, OPTIONS"), ("HEAD", f"/{bucket}", [("uploads", "")], "GET, OPTIONS"),
+        ("DELETE", "/", (), "GET, POST, OPTIONS"),
+        ("POST", f"/{bucket}/k", (), "GET, HEAD, PUT, DELETE, OPTIONS"),
+        ("PATCH", f"/{bucket}", (), "GET, HEAD, PUT, POST, DELETE, OPTIONS"),
+        ("PUT", f"/{bucket}", [("location", "")], "GET, OPTIONS"),
+        ("DELETE", f"/{bucket}/k", [("acl", "")], "GET, PUT, OPTIONS"),
+        ("HEAD", f"/{bucket}", [("uploads", "")], "GET, OPTIONS"),
     ):
         reply = raw.request(method, path, query)
         assert (reply.status, reply.headers["allow"]) == (405, allowed), (method, path, reply)
@@ -74,8 +99,13 @@ def test_a_405_lists_the_allowed_methods(raw, bucket):
 
 def test_a_preflight_is_refused_as_without_cors(raw, bucket):
     asks = {"origin": "https://example.com", "access-control-request-method": "PUT"}
-    for path, kind in ((f"/{bucket}/k", "OBJECT"), (f"/{bucket}", "BUCKET"), ("/no-such-bucket/k", "OBJECT"),
-                       (f"/{bucket}/k?partNumber=1&uploadId=x", "OBJECT"), (f"/{bucket}?uploads", "BUCKET")):
+    for path, kind in (
+        (f"/{bucket}/k", "OBJECT"),
+        (f"/{bucket}", "BUCKET"),
+        ("/no-such-bucket/k", "OBJECT"),
+        (f"/{bucket}/k?partNumber=1&uploadId=x", "OBJECT"),
+        (f"/{bucket}?uploads", "BUCKET"),
+    ):
         reply = raw.plain("OPTIONS", path, asks)
         assert (reply.status, reply.code) == (403, "AccessForbidden")
         assert reply.message == "CORSResponse: CORS is not enabled for this bucket."
@@ -94,7 +124,10 @@ def test_a_form_without_credentials_in_its_fields_is_anonymous(s3, raw, bucket):
         assert (reply.status, reply.code) == (403, "AccessDenied")
     with raw.connect() as wire:
         for _ in range(2):
-            wire.send(b"POST /%s HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=b\r\ncontent-length: %d\r\n\r\n%s" % (bucket.encode(), len(FORM), FORM))
+            wire.send(
+                b"POST /%s HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=b\r\ncontent-length: %d\r\n\r\n%s"
+                % (bucket.encode(), len(FORM), FORM)
+            )
             assert wire.final().status == 403, "the connection goes on"
     reply = raw.plain("POST", f"/{bucket}", {}, b"x")
     assert (reply.status, reply.code) == (412, "PreconditionFailed")

@@ -14,7 +14,22 @@ from support.clients.values import value
 
 MIB = 1 << 20
 # Sizes around each boundary of the format: small blob, block payload, slice payload, and the extent of 1,024 blocks.
-BORDERS = [0, 1, 4096, 65503, 65504, 65505, 128 * 1024 - 1, 128 * 1024, 128 * 1024 + 1, 262015, 262016, 262017, MIB, 5 * MIB + 3]
+BORDERS = [
+    0,
+    1,
+    4096,
+    65503,
+    65504,
+    65505,
+    128 * 1024 - 1,
+    128 * 1024,
+    128 * 1024 + 1,
+    262015,
+    262016,
+    262017,
+    MIB,
+    5 * MIB + 3,
+]
 EXTENT = 65504 * 1024
 
 
@@ -77,8 +92,14 @@ def test_the_null_version_can_be_read_and_others_not(s3, bucket, refused):
 
 
 RANGES = [
-    ("bytes=0-0", 0, 1), ("bytes=0-9", 0, 10), ("bytes=5-", 5, 100), ("bytes=-7", 93, 100), ("bytes=99-", 99, 100),
-    ("bytes=90-2000", 90, 100), ("bytes=-5000", 0, 100), ("bytes=0-", 0, 100),
+    ("bytes=0-0", 0, 1),
+    ("bytes=0-9", 0, 10),
+    ("bytes=5-", 5, 100),
+    ("bytes=-7", 93, 100),
+    ("bytes=99-", 99, 100),
+    ("bytes=90-2000", 90, 100),
+    ("bytes=-5000", 0, 100),
+    ("bytes=0-", 0, 100),
 ]
 
 
@@ -122,7 +143,14 @@ def test_random_ranges_of_a_large_object_over_an_extent_border(s3, bucket):
     body = value(42, size)
     assert s3.put_object(Bucket=bucket, Key="large", Body=body)["ETag"] == etag(body)
     rng = random.Random(7)
-    spots = [(EXTENT - 1, EXTENT + 1), (EXTENT - 65504, EXTENT), (EXTENT, size), (0, 1), (size - 1, size), (262016 - 1, 262016 + 1)]
+    spots = [
+        (EXTENT - 1, EXTENT + 1),
+        (EXTENT - 65504, EXTENT),
+        (EXTENT, size),
+        (0, 1),
+        (size - 1, size),
+        (262016 - 1, 262016 + 1),
+    ]
     for _ in range(60):
         start = rng.randrange(size)
         spots.append((start, min(size, start + rng.choice([1, 100, 4096, 65504, 300_000, 3 * MIB]))))
@@ -148,8 +176,10 @@ def test_part_number_of_an_object_of_one_put(s3, bucket, refused):
 
 
 OVERRIDES = {
-    "ResponseContentType": ("content-type", "text/x-mine"), "ResponseContentLanguage": ("content-language", "de"),
-    "ResponseExpires": ("expires", "Thu, 01 Dec 2044 16:00:00 GMT"), "ResponseCacheControl": ("cache-control", "max-age=3"),
+    "ResponseContentType": ("content-type", "text/x-mine"),
+    "ResponseContentLanguage": ("content-language", "de"),
+    "ResponseExpires": ("expires", "Thu, 01 Dec 2044 16:00:00 GMT"),
+    "ResponseCacheControl": ("cache-control", "max-age=3"),
     "ResponseContentDisposition": ("content-disposition", 'attachment; filename="x y.txt"'),
     "ResponseContentEncoding": ("content-encoding", "x-none"),
 }
@@ -166,8 +196,11 @@ def test_a_response_override_replaces_the_header(s3, bucket, name):
 
 
 STORED = {
-    "CacheControl": "max-age=60, private", "ContentDisposition": 'attachment; filename="a.txt"', "ContentEncoding": "gzip",
-    "ContentLanguage": "en, de", "ContentType": "text/html; charset=utf-8",
+    "CacheControl": "max-age=60, private",
+    "ContentDisposition": 'attachment; filename="a.txt"',
+    "ContentEncoding": "gzip",
+    "ContentLanguage": "en, de",
+    "ContentType": "text/html; charset=utf-8",
 }
 
 
@@ -207,9 +240,11 @@ def test_the_no_op_acls_are_taken_and_others_are_not(s3, bucket, refused):
     for acl in ("private", "bucket-owner-full-control"):
         s3.put_object(Bucket=bucket, Key="k", Body=b"x", ACL=acl)
     for extra, status, code in (
-            ({"ACL": "public-read"}, 400, "AccessControlListNotSupported"), ({"GrantRead": 'id="x"'}, 400, "AccessControlListNotSupported"),
-            ({"WebsiteRedirectLocation": "x"}, 400, "InvalidRedirectLocation"),
-            ({"StorageClass": "OUTPOSTS"}, 400, "InvalidStorageClass")):
+        ({"ACL": "public-read"}, 400, "AccessControlListNotSupported"),
+        ({"GrantRead": 'id="x"'}, 400, "AccessControlListNotSupported"),
+        ({"WebsiteRedirectLocation": "x"}, 400, "InvalidRedirectLocation"),
+        ({"StorageClass": "OUTPOSTS"}, 400, "InvalidStorageClass"),
+    ):
         with refused(status, code):
             s3.put_object(Bucket=bucket, Key="refused", Body=b"x", **extra)
     s3.put_object(Bucket=bucket, Key="k", Body=b"x", StorageClass="STANDARD")
@@ -342,10 +377,17 @@ def test_attributes_of_an_object_of_one_put(s3, bucket, refused):
     put = s3.put_object(Bucket=bucket, Key="k", Body=b"12345", ChecksumAlgorithm="SHA256")
     found = s3.get_object_attributes(Bucket=bucket, Key="k", ObjectAttributes=ATTRIBUTES)
     assert found["ETag"] == put["ETag"].strip('"') and found["ObjectSize"] == 5 and found["StorageClass"] == "STANDARD"
-    assert found["Checksum"]["ChecksumSHA256"] == put["ChecksumSHA256"] and found["Checksum"]["ChecksumType"] == "FULL_OBJECT"
+    assert (
+        found["Checksum"]["ChecksumSHA256"] == put["ChecksumSHA256"]
+        and found["Checksum"]["ChecksumType"] == "FULL_OBJECT"
+    )
     assert "ObjectParts" not in found
     assert found["LastModified"] == s3.head_object(Bucket=bucket, Key="k")["LastModified"]
-    assert s3.get_object_attributes(Bucket=bucket, Key="k", ObjectAttributes=["ObjectSize"]).keys() == {"ResponseMetadata", "LastModified", "ObjectSize"}
+    assert s3.get_object_attributes(Bucket=bucket, Key="k", ObjectAttributes=["ObjectSize"]).keys() == {
+        "ResponseMetadata",
+        "LastModified",
+        "ObjectSize",
+    }
     with refused(404, "NoSuchKey"):
         s3.get_object_attributes(Bucket=bucket, Key="none", ObjectAttributes=ATTRIBUTES)
     with refused(404, "NoSuchBucket"):
@@ -360,7 +402,14 @@ def test_attributes_list_the_parts_of_a_multipart_object_by_their_checksums(s3, 
     upload = s3.create_multipart_upload(Bucket=bucket, Key="k", ChecksumAlgorithm="CRC32")["UploadId"]
     parts = []
     for number, size in ((1, 5 * MIB), (2, 5 * MIB), (3, 7)):
-        part = s3.upload_part(Bucket=bucket, Key="k", UploadId=upload, PartNumber=number, Body=value(number, size), ChecksumAlgorithm="CRC32")
+        part = s3.upload_part(
+            Bucket=bucket,
+            Key="k",
+            UploadId=upload,
+            PartNumber=number,
+            Body=value(number, size),
+            ChecksumAlgorithm="CRC32",
+        )
         parts.append({"PartNumber": number, "ETag": part["ETag"], "ChecksumCRC32": part["ChecksumCRC32"]})
     s3.complete_multipart_upload(Bucket=bucket, Key="k", UploadId=upload, MultipartUpload={"Parts": parts})
 

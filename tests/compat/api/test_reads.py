@@ -32,19 +32,31 @@ def dates(raw, path):
 
 def test_if_range_gives_the_range_of_the_current_object_only(raw, path):
     modified, before, after = dates(raw, path)
-    for validator, holds in ((ETAG, True), (modified, True), ('"' + "0" * 32 + '"', False), ("W/" + ETAG, False),
-                             (before, False), (after, False), ("rubbish", False), (ETAG.strip('"'), False)):
+    for validator, holds in (
+        (ETAG, True),
+        (modified, True),
+        ('"' + "0" * 32 + '"', False),
+        ("W/" + ETAG, False),
+        (before, False),
+        (after, False),
+        ("rubbish", False),
+        (ETAG.strip('"'), False),
+    ):
         for method in ("GET", "HEAD"):
             reply = raw.request(method, path, headers={"range": "bytes=10-19", "if-range": validator})
             assert reply.status == (206 if holds else 200), (validator, reply)
             assert reply.headers["content-length"] == ("10" if holds else "100")
             assert reply.headers.get("content-range") == ("bytes 10-19/100" if holds else None)
             assert method == "HEAD" or reply.body == (BODY[10:20] if holds else BODY)
-    assert get(raw, path, range="bytes=100-", if_range='"other"').body == BODY, "a range that does not count is not refused"
+    assert get(raw, path, range="bytes=100-", if_range='"other"').body == BODY, (
+        "a range that does not count is not refused"
+    )
     assert get(raw, path, if_range=ETAG).status == 200
 
 
-@pytest.mark.parametrize("text", ["bytes= 0-9", "bytes=0 -9", "bytes=0- 9", "bytes =0-9", "bytes=0-9, 20-29", "bytes=- 9"])
+@pytest.mark.parametrize(
+    "text", ["bytes= 0-9", "bytes=0 -9", "bytes=0- 9", "bytes =0-9", "bytes=0-9, 20-29", "bytes=- 9"]
+)
 def test_a_range_with_white_space_is_ignored(raw, path, text):
     reply = get(raw, path, range=text)
     assert (reply.status, reply.body) == (200, BODY)
@@ -74,7 +86,10 @@ def test_a_304_carries_what_caches_need(raw, path):
             reply = raw.request(method, path, headers=condition)
             assert reply.status == 304
             assert (reply.headers["etag"], reply.headers["last-modified"]) == (ETAG, modified)
-            assert (reply.headers["cache-control"], reply.headers["expires"]) == ("max-age=5", "Thu, 01 Dec 2044 16:00:00 GMT")
+            assert (reply.headers["cache-control"], reply.headers["expires"]) == (
+                "max-age=5",
+                "Thu, 01 Dec 2044 16:00:00 GMT",
+            )
             assert not {"content-type", "content-length", "accept-ranges"} & set(reply.headers)
     reply = raw.request("GET", path, [("response-cache-control", "no-store")], {"if-none-match": ETAG})
     assert (reply.status, reply.headers["cache-control"]) == (304, "no-store")
@@ -83,7 +98,9 @@ def test_a_304_carries_what_caches_need(raw, path):
 def test_tags_may_be_on_several_lines(raw, path):
     def lines(name, *tags):
         signed = raw.prepare("GET", path)
-        return raw.exchange(signed.replace(b"\r\n\r\n", b"".join(f"\r\n{name}: {tag}".encode() for tag in tags) + b"\r\n\r\n")).status
+        return raw.exchange(
+            signed.replace(b"\r\n\r\n", b"".join(f"\r\n{name}: {tag}".encode() for tag in tags) + b"\r\n\r\n")
+        ).status
 
     assert lines("if-none-match", '"x"', ETAG) == 304
     assert lines("if-none-match", '"x"', '"y"') == 200
@@ -132,9 +149,14 @@ def test_a_bad_part_number_is_refused_before_the_key_is_looked_up(raw, bucket, n
 def test_every_refusal_of_head_names_the_region(server, raw, bucket, path):
     wrong = RawClient(server, secret_key="wrong" * 8)
     for client, target, query, headers, status in (
-        (raw, "/no-such-bucket", (), {}, 404), (wrong, f"/{bucket}", (), {}, 403), (raw, f"/{bucket}/none", (), {}, 404),
-        (raw, path, (), {"if-match": '"x"'}, 412), (raw, path, (), {"range": "bytes=100-"}, 416), (raw, path, [("acl", "")], {}, 405),
-        (raw, path, [("versionId", "x")], {}, 400), (raw, f"/{bucket}", (), {"x-amz-expected-bucket-owner": "111122223333"}, 403),
+        (raw, "/no-such-bucket", (), {}, 404),
+        (wrong, f"/{bucket}", (), {}, 403),
+        (raw, f"/{bucket}/none", (), {}, 404),
+        (raw, path, (), {"if-match": '"x"'}, 412),
+        (raw, path, (), {"range": "bytes=100-"}, 416),
+        (raw, path, [("acl", "")], {}, 405),
+        (raw, path, [("versionId", "x")], {}, 400),
+        (raw, f"/{bucket}", (), {"x-amz-expected-bucket-owner": "111122223333"}, 403),
     ):
         reply = client.request("HEAD", target, query, headers)
         assert (reply.status, reply.headers.get("x-amz-bucket-region")) == (status, server.region), (target, reply)
@@ -161,6 +183,8 @@ def test_a_date_of_an_unknown_zone_is_a_date(raw, bucket):
     head["date"] = date
     signed = sorted(head)
     signature = raw.signer._signature(stamp, "GET", f"/{bucket}", (), head, signed, head["x-amz-content-sha256"])
-    head["authorization"] = (f"AWS4-HMAC-SHA256 Credential={raw.signer.access_key}/{raw.signer.scope(stamp[:8])}, "
-                             f"SignedHeaders={';'.join(signed)}, Signature={signature}")
+    head["authorization"] = (
+        f"AWS4-HMAC-SHA256 Credential={raw.signer.access_key}/{raw.signer.scope(stamp[:8])}, "
+        f"SignedHeaders={';'.join(signed)}, Signature={signature}"
+    )
     assert raw.plain("GET", f"/{bucket}", head).status == 200

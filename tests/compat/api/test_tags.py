@@ -23,7 +23,11 @@ def test_an_object_has_the_tags_that_it_was_given_last(s3, bucket):
 
 def test_new_objects_bring_their_tags(s3, bucket):
     s3.put_object(Bucket=bucket, Key="k", Body=b"x", Tagging="colour=blue&gr%C3%B6%C3%9Fe+%2B+x=")
-    upload = {"Bucket": bucket, "Key": "m", "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="m", Tagging="a=b")["UploadId"]}
+    upload = {
+        "Bucket": bucket,
+        "Key": "m",
+        "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="m", Tagging="a=b")["UploadId"],
+    }
     etag = s3.upload_part(**upload, PartNumber=1, Body=b"x")["ETag"]
     s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})
     assert (tags(s3, bucket), tags(s3, bucket, "m")) == (TAGS, [{"Key": "a", "Value": "b"}])
@@ -35,7 +39,11 @@ def test_a_copy_keeps_tags_or_gets_others(s3, bucket, refused):
     s3.copy_object(Bucket=bucket, Key="kept", CopySource=source, MetadataDirective="REPLACE")
     s3.copy_object(Bucket=bucket, Key="other", CopySource=source, TaggingDirective="REPLACE", Tagging="c=d")
     s3.copy_object(Bucket=bucket, Key="none", CopySource=source, TaggingDirective="REPLACE")
-    assert [tags(s3, bucket, key) for key in ("kept", "other", "none")] == [[{"Key": "a", "Value": "b"}], [{"Key": "c", "Value": "d"}], []]
+    assert [tags(s3, bucket, key) for key in ("kept", "other", "none")] == [
+        [{"Key": "a", "Value": "b"}],
+        [{"Key": "c", "Value": "d"}],
+        [],
+    ]
     with refused(400, "InvalidArgument"):
         s3.copy_object(Bucket=bucket, Key="x", CopySource=source, TaggingDirective="MERGE")
 
@@ -53,12 +61,17 @@ def test_each_version_has_its_own(s3, bucket, refused):
             call(Bucket=bucket, Key="k", VersionId=marker)
 
 
-@pytest.mark.parametrize("given,code", [
-    ([{"Key": f"k{number}", "Value": "v"} for number in range(11)], "BadRequest"),
-    ([{"Key": "a", "Value": "1"}, {"Key": "a", "Value": "2"}], "InvalidTag"),
-    ([{"Key": "k" * 129, "Value": "v"}], "InvalidTag"), ([{"Key": "k", "Value": "v" * 257}], "InvalidTag"),
-    ([{"Key": "aws:k", "Value": "v"}], "InvalidTag"), ([{"Key": "<", "Value": "v"}], "InvalidTag"),
-])
+@pytest.mark.parametrize(
+    "given,code",
+    [
+        ([{"Key": f"k{number}", "Value": "v"} for number in range(11)], "BadRequest"),
+        ([{"Key": "a", "Value": "1"}, {"Key": "a", "Value": "2"}], "InvalidTag"),
+        ([{"Key": "k" * 129, "Value": "v"}], "InvalidTag"),
+        ([{"Key": "k", "Value": "v" * 257}], "InvalidTag"),
+        ([{"Key": "aws:k", "Value": "v"}], "InvalidTag"),
+        ([{"Key": "<", "Value": "v"}], "InvalidTag"),
+    ],
+)
 def test_tags_beyond_the_rules_change_nothing(s3, bucket, refused, given, code):
     s3.put_object(Bucket=bucket, Key="k", Body=b"x", Tagging="a=b")
     with refused(400, code):

@@ -5,16 +5,25 @@ bucket that it removes."""
 import pytest
 
 EMPTY = {
-    "GetBucketVersioning": {}, "GetBucketLogging": {}, "GetBucketAccelerateConfiguration": {}, "GetBucketNotificationConfiguration": {},
+    "GetBucketVersioning": {},
+    "GetBucketLogging": {},
+    "GetBucketAccelerateConfiguration": {},
+    "GetBucketNotificationConfiguration": {},
     "GetBucketRequestPayment": {"Payer": "BucketOwner"},
     "GetBucketOwnershipControls": {"OwnershipControls": {"Rules": [{"ObjectOwnership": "BucketOwnerEnforced"}]}},
-    "ListBucketInventoryConfigurations": {"IsTruncated": False}, "ListBucketMetricsConfigurations": {"IsTruncated": False},
-    "ListBucketAnalyticsConfigurations": {"IsTruncated": False}, "ListBucketIntelligentTieringConfigurations": {"IsTruncated": False},
+    "ListBucketInventoryConfigurations": {"IsTruncated": False},
+    "ListBucketMetricsConfigurations": {"IsTruncated": False},
+    "ListBucketAnalyticsConfigurations": {"IsTruncated": False},
+    "ListBucketIntelligentTieringConfigurations": {"IsTruncated": False},
 }
 MISSING = {
-    "GetBucketTagging": "NoSuchTagSet", "GetBucketWebsite": "NoSuchWebsiteConfiguration", "GetBucketCors": "NoSuchCORSConfiguration",
-    "GetBucketReplication": "ReplicationConfigurationNotFoundError", "GetBucketLifecycleConfiguration": "NoSuchLifecycleConfiguration",
-    "GetBucketPolicy": "NoSuchBucketPolicy", "GetBucketPolicyStatus": "NoSuchBucketPolicy",
+    "GetBucketTagging": "NoSuchTagSet",
+    "GetBucketWebsite": "NoSuchWebsiteConfiguration",
+    "GetBucketCors": "NoSuchCORSConfiguration",
+    "GetBucketReplication": "ReplicationConfigurationNotFoundError",
+    "GetBucketLifecycleConfiguration": "NoSuchLifecycleConfiguration",
+    "GetBucketPolicy": "NoSuchBucketPolicy",
+    "GetBucketPolicyStatus": "NoSuchBucketPolicy",
     "GetObjectLockConfiguration": "ObjectLockConfigurationNotFoundError",
     "GetPublicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
 }
@@ -51,12 +60,19 @@ def test_access_control_lists_name_the_owner(s3, bucket):
     for acl in (call(s3, "GetBucketAcl", Bucket=bucket), call(s3, "GetObjectAcl", Bucket=bucket, Key="k")):
         assert acl["Owner"]["ID"] == owner["ID"]
         (grant,) = acl["Grants"]
-        assert (grant["Permission"], grant["Grantee"]["ID"], grant["Grantee"]["Type"]) == ("FULL_CONTROL", owner["ID"], "CanonicalUser")
+        assert (grant["Permission"], grant["Grantee"]["ID"], grant["Grantee"]["Type"]) == (
+            "FULL_CONTROL",
+            owner["ID"],
+            "CanonicalUser",
+        )
 
 
 def test_only_the_list_that_is_there_can_be_set(s3, bucket, refused):
     s3.put_object(Bucket=bucket, Key="k", Body=b"x")
-    for put, get, named in ((s3.put_bucket_acl, s3.get_bucket_acl, {"Bucket": bucket}), (s3.put_object_acl, s3.get_object_acl, {"Bucket": bucket, "Key": "k"})):
+    for put, get, named in (
+        (s3.put_bucket_acl, s3.get_bucket_acl, {"Bucket": bucket}),
+        (s3.put_object_acl, s3.get_object_acl, {"Bucket": bucket, "Key": "k"}),
+    ):
         put(**named, ACL="private")
         there = {name: value for name, value in get(**named).items() if name in ("Owner", "Grants")}
         put(**named, AccessControlPolicy=there)

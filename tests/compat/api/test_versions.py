@@ -117,7 +117,9 @@ def test_a_marker_can_only_be_deleted(s3, versioned, refused):
         headers = caught.value.response["ResponseMetadata"]["HTTPHeaders"]
         assert (headers["allow"], headers["x-amz-delete-marker"]) == ("DELETE", "true")
     with refused(400, "InvalidRequest"):
-        s3.copy_object(Bucket=versioned, Key="c", CopySource={"Bucket": versioned, "Key": "never-there", "VersionId": marker})
+        s3.copy_object(
+            Bucket=versioned, Key="c", CopySource={"Bucket": versioned, "Key": "never-there", "VersionId": marker}
+        )
 
 
 def test_a_deleted_version_uncovers_the_one_before(s3, versioned, refused):
@@ -141,7 +143,11 @@ def test_a_list_of_deletes_names_versions_and_markers(s3, versioned):
     (hidden,) = s3.delete_objects(Bucket=versioned, Delete={"Objects": [{"Key": "k"}]})["Deleted"]
     assert hidden["DeleteMarker"] and hidden["Key"] == "k" and "VersionId" not in hidden
     marker = hidden["DeleteMarkerVersionId"]
-    objects = [{"Key": "k", "VersionId": marker}, {"Key": "k", "VersionId": first}, {"Key": "other", "VersionId": second}]
+    objects = [
+        {"Key": "k", "VersionId": marker},
+        {"Key": "k", "VersionId": first},
+        {"Key": "other", "VersionId": second},
+    ]
     reply = s3.delete_objects(Bucket=versioned, Delete={"Objects": objects})
     assert "Errors" not in reply
     by_version = {row["VersionId"]: row for row in reply["Deleted"]}
@@ -166,7 +172,11 @@ def test_a_version_can_be_copied_back(s3, versioned):
     reply = s3.copy_object(Bucket=versioned, Key="k", CopySource={"Bucket": versioned, "Key": "k", "VersionId": old})
     assert reply["CopySourceVersionId"] == old and reply["VersionId"] not in (None, old)
     restored = s3.get_object(Bucket=versioned, Key="k")
-    assert (restored["Body"].read(), restored["Metadata"], restored["VersionId"]) == (b"old", {"a": "1"}, reply["VersionId"])
+    assert (restored["Body"].read(), restored["Metadata"], restored["VersionId"]) == (
+        b"old",
+        {"a": "1"},
+        reply["VersionId"],
+    )
     assert len(listed(s3, versioned)) == 3
 
 
@@ -175,12 +185,19 @@ def test_an_upload_makes_a_version_and_takes_parts_from_others(s3, versioned):
     put(s3, versioned, b"newer")
     upload = s3.create_multipart_upload(Bucket=versioned, Key="k")["UploadId"]
     source = {"Bucket": versioned, "Key": "k", "VersionId": old}
-    part = s3.upload_part_copy(Bucket=versioned, Key="k", UploadId=upload, PartNumber=1, CopySource=source, CopySourceRange="bytes=2-5")
+    part = s3.upload_part_copy(
+        Bucket=versioned, Key="k", UploadId=upload, PartNumber=1, CopySource=source, CopySourceRange="bytes=2-5"
+    )
     assert part["CopySourceVersionId"] == old
     parts = {"Parts": [{"PartNumber": 1, "ETag": part["CopyPartResult"]["ETag"]}]}
     made = s3.complete_multipart_upload(Bucket=versioned, Key="k", UploadId=upload, MultipartUpload=parts)["VersionId"]
     assert body(s3, versioned, VersionId=made) == body(s3, versioned) == b"2345"
-    assert s3.get_object_attributes(Bucket=versioned, Key="k", VersionId=old, ObjectAttributes=["ObjectSize"])["ObjectSize"] == 10
+    assert (
+        s3.get_object_attributes(Bucket=versioned, Key="k", VersionId=old, ObjectAttributes=["ObjectSize"])[
+            "ObjectSize"
+        ]
+        == 10
+    )
     put(s3, versioned, b"newest")
     repeated = s3.complete_multipart_upload(Bucket=versioned, Key="k", UploadId=upload, MultipartUpload=parts)
     assert repeated["VersionId"] == made and body(s3, versioned) == b"newest"

@@ -17,7 +17,9 @@ MIB = 1 << 20
 @pytest.fixture
 def aws(user):
     def run(*args, ok=True, timeout=600):
-        done = subprocess.run(["aws", *map(str, args)], env=user.client_env(), capture_output=True, text=True, timeout=timeout)
+        done = subprocess.run(
+            ["aws", *map(str, args)], env=user.client_env(), capture_output=True, text=True, timeout=timeout
+        )
         assert not ok or done.returncode == 0, f"aws {args}: {done.stdout}{done.stderr}"
         return done
 
@@ -32,7 +34,9 @@ def write(path, size):
     return path
 
 
-@pytest.mark.parametrize("size", [0, 1, pytest.param(5 * MIB, marks=pytest.mark.ci), 1024 * MIB], ids=["0B", "1B", "5MiB", "1GiB"])
+@pytest.mark.parametrize(
+    "size", [0, 1, pytest.param(5 * MIB, marks=pytest.mark.ci), 1024 * MIB], ids=["0B", "1B", "5MiB", "1GiB"]
+)
 def test_cp_both_ways_keeps_every_byte(aws, bucket, tmp_path_disk, size):
     up, down = write(tmp_path_disk / "up", size), tmp_path_disk / "down"
     aws("s3", "cp", up, f"s3://{bucket}/file")
@@ -66,7 +70,9 @@ def test_a_tree_of_two_thousand_files_is_synced_and_removed(aws, s3, bucket, tmp
 @pytest.mark.ci
 def test_ls_mv_mb_rb_and_streams(aws, bucket, user):
     env = user.client_env()
-    subprocess.run(["aws", "s3", "cp", "-", f"s3://{bucket}/from-stdin"], input=b"piped", env=env, check=True, capture_output=True)
+    subprocess.run(
+        ["aws", "s3", "cp", "-", f"s3://{bucket}/from-stdin"], input=b"piped", env=env, check=True, capture_output=True
+    )
     assert aws("s3", "cp", f"s3://{bucket}/from-stdin", "-").stdout == "piped"
     aws("s3", "mv", f"s3://{bucket}/from-stdin", f"s3://{bucket}/moved")
     listing = aws("s3", "ls", f"s3://{bucket}/").stdout
@@ -101,7 +107,20 @@ def test_presigned_urls_work_without_credentials(aws, bucket, s3):
 @pytest.mark.ci
 def test_s3api_reads_and_writes(aws, bucket, tmp_path):
     (tmp_path / "f").write_bytes(b"s3api body")
-    aws("s3api", "put-object", "--bucket", bucket, "--key", "k", "--body", tmp_path / "f", "--metadata", "a=b", "--checksum-algorithm", "CRC64NVME")
+    aws(
+        "s3api",
+        "put-object",
+        "--bucket",
+        bucket,
+        "--key",
+        "k",
+        "--body",
+        tmp_path / "f",
+        "--metadata",
+        "a=b",
+        "--checksum-algorithm",
+        "CRC64NVME",
+    )
     aws("s3api", "get-object", "--bucket", bucket, "--key", "k", "--checksum-mode", "ENABLED", tmp_path / "g")
     assert (tmp_path / "g").read_bytes() == b"s3api body"
     out = aws("s3api", "list-object-versions", "--bucket", bucket).stdout
@@ -116,7 +135,9 @@ def test_a_locked_upload_outlives_rm_and_a_copy_keeps_its_tags(aws, s3, bucket, 
     up = write(tmp_path_disk / "up", 9 * MIB)
     aws("s3", "cp", up, f"s3://{bucket}/k")
     named = ["--bucket", bucket, "--key", "k"]
-    version = json.loads(aws("s3api", "put-object-tagging", *named, "--tagging", "TagSet=[{Key=a,Value=b}]").stdout)["VersionId"]
+    version = json.loads(aws("s3api", "put-object-tagging", *named, "--tagging", "TagSet=[{Key=a,Value=b}]").stdout)[
+        "VersionId"
+    ]
     aws("s3", "rm", f"s3://{bucket}/k")
     assert "AccessDenied" in aws("s3api", "delete-object", *named, "--version-id", version, ok=False).stderr
     aws("s3api", "copy-object", *named, "--copy-source", f"{bucket}/k?versionId={version}", "--if-none-match", "*")

@@ -50,7 +50,9 @@ def same(a, b):
         assert (a / path).read_bytes() == (b / path).read_bytes(), path
 
 
-@pytest.mark.parametrize("upload", [["--s3-chunk-size", "5M", "--s3-upload-cutoff", "5M"], []], ids=["multipart", "default"])
+@pytest.mark.parametrize(
+    "upload", [["--s3-chunk-size", "5M", "--s3-upload-cutoff", "5M"], []], ids=["multipart", "default"]
+)
 def test_copy_and_check_both_ways(rclone, bucket, tree, upload, tmp_path_disk):
     rclone("copy", *upload, tree, f"h:{bucket}/t")
     rclone("check", tree, f"h:{bucket}/t")

@@ -25,8 +25,14 @@ def bucket(s3, bucket, request):
 
 @pytest.fixture
 def restic(server, bucket, tmp_path):
-    env = clean_env(AWS_ACCESS_KEY_ID=server.access_key, AWS_SECRET_ACCESS_KEY=server.secret_key, AWS_DEFAULT_REGION=server.region,
-                    RESTIC_REPOSITORY=f"s3:{server.endpoint}/{bucket}/repo", RESTIC_PASSWORD="test", RESTIC_CACHE_DIR=str(tmp_path / "cache"))
+    env = clean_env(
+        AWS_ACCESS_KEY_ID=server.access_key,
+        AWS_SECRET_ACCESS_KEY=server.secret_key,
+        AWS_DEFAULT_REGION=server.region,
+        RESTIC_REPOSITORY=f"s3:{server.endpoint}/{bucket}/repo",
+        RESTIC_PASSWORD="test",
+        RESTIC_CACHE_DIR=str(tmp_path / "cache"),
+    )
 
     def run(*args):
         done = subprocess.run(["restic", *map(str, args)], env=env, capture_output=True, text=True, timeout=600)

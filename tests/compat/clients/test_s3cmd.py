@@ -22,7 +22,13 @@ def s3cmd(server, tmp_path):
     )
 
     def run(*args):
-        done = subprocess.run(["s3cmd", "-c", str(config), "--no-progress", *map(str, args)], env=clean_env(), capture_output=True, text=True, timeout=600)
+        done = subprocess.run(
+            ["s3cmd", "-c", str(config), "--no-progress", *map(str, args)],
+            env=clean_env(),
+            capture_output=True,
+            text=True,
+            timeout=600,
+        )
         assert done.returncode == 0, f"s3cmd {args}: {done.stdout}{done.stderr}"
         return done.stdout
 
@@ -76,4 +82,7 @@ def test_a_bucket_with_versions_keeps_what_mv_removes(s3cmd, s3, bucket, tmp_pat
     assert "STANDARD_IA" in info and "FULL_CONTROL" in info
     s3cmd("mv", f"s3://{bucket}/old", f"s3://{bucket}/new")
     listed = s3.list_object_versions(Bucket=bucket)
-    assert [[entry["Key"] for entry in listed[kind]] for kind in ("Versions", "DeleteMarkers")] == [["new", "old"], ["old"]]
+    assert [[entry["Key"] for entry in listed[kind]] for kind in ("Versions", "DeleteMarkers")] == [
+        ["new", "old"],
+        ["old"],
+    ]

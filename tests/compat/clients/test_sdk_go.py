@@ -13,7 +13,12 @@ pytestmark = pytest.mark.serial
 def programs():
     place = sdk.sources("go")
     (place / "bin").mkdir(exist_ok=True)
-    sdk.build([sdk.wheel(sdk.GO, "go"), "build", "-mod=readonly", "-buildvcs=false", "-o", "bin/", "./aws", "./minio"], place, GOTOOLCHAIN="local", GOFLAGS="")
+    sdk.build(
+        [sdk.wheel(sdk.GO, "go"), "build", "-mod=readonly", "-buildvcs=false", "-o", "bin/", "./aws", "./minio"],
+        place,
+        GOTOOLCHAIN="local",
+        GOFLAGS="",
+    )
     return place / "bin"
 
 

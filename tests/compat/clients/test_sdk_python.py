@@ -12,7 +12,18 @@ def python():
     place = sdk.sources("python")
     # A separate virtual environment: s3fs needs a different botocore version from the tests.
     venv.create(place / "venv", with_pip=True)
-    sdk.build([place / "venv" / "bin" / "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps", "-r", "requirements.txt"], place)
+    sdk.build(
+        [
+            place / "venv" / "bin" / "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            "--no-deps",
+            "-r",
+            "requirements.txt",
+        ],
+        place,
+    )
     return place
 
 

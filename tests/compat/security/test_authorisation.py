@@ -15,9 +15,22 @@ from support.nodes.server import ROOT
 ROW = re.compile(r'^ +(\w+) (Service|Bucket|Object|Any) (\w+) \[(.*?)\] "(.+?)" \w+ \[', re.MULTILINE)
 TABLE = (ROOT / "s3/operation.rs").read_text()
 # Listed by hand, so that a wrong action in the table shows.
-READS = {"GetBucketLocation", "GetBucketVersioning", "GetObjectLockConfiguration", "HeadBucket", "ListObjects", "ListObjectsV2",
-         "ListObjectVersions", "GetObject", "HeadObject", "GetObjectAttributes", "GetObjectTagging", "GetPart", "SelectObjectContent",
-         "ListenBucketNotification"}
+READS = {
+    "GetBucketLocation",
+    "GetBucketVersioning",
+    "GetObjectLockConfiguration",
+    "HeadBucket",
+    "ListObjects",
+    "ListObjectsV2",
+    "ListObjectVersions",
+    "GetObject",
+    "HeadObject",
+    "GetObjectAttributes",
+    "GetObjectTagging",
+    "GetPart",
+    "SelectObjectContent",
+    "ListenBucketNotification",
+}
 DENIED = "AccessDenied"
 
 
@@ -29,7 +42,9 @@ def request_of(row, bucket):
         if selector.startswith("x-amz-"):
             headers[selector] = f"/{bucket}/k"
         else:
-            query.append(tuple(selector.split("=")) if "=" in selector else (selector, "1" if selector == "partNumber" else ""))
+            query.append(
+                tuple(selector.split("=")) if "=" in selector else (selector, "1" if selector == "partNumber" else "")
+            )
     if name == "PostObject":
         headers["content-type"] = "multipart/form-data; boundary=x"
         part = b'--x\r\nContent-Disposition: form-data; name="%s"\r\n\r\nk\r\n'
@@ -56,7 +71,10 @@ def test_every_operation_is_denied_without_its_action(server, s3, bucket, who):
         if who == "anonymous":
             reply = client.plain(method, path + "?" + "&".join(map("=".join, query)), headers, body)
         elif row[0] == "SecurityTokenService":
-            assert outcome(client.server.boto3("sts").assume_role, RoleArn=f"{ACCOUNT}:root", RoleSessionName="test") == DENIED
+            assert (
+                outcome(client.server.boto3("sts").assume_role, RoleArn=f"{ACCOUNT}:root", RoleSessionName="test")
+                == DENIED
+            )
             continue
         else:
             reply = client.request(method, path, query, headers, body)
@@ -87,7 +105,11 @@ def test_the_source_of_a_copy_is_authorised(server, s3, bucket):
     user = new_key(server, "--write", bucket, statement("GetObject", f"{bucket}/open")).boto3()
     target = {"Bucket": bucket, "Key": "copy"}
     part = {**target, "UploadId": user.create_multipart_upload(**target)["UploadId"], "PartNumber": 1}
-    for source, expected in [({"Key": "open"}, "ok"), ({"Key": "secret"}, DENIED), ({"Key": "open", "VersionId": version}, DENIED)]:
+    for source, expected in [
+        ({"Key": "open"}, "ok"),
+        ({"Key": "secret"}, DENIED),
+        ({"Key": "open", "VersionId": version}, DENIED),
+    ]:
         assert outcome(user.copy_object, **target, CopySource={"Bucket": bucket, **source}) == expected
         assert outcome(user.upload_part_copy, **part, CopySource={"Bucket": bucket, **source}) == expected
 
@@ -106,10 +128,14 @@ def test_each_entry_of_delete_objects_is_authorised(server, s3, bucket):
 def test_the_entries_of_delete_objects_share_only_the_conditions_on_the_request(server, s3, bucket):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     versions = [s3.put_object(Bucket=bucket, Key="k")["VersionId"] for _ in range(3)]
-    denies = [statement("DeleteObjectVersion", f"{bucket}/*", effect="Deny", Condition={"StringLike": condition})
-              for condition in ({"aws:UserAgent": "other"}, {"aws:UserAgent": "*", "s3:VersionId": versions[1]})]
+    denies = [
+        statement("DeleteObjectVersion", f"{bucket}/*", effect="Deny", Condition={"StringLike": condition})
+        for condition in ({"aws:UserAgent": "other"}, {"aws:UserAgent": "*", "s3:VersionId": versions[1]})
+    ]
     user = new_key(server, statement("*", f"{bucket}/*"), *denies).boto3()
-    reply = user.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "VersionId": version} for version in versions]})
+    reply = user.delete_objects(
+        Bucket=bucket, Delete={"Objects": [{"Key": "k", "VersionId": version} for version in versions]}
+    )
     assert [error["VersionId"] for error in reply["Errors"]] == [versions[1]]
 
 
@@ -121,11 +147,17 @@ def test_tags_locks_and_the_governance_bypass_need_their_own_actions(server, s3,
     lock, name = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": until}, {"Bucket": bucket, "Key": "k"}
     version = s3.put_object(**name, **lock, Tagging="a=b")["VersionId"]
     for extra in (lock, {"ObjectLockLegalHoldStatus": "ON"}, {"Tagging": "a=b"}):
-        assert outcome(plain.put_object, **name, **extra) == outcome(plain.create_multipart_upload, **name, **extra) == DENIED
+        assert (
+            outcome(plain.put_object, **name, **extra)
+            == outcome(plain.create_multipart_upload, **name, **extra)
+            == DENIED
+        )
     assert not {"ObjectLockMode", "TagCount"} & set(plain.get_object(**name))
     bypass = {**name, "VersionId": version, "BypassGovernanceRetention": True}
     assert outcome(plain.delete_object, **bypass) == DENIED
-    new_key(server, statement("DeleteObjectVersion BypassGovernanceRetention", f"{bucket}/*")).boto3().delete_object(**bypass)
+    new_key(server, statement("DeleteObjectVersion BypassGovernanceRetention", f"{bucket}/*")).boto3().delete_object(
+        **bypass
+    )
 
 
 def test_conditions_see_the_request_and_the_object(server, s3, bucket):
@@ -137,12 +169,17 @@ def test_conditions_see_the_request_and_the_object(server, s3, bucket):
         statement("PutObject", f"{bucket}/secure", Condition={"Bool": {"aws:SecureTransport": "true"}}),
     )
     client = user.boto3()
-    assert [outcome(client.list_objects_v2, Bucket=bucket, Prefix=prefix) for prefix in (f"{user.key_name}/", "")] == ["ok", DENIED]
+    assert [outcome(client.list_objects_v2, Bucket=bucket, Prefix=prefix) for prefix in (f"{user.key_name}/", "")] == [
+        "ok",
+        DENIED,
+    ]
     for tagging, expected in [("open=yes", "ok"), ("open=no", DENIED)]:
         s3.put_object(Bucket=bucket, Key="k", Tagging=tagging)
         assert outcome(client.get_object, Bucket=bucket, Key="k") == expected
     forged = {"x-forwarded-for": "192.0.2.1", "x-forwarded-proto": "https"}
-    assert [RawClient(user).request("PUT", f"/{bucket}/{key}", headers=forged).status for key in ("near", "secure")] == [200, 403]
+    assert [
+        RawClient(user).request("PUT", f"/{bucket}/{key}", headers=forged).status for key in ("near", "secure")
+    ] == [200, 403]
 
 
 def test_a_change_of_a_policy_holds_at_every_node_at_once(servers, server, s3, bucket):
@@ -174,9 +211,14 @@ def test_a_deny_binds_the_root_credential_but_cannot_lock_it_out(server, bucket,
 def test_a_header_without_effect_meets_no_condition(server, s3, bucket):
     name = {"Bucket": bucket, "Key": "k"}
     etag = s3.put_object(**name, Body=b"1")["ETag"]
-    user = new_key(server, statement("*", f"{bucket}/*", Condition={"StringEquals": {"s3:x-amz-storage-class": "STANDARD"}}))
+    user = new_key(
+        server, statement("*", f"{bucket}/*", Condition={"StringEquals": {"s3:x-amz-storage-class": "STANDARD"}})
+    )
     header = {"x-amz-storage-class": "STANDARD"}
-    assert [RawClient(user).request(method, f"/{bucket}/k", headers=header).status for method in ("GET", "DELETE")] == [403, 403]
+    assert [RawClient(user).request(method, f"/{bucket}/k", headers=header).status for method in ("GET", "DELETE")] == [
+        403,
+        403,
+    ]
     upload = user.boto3().create_multipart_upload(**name, StorageClass="STANDARD")["UploadId"]
     assert outcome(user.boto3().upload_part, **name, UploadId=upload, PartNumber=1) == "ok"
     assert outcome(user.boto3().upload_part_copy, **name, UploadId=upload, PartNumber=1, CopySource=name) == DENIED
@@ -184,7 +226,9 @@ def test_a_header_without_effect_meets_no_condition(server, s3, bucket):
     blind = statement("DeleteObject", f"{bucket}/*", effect="Deny", Condition={"Null": {"s3:if-match": "true"}})
     user = new_key(server, "--read", bucket, "--write", bucket, blind)
     method, path, query, headers, body = request_of(("DeleteObjects", "Bucket", "Post", '"delete"', ""), bucket)
-    assert RawClient(user).request(method, path, query, {**headers, "if-match": '"other"'}, body).code == "NotImplemented"
+    assert (
+        RawClient(user).request(method, path, query, {**headers, "if-match": '"other"'}, body).code == "NotImplemented"
+    )
     assert RawClient(user).request(method, path, query, headers, body).code == DENIED
     assert "Deleted" in user.boto3().delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "k", "ETag": etag}]})
 
@@ -204,13 +248,18 @@ def test_a_condition_sees_every_line_of_a_grant(server, s3, raw, bucket):
 def test_a_withheld_body_keeps_no_permission(server, s3, bucket):
     user = new_key(server, "--admin")
     client, public = RawClient(user), policy(statement("*", f"{bucket}/*", Principal="*")).encode()
-    requests = [client.prepare("PUT", f"/{bucket}/k", body=b"12"), client.prepare("PUT", f"/{bucket}", [("policy", "")], body=public)]
+    requests = [
+        client.prepare("PUT", f"/{bucket}/k", body=b"12"),
+        client.prepare("PUT", f"/{bucket}", [("policy", "")], body=public),
+    ]
     with client.connect() as first, client.connect() as second:
         for wire, request in zip((first, second), requests):
             wire.send(request[:-1])
         time.sleep(2)
         key_verb(server, "update", user.key_name, "--read", bucket)
-        assert [client.exchange(request[-1:], wire=wire).code for wire, request in zip((first, second), requests)] == [DENIED] * 2
+        assert [client.exchange(request[-1:], wire=wire).code for wire, request in zip((first, second), requests)] == [
+            DENIED
+        ] * 2
     assert s3.list_objects_v2(Bucket=bucket)["KeyCount"] == 0
 
 

@@ -15,7 +15,10 @@ MIB = 1 << 20
 KEY, OTHER = bytes(range(32)), bytes(range(32, 64))
 AES = {"ServerSideEncryption": "AES256"}
 MARK = b"what nobody may find on the disk"
-LOCKS = {"retained": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": "2100-01-01"}, "held": {"ObjectLockLegalHoldStatus": "ON"}}
+LOCKS = {
+    "retained": {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": "2100-01-01"},
+    "held": {"ObjectLockLegalHoldStatus": "ON"},
+}
 _numbers = itertools.count(1)
 
 
@@ -78,7 +81,7 @@ def test_every_object_is_encrypted_and_says_so(s3, bucket, size):
         assert found["Body"].read() == body and found["ServerSideEncryption"] == "AES256"
     for first, last in [(0, 0), (65_503, 65_505), (size // 2, size - 1)]:
         if first <= last < size:
-            assert read(s3, bucket, "k", Range=f"bytes={first}-{last}") == body[first:last + 1]
+            assert read(s3, bucket, "k", Range=f"bytes={first}-{last}") == body[first : last + 1]
 
 
 def test_parts_and_copies_are_encrypted(s3, bucket):
@@ -100,7 +103,10 @@ def test_parts_and_copies_are_encrypted(s3, bucket):
     s3.meta.events.unregister("before-sign.s3.CompleteMultipartUpload", ask_again)
     whole = b"".join(parts)
     assert read(s3, bucket, "parts") == whole
-    assert read(s3, bucket, "parts", Range=f"bytes={len(parts[0]) - 9}-{len(parts[0]) + 9}") == whole[len(parts[0]) - 9:len(parts[0]) + 10]
+    assert (
+        read(s3, bucket, "parts", Range=f"bytes={len(parts[0]) - 9}-{len(parts[0]) + 9}")
+        == whole[len(parts[0]) - 9 : len(parts[0]) + 10]
+    )
     copied = s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/parts", **AES)
     assert copied["ServerSideEncryption"] == "AES256" and read(s3, bucket, "copy") == whole
     # The request changes the encryption, so it may copy an object onto itself.
@@ -231,7 +237,11 @@ def test_nothing_that_arrives_after_encrypt_lies_on_the_disk_in_plain_text(own_s
         s3.get_bucket_encryption(Bucket="bkt")
     with refused(501, "NotImplemented"):
         s3.put_object(Bucket="bkt", Key="k", Body=b"x", **AES)
-    begun = {"Bucket": "bkt", "Key": "begun", "UploadId": s3.create_multipart_upload(Bucket="bkt", Key="begun")["UploadId"]}
+    begun = {
+        "Bucket": "bkt",
+        "Key": "begun",
+        "UploadId": s3.create_multipart_upload(Bucket="bkt", Key="begun")["UploadId"],
+    }
     parts = [{"PartNumber": 2, "ETag": s3.upload_part(**begun, PartNumber=2, Body=b"part")["ETag"]}]
     s3.put_object(Bucket="bkt", Key="before", Body=b"plain " + MARK)
     assert on_disk(node, b"plain " + MARK)
@@ -244,7 +254,9 @@ def test_nothing_that_arrives_after_encrypt_lies_on_the_disk_in_plain_text(own_s
     assert read(s3, "bkt", "before") == b"plain " + MARK
     large = os.urandom(5 * MIB)
     parts.insert(0, {"PartNumber": 1, "ETag": s3.upload_part(**begun, PartNumber=1, Body=large)["ETag"]})
-    assert "ServerSideEncryption" not in s3.complete_multipart_upload(**begun, MultipartUpload={"Parts": parts}), "not all of it"
+    assert "ServerSideEncryption" not in s3.complete_multipart_upload(**begun, MultipartUpload={"Parts": parts}), (
+        "not all of it"
+    )
     assert read(s3, "bkt", "begun") == large + b"part"
     assert node.stop() == 0
     assert not on_disk(node, MARK + MARK)
@@ -262,9 +274,16 @@ def dataset(s3):
     s3.delete_object(Bucket="bkt", Key="versions")
     uploads = []
     for key in ("parts", "open"):
-        upload = {"Bucket": "bkt", "Key": key, "UploadId": s3.create_multipart_upload(Bucket="bkt", Key=key)["UploadId"]}
+        upload = {
+            "Bucket": "bkt",
+            "Key": key,
+            "UploadId": s3.create_multipart_upload(Bucket="bkt", Key=key)["UploadId"],
+        }
         parts = [os.urandom(5 * MIB), os.urandom(10)]
-        done = [{"PartNumber": n, "ETag": s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"]} for n, part in enumerate(parts, 1)]
+        done = [
+            {"PartNumber": n, "ETag": s3.upload_part(**upload, PartNumber=n, Body=part)["ETag"]}
+            for n, part in enumerate(parts, 1)
+        ]
         uploads.append((upload, done, b"".join(parts)))
     return bodies, uploads
 
@@ -290,7 +309,14 @@ def check(s3, bodies):
 def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, count):
     old, new, nodes = ["--master-key-file", key_file(KEY)], key_file(OTHER), []
     for number in range(count):
-        nodes.append(own_server(name=f"node{number}", first=nodes[0] if nodes else None, cores=1, serve_args=[*old, "--sse-c-without-tls"]))
+        nodes.append(
+            own_server(
+                name=f"node{number}",
+                first=nodes[0] if nodes else None,
+                cores=1,
+                serve_args=[*old, "--sse-c-without-tls"],
+            )
+        )
     node = nodes[-1]
     s3 = node.boto3()
     s3.create_bucket(Bucket="bkt", ObjectLockEnabledForBucket=True)

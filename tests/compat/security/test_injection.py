@@ -10,11 +10,48 @@ from support.clients.sigv4 import quote, quote_path
 from support.clients.wire import RawClient, head_bytes
 from support.nodes.lab import until
 
-BREAKS = ["a\r\nx-injected: b", "a\nx-injected: b", "a\rx-injected: b", "a\x00b", "a\x0b\x0cb", "a\x1b[2Jb\x7f", "a\r\n\r\n<x/>", "\r\nx-injected: b"]
+BREAKS = [
+    "a\r\nx-injected: b",
+    "a\nx-injected: b",
+    "a\rx-injected: b",
+    "a\x00b",
+    "a\x0b\x0cb",
+    "a\x1b[2Jb\x7f",
+    "a\r\n\r\n<x/>",
+    "\r\nx-injected: b",
+]
 OVERRIDES = ["content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires"]
-MARKUP = ["<k>&amp;</k>", "a]]>b", '"\'><x y="', "<!-- k -->", "<![CDATA[k]]>", "</Key><Key>other", "&lt;", "&#60;x&#62;", "a\tb\nc", "ü🐹 "]
+MARKUP = [
+    "<k>&amp;</k>",
+    "a]]>b",
+    '"\'><x y="',
+    "<!-- k -->",
+    "<![CDATA[k]]>",
+    "</Key><Key>other",
+    "&lt;",
+    "&#60;x&#62;",
+    "a\tb\nc",
+    "ü🐹 ",
+]
 CONTROLS = ["a\x01b\x1fc", "\x0b", "a\rb", "\ufffe", "a\x7f\x85b"]
-PATHS = ["a/../b", "./x", "x/.", "a//b", "//b", "/etc/passwd", "a/..", "a/b/../../c", "..a", "a..", "...", "~", "C:\\x", "a\\..\\..\\b", "identity/node.key", "core-00"]
+PATHS = [
+    "a/../b",
+    "./x",
+    "x/.",
+    "a//b",
+    "//b",
+    "/etc/passwd",
+    "a/..",
+    "a/b/../../c",
+    "..a",
+    "a..",
+    "...",
+    "~",
+    "C:\\x",
+    "a\\..\\..\\b",
+    "identity/node.key",
+    "core-00",
+]
 
 
 @pytest.fixture(scope="module")
@@ -52,7 +89,10 @@ def test_metadata_of_encoded_words_cannot_start_another_header(raw, bucket, text
     import base64
 
     path, word = f"/{bucket}/k", f"=?UTF-8?B?{base64.b64encode(text.encode()).decode()}?="
-    assert raw.request("PUT", path, headers={"x-amz-meta-a": word, "content-disposition": word}, body=b"body").status == 200
+    assert (
+        raw.request("PUT", path, headers={"x-amz-meta-a": word, "content-disposition": word}, body=b"body").status
+        == 200
+    )
     for method in ("GET", "HEAD"):
         reply = raw.request(method, path)
         assert reply.status == 200
@@ -64,8 +104,15 @@ def test_a_key_cannot_start_another_header(raw, bucket, text):
     path = f"/{bucket}/" + quote_path(text)
     refused = "\x00" in text
     for method, query, headers in (
-        ("PUT", [], {}), ("GET", [], {}), ("HEAD", [], {}), ("POST", [("uploads", "")], {}), ("GET", [("uploadId", text)], {}), ("GET", [("versionId", text)], {}),
-        ("PUT", [], {"x-amz-copy-source": f"{bucket}/{quote_path(text)}-none"}), ("PUT", [], {"x-amz-copy-source": quote(text)}), ("DELETE", [], {}),
+        ("PUT", [], {}),
+        ("GET", [], {}),
+        ("HEAD", [], {}),
+        ("POST", [("uploads", "")], {}),
+        ("GET", [("uploadId", text)], {}),
+        ("GET", [("versionId", text)], {}),
+        ("PUT", [], {"x-amz-copy-source": f"{bucket}/{quote_path(text)}-none"}),
+        ("PUT", [], {"x-amz-copy-source": quote(text)}),
+        ("DELETE", [], {}),
     ):
         reply = raw.request(method, path, query, headers)
         no_break(reply)
@@ -75,7 +122,9 @@ def test_a_key_cannot_start_another_header(raw, bucket, text):
 def test_a_request_id_is_the_servers_own(raw, bucket):
     ids = set()
     for _ in range(3):
-        reply = raw.request("GET", f"/{bucket}", headers={"x-amz-request-id": "MINE", "x-request-id": "MINE", "x-amz-id-2": "MINE"})
+        reply = raw.request(
+            "GET", f"/{bucket}", headers={"x-amz-request-id": "MINE", "x-request-id": "MINE", "x-amz-id-2": "MINE"}
+        )
         assert re.fullmatch("[0-9A-F]{16}", reply.headers["x-amz-request-id"]) and "MINE" not in str(reply.headers)
         ids.add(reply.headers["x-amz-request-id"])
     assert len(ids) == 3
@@ -113,7 +162,11 @@ def test_the_parameters_of_a_list_come_back_as_text(raw, filled, text):
             body = raw.request("GET", f"/{filled}", [*query, (name, text)]).body
             raw_bytes_are_text(body)
             root = ElementTree.fromstring(body)
-            assert root.tag.rsplit("}", 1)[-1] in ("ListBucketResult", "ListVersionsResult", "ListMultipartUploadsResult")
+            assert root.tag.rsplit("}", 1)[-1] in (
+                "ListBucketResult",
+                "ListVersionsResult",
+                "ListMultipartUploadsResult",
+            )
 
 
 @pytest.mark.parametrize("text", MARKUP + CONTROLS)
@@ -148,7 +201,13 @@ def test_deletes_repeat_keys_as_text(raw, bucket, text):
     import hashlib
 
     body = ElementTree.tostring(document)
-    reply = raw.request("POST", f"/{bucket}", [("delete", "")], {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}, body)
+    reply = raw.request(
+        "POST",
+        f"/{bucket}",
+        [("delete", "")],
+        {"content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()},
+        body,
+    )
     assert reply.status == 200 and sorted(values(reply.body, "Key")) == sorted([text, "../" + text]), reply.body
 
 
@@ -195,15 +254,36 @@ def test_keys_like_paths_are_plain_keys_and_reach_no_file(own_server):
         assert raw.request("GET", "/paths/" + quote_path(key)).body == bytes([at]) * 300_000, key
     keys = values(raw.request("GET", "/paths", [("list-type", "2")]).body, "Key")
     assert sorted(keys) == sorted([*PATHS, "plain", "large"])
-    for path in ("/../x", "/%2e%2e/x", "/..%2fx", "/a/%2e%2e/%2e%2e/x", "/..", "/../../../../../../etc/passwd", "/a%00/../b", "/%2e%2e%5c%2e%2e%2fx"):
+    for path in (
+        "/../x",
+        "/%2e%2e/x",
+        "/..%2fx",
+        "/a/%2e%2e/%2e%2e/x",
+        "/..",
+        "/../../../../../../etc/passwd",
+        "/a%00/../b",
+        "/%2e%2e%5c%2e%2e%2fx",
+    ):
         for method in ("PUT", "GET", "DELETE"):
             head = raw.signer.headers(method, raw.host, f"/paths{path}")
             reply = raw.exchange(head_bytes(method, f"/paths{path}", {**head, "content-length": "0"}), method)
             assert reply.status in (400, 403), (method, path, reply)
-    for path in ("/..", "/../paths/plain", "/%2e%2e/x", "/.%2e/identity/node.key", "/identity", "/core-00", "/..%2f..%2fetc/passwd"):
+    for path in (
+        "/..",
+        "/../paths/plain",
+        "/%2e%2e/x",
+        "/.%2e/identity/node.key",
+        "/identity",
+        "/core-00",
+        "/..%2f..%2fetc/passwd",
+    ):
         reply = raw.request("GET", path)
         assert reply.status in (400, 403, 404) and b"PRIVATE" not in reply.body, (path, reply)
-    new = {name for name in files_of(node) - before if not re.search(r"^data/(core-N/\w+-N\.seg|meta/.*|raft/N\.wal)$", name)}
+    new = {
+        name
+        for name in files_of(node) - before
+        if not re.search(r"^data/(core-N/\w+-N\.seg|meta/.*|raft/N\.wal)$", name)
+    }
     assert not new, new
 
 
@@ -225,7 +305,12 @@ def test_no_client_can_forge_a_line_of_the_log(own_server, tmp_path_disk, form):
         data = raw.prepare("GET", "/logged").replace(b"\r\n\r\n", b"\r\nuser-agent: " + agent.encode() + b"\r\n\r\n")
         raw.exchange(data)
         sent += 1
-    for data in (b"GET /\"\n HTTP/1.1\r\n\r\n", b"rubbish\r\n\r\n", b"GET /%22%0a HTTP/1.1\r\nhost: x\r\n\r\n", "GET /ü\u2028\u009b?\u202e HTTP/1.1\r\nhost: x\r\n\r\n".encode()):
+    for data in (
+        b'GET /"\n HTTP/1.1\r\n\r\n',
+        b"rubbish\r\n\r\n",
+        b"GET /%22%0a HTTP/1.1\r\nhost: x\r\n\r\n",
+        "GET /ü\u2028\u009b?\u202e HTTP/1.1\r\nhost: x\r\n\r\n".encode(),
+    ):
         assert raw.exchange(data).status in (400, 403)
         sent += 1
     assert node.stop() == 0

@@ -31,14 +31,22 @@ def copy(s3, bucket, **more):
 
 
 def upload(s3, bucket, **more):
-    named = {"Bucket": bucket, "Key": "k", "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="k", **more)["UploadId"]}
+    named = {
+        "Bucket": bucket,
+        "Key": "k",
+        "UploadId": s3.create_multipart_upload(Bucket=bucket, Key="k", **more)["UploadId"],
+    }
     etag = s3.upload_part(**named, PartNumber=1, Body=b"x")["ETag"]
-    return s3.complete_multipart_upload(**named, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})["VersionId"]
+    return s3.complete_multipart_upload(**named, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]})[
+        "VersionId"
+    ]
 
 
 def test_a_bucket_with_object_lock_keeps_versions_for_ever(s3, locking, refused):
     assert s3.get_bucket_versioning(Bucket=locking)["Status"] == "Enabled"
-    assert s3.get_object_lock_configuration(Bucket=locking)["ObjectLockConfiguration"] == {"ObjectLockEnabled": "Enabled"}
+    assert s3.get_object_lock_configuration(Bucket=locking)["ObjectLockConfiguration"] == {
+        "ObjectLockEnabled": "Enabled"
+    }
     with refused(409, "InvalidBucketState"):
         s3.put_bucket_versioning(Bucket=locking, VersioningConfiguration={"Status": "Suspended"})
 
@@ -60,14 +68,20 @@ def test_a_bucket_that_exists_is_not_taken_for_a_locked_one(s3, bucket, refused)
         s3.create_bucket(Bucket=bucket, ObjectLockEnabledForBucket=True)
 
 
-@pytest.mark.parametrize("rule,code", [
-    ({"Mode": "GOVERNANCE", "Days": 0}, "InvalidArgument"), ({"Mode": "GOVERNANCE", "Years": 101}, "InvalidArgument"),
-    ({"Mode": "GOVERNANCE", "Days": 1, "Years": 1}, "MalformedXML"), ({"Mode": "governance", "Days": 1}, "MalformedXML"),
-])
+@pytest.mark.parametrize(
+    "rule,code",
+    [
+        ({"Mode": "GOVERNANCE", "Days": 0}, "InvalidArgument"),
+        ({"Mode": "GOVERNANCE", "Years": 101}, "InvalidArgument"),
+        ({"Mode": "GOVERNANCE", "Days": 1, "Years": 1}, "MalformedXML"),
+        ({"Mode": "governance", "Days": 1}, "MalformedXML"),
+    ],
+)
 def test_a_default_retention_has_a_mode_and_one_length(s3, locking, refused, rule, code):
     with refused(400, code):
         s3.put_object_lock_configuration(
-            Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": rule}})
+            Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": rule}}
+        )
 
 
 @pytest.mark.parametrize("by_rule", [False, True], ids=["header", "rule"])
@@ -76,7 +90,9 @@ def test_nobody_gets_round_compliance(s3, locking, refused, write, by_rule):
     until = later(days=3)
     if by_rule:
         rule = {"DefaultRetention": {"Mode": "COMPLIANCE", "Days": 3}}
-        s3.put_object_lock_configuration(Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule})
+        s3.put_object_lock_configuration(
+            Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule}
+        )
         version = write(s3, locking)
         until = s3.head_object(Bucket=locking, Key="k")["ObjectLockRetainUntilDate"]
         s3.put_object_lock_configuration(Bucket=locking, ObjectLockConfiguration={"ObjectLockEnabled": "Enabled"})
@@ -88,7 +104,11 @@ def test_nobody_gets_round_compliance(s3, locking, refused, write, by_rule):
             s3.delete_object(**named, **bypass)
         reply = s3.delete_objects(Bucket=locking, Delete={"Objects": [{"Key": "k", "VersionId": version}]}, **bypass)
         assert "Deleted" not in reply and reply["Errors"][0]["Code"] == "AccessDenied"
-        for retention in ({}, {"Mode": "COMPLIANCE", "RetainUntilDate": later(days=2)}, {"Mode": "GOVERNANCE", "RetainUntilDate": later(days=9)}):
+        for retention in (
+            {},
+            {"Mode": "COMPLIANCE", "RetainUntilDate": later(days=2)},
+            {"Mode": "GOVERNANCE", "RetainUntilDate": later(days=9)},
+        ):
             with refused(403, *LOCKED):
                 s3.put_object_retention(**named, Retention=retention, **bypass)
     s3.put_object(Bucket=locking, Key="k", Body=b"over it")
@@ -110,7 +130,9 @@ def test_governance_yields_to_a_bypass(s3, locking, refused):
         s3.put_object_retention(**named, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": later(days=1)})
     with refused(403, *LOCKED):
         s3.delete_object(**named)
-    s3.put_object_retention(**named, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": later(days=1)}, BypassGovernanceRetention=True)
+    s3.put_object_retention(
+        **named, Retention={"Mode": "GOVERNANCE", "RetainUntilDate": later(days=1)}, BypassGovernanceRetention=True
+    )
     s3.delete_object(**named, BypassGovernanceRetention=True)
 
 
@@ -147,7 +169,9 @@ def test_every_way_to_write_gets_the_default_retention(s3, locking, refused):
     rule = {"ObjectLockEnabled": "Enabled", "Rule": {"DefaultRetention": {"Mode": "COMPLIANCE", "Years": 1}}}
     s3.put_object_lock_configuration(Bucket=locking, ObjectLockConfiguration=rule)
     versions = [put(s3, locking)]
-    versions.append(s3.copy_object(Bucket=locking, Key="k", CopySource=f"{locking}/k", MetadataDirective="REPLACE")["VersionId"])
+    versions.append(
+        s3.copy_object(Bucket=locking, Key="k", CopySource=f"{locking}/k", MetadataDirective="REPLACE")["VersionId"]
+    )
     for lock in ({}, {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": later(days=1)}):
         versions.append(upload(s3, locking, **lock))
     heads = [s3.head_object(Bucket=locking, Key="k", VersionId=version) for version in versions]
@@ -167,8 +191,12 @@ def test_a_lock_that_makes_no_sense_is_refused(s3, bucket, locking, refused):
         s3.put_object(Bucket=bucket, Key="k", ObjectLockMode="GOVERNANCE", ObjectLockRetainUntilDate=until)
     with refused(400, "InvalidRequest", message="Object Lock"):
         s3.create_multipart_upload(Bucket=bucket, Key="k", ObjectLockLegalHoldStatus="ON")
-    for lock in ({"ObjectLockMode": "GOVERNANCE"}, {"ObjectLockMode": "x", "ObjectLockRetainUntilDate": until},
-                 {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": later(days=-1)}, {"ObjectLockLegalHoldStatus": "on"}):
+    for lock in (
+        {"ObjectLockMode": "GOVERNANCE"},
+        {"ObjectLockMode": "x", "ObjectLockRetainUntilDate": until},
+        {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": later(days=-1)},
+        {"ObjectLockLegalHoldStatus": "on"},
+    ):
         with refused(400, "InvalidArgument"):
             s3.put_object(Bucket=locking, Key="k", **lock)
     assert "Versions" not in s3.list_object_versions(Bucket=locking)

@@ -34,21 +34,39 @@ def requests(raw):
                 spelled = target.replace("X-Amz-Signature", "x-amz-%73ignature").replace("&Signature", "&%53ignature")
                 yield head_bytes("GET", spelled, {"host": raw.host}), [secret]
                 yield head_bytes("GET", target + "&X-Amz-Security-Token=" + TOKEN, {"host": raw.host}), [secret, TOKEN]
-                keyed = target + "&x-amz-server-side-encryption-customer-key=" + CLIENT_KEY + "&x-amz-copy-source-server-side-encryption-customer-%6bey=" + CLIENT_KEY
+                keyed = (
+                    target
+                    + "&x-amz-server-side-encryption-customer-key="
+                    + CLIENT_KEY
+                    + "&x-amz-copy-source-server-side-encryption-customer-%6bey="
+                    + CLIENT_KEY
+                )
                 yield head_bytes("GET", keyed, {"host": raw.host}), [secret, CLIENT_KEY]
         signer.skew = 0
     head = raw.signer.headers("GET", raw.host, path, (), {"x-amz-security-token": TOKEN})
     yield head_bytes("GET", path, head), [signature(head["authorization"]), TOKEN]
-    head = raw.signer.headers("PUT", raw.host, path, (), {"x-amz-decoded-content-length": "5", "content-encoding": "aws-chunked"}, sigv4.STREAMING)
+    head = raw.signer.headers(
+        "PUT",
+        raw.host,
+        path,
+        (),
+        {"x-amz-decoded-content-length": "5", "content-encoding": "aws-chunked"},
+        sigv4.STREAMING,
+    )
     body = raw.signer.chunks(head, [b"hello"])
     chunks = [found.decode() for found in re.findall(rb"chunk-signature=(\w+)", body)]
-    yield head_bytes("PUT", path, {**head, "content-length": str(len(body))}) + body, [signature(head["authorization"]), *chunks]
+    yield (
+        head_bytes("PUT", path, {**head, "content-length": str(len(body))}) + body,
+        [signature(head["authorization"]), *chunks],
+    )
     head = raw.signer.headers("PUT", raw.host, path, (), {"x-amz-server-side-encryption-customer-key": TOKEN})
     yield head_bytes("PUT", path, {**head, "content-length": "0"}), [signature(head["authorization"]), TOKEN]
 
 
 def run(node, *arguments):
-    done = subprocess.run([binary(), *arguments, "--data-dir", node.data_dir], env=clean_env(), capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [binary(), *arguments, "--data-dir", node.data_dir], env=clean_env(), capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout + done.stderr
 
@@ -74,8 +92,12 @@ def test_no_secret_is_in_a_log_a_reply_the_status_or_the_metrics(own_server, tmp
     assert statuses >= {200, 403, 404}, statuses
     time.sleep(1.5)  # Metrics are published every second.
     shown = {
-        "replies": "\n".join(replies), "status": run(node, "status"), "status --json": run(node, "status", "--json"), "metrics": run(node, "metrics"),
-        "/metrics": node.admin("/metrics")[1], "/health/ready": node.admin("/health/ready")[1],
+        "replies": "\n".join(replies),
+        "status": run(node, "status"),
+        "status --json": run(node, "status", "--json"),
+        "metrics": run(node, "metrics"),
+        "/metrics": node.admin("/metrics")[1],
+        "/health/ready": node.admin("/health/ready")[1],
         "command line": open(f"/proc/{node.pid}/cmdline").read(),
     }
     assert node.stop() == 0
@@ -93,7 +115,11 @@ def test_no_secret_is_in_a_log_a_reply_the_status_or_the_metrics(own_server, tmp
 def test_a_refused_secret_is_not_shown():
     node = Server(cores=1)
     node.init()
-    for name, value in (("HAMSTER_SECRET_ACCESS_KEY", "5ecret"), ("HAMSTER_SECRET_ACCESS_KEY", "a secret with\ta tab"), ("HAMSTER_ACCESS_KEY_ID", "5ecret of an id")):
+    for name, value in (
+        ("HAMSTER_SECRET_ACCESS_KEY", "5ecret"),
+        ("HAMSTER_SECRET_ACCESS_KEY", "a secret with\ta tab"),
+        ("HAMSTER_ACCESS_KEY_ID", "5ecret of an id"),
+    ):
         env = {**node.env(), name: value}
         done = subprocess.run(node.command(), env=env, capture_output=True, text=True, timeout=60)
         assert done.returncode == 2 and name in done.stderr and value not in done.stdout + done.stderr, done.stderr
@@ -102,6 +128,7 @@ def test_a_refused_secret_is_not_shown():
 def reachable_by_others(top):
     """Returns the files under `top` that another user could read, given their mode and that of every parent
     directory."""
+
     def open_to_others(path):
         return path.stat().st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
@@ -126,7 +153,9 @@ def test_data_is_closed_to_other_users_even_in_an_open_directory():
     for n in range(50):
         raw.request("PUT", f"/modes/{n}", body=b"x" * (200_000 if n % 10 == 0 else 1000))
     assert reachable_by_others(top) == []
-    assert {(top / name).stat().st_mode & 0o777 for name in ("identity", "meta", "raft", "core-00", "core-01")} == {0o700}
+    assert {(top / name).stat().st_mode & 0o777 for name in ("identity", "meta", "raft", "core-00", "core-01")} == {
+        0o700
+    }
     assert {path.stat().st_mode & 0o777 for path in (top / "identity").iterdir()} == {0o600}
     assert node.stop() == 0
     (top / "meta").chmod(0o755)  # As an older version left it, or a restored backup.

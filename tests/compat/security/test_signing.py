@@ -63,7 +63,11 @@ def streamed(raw, path, parts, mode=sigv4.STREAMING, trailer=None, declare=True,
     return raw.exchange(head_bytes("PUT", path, head) + body, "PUT")
 
 
-CUTS = [[BODY], [BODY[:65536], BODY[65536:131072], BODY[131072:]], [BODY[:8192]] * 1 + [BODY[8192:16385]] + [BODY[16385:]]]
+CUTS = [
+    [BODY],
+    [BODY[:65536], BODY[65536:131072], BODY[131072:]],
+    [BODY[:8192]] * 1 + [BODY[8192:16385]] + [BODY[16385:]],
+]
 
 
 @pytest.mark.parametrize("cut", range(len(CUTS)))
@@ -87,7 +91,7 @@ def test_other_content_encodings_of_a_stream_are_kept(raw, bucket):
 def test_a_changed_chunk_is_refused(raw, bucket):
     def flip(body):
         at = len(body) // 2
-        return body[:at] + bytes([body[at] ^ 1]) + body[at + 1:]
+        return body[:at] + bytes([body[at] ^ 1]) + body[at + 1 :]
 
     reply = streamed(raw, f"/{bucket}/bad", CUTS[1], spoil=flip)
     assert (reply.status, reply.code) == (403, "SignatureDoesNotMatch"), reply
@@ -97,7 +101,7 @@ def test_a_changed_chunk_is_refused(raw, bucket):
 def test_a_changed_chunk_signature_is_refused(raw, bucket):
     def flip(body):
         at = body.rindex(b"chunk-signature=") + 20
-        return body[:at] + (b"0" if body[at:at + 1] != b"0" else b"1") + body[at + 1:]
+        return body[:at] + (b"0" if body[at : at + 1] != b"0" else b"1") + body[at + 1 :]
 
     reply = streamed(raw, f"/{bucket}/bad", CUTS[1], spoil=flip)
     assert (reply.status, reply.code) == (403, "SignatureDoesNotMatch"), reply
@@ -129,7 +133,7 @@ def test_a_trailing_checksum_is_verified_and_stored(raw, bucket, mode, algorithm
 def test_a_changed_trailer_signature_is_refused(raw, bucket):
     def flip(body):
         at = body.rindex(b"x-amz-trailer-signature:") + 30
-        return body[:at] + (b"0" if body[at:at + 1] != b"0" else b"1") + body[at + 1:]
+        return body[:at] + (b"0" if body[at : at + 1] != b"0" else b"1") + body[at + 1 :]
 
     trailer = ("x-amz-checksum-crc32", checksum("crc32", BODY))
     reply = streamed(raw, f"/{bucket}/bad", CUTS[1], sigv4.STREAMING_TRAILER, trailer, spoil=flip)
@@ -146,10 +150,16 @@ def test_an_announced_trailer_that_is_missing_is_refused(raw, bucket, mode):
     assert stored(raw, bucket, "bad") is None
 
 
-@pytest.mark.parametrize("spoil", [
-    lambda b: b.replace(b"\r\n", b"\n\n", 1), lambda b: b"zz" + b[2:], lambda b: b"fffffffff" + b[5:],
-    lambda b: b"-1" + b[2:], lambda b: b[:200_000] + b"x" * (len(b) - 200_000),
-])
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda b: b.replace(b"\r\n", b"\n\n", 1),
+        lambda b: b"zz" + b[2:],
+        lambda b: b"fffffffff" + b[5:],
+        lambda b: b"-1" + b[2:],
+        lambda b: b[:200_000] + b"x" * (len(b) - 200_000),
+    ],
+)
 def test_broken_framing_is_refused(raw, bucket, spoil):
     trailer = ("x-amz-checksum-crc32", checksum("crc32", BODY))
     reply = streamed(raw, f"/{bucket}/bad", CUTS[1], sigv4.STREAMING_UNSIGNED_TRAILER, trailer, spoil=spoil)
@@ -158,7 +168,10 @@ def test_broken_framing_is_refused(raw, bucket, spoil):
 
 
 def test_a_wrong_secret_and_an_unknown_key_are_refused(server, bucket):
-    cases = [({"secret_key": "wrong" * 8}, "SignatureDoesNotMatch"), ({"access_key": "NOSUCHKEYAAAAAAAAAAA"}, "InvalidAccessKeyId")]
+    cases = [
+        ({"secret_key": "wrong" * 8}, "SignatureDoesNotMatch"),
+        ({"access_key": "NOSUCHKEYAAAAAAAAAAA"}, "InvalidAccessKeyId"),
+    ]
     for signer, code in cases:
         wrong = RawClient(server, **signer)
         for method in ("GET", "PUT", "DELETE"):
@@ -173,8 +186,11 @@ def test_a_wrong_secret_and_an_unknown_key_are_refused(server, bucket):
 
 def test_a_changed_request_is_refused(raw, bucket):
     good = raw.prepare("GET", f"/{bucket}/k", query=[("response-content-type", "a")])
-    for change in (lambda b: b.replace(b"content-type=a", b"content-type=b", 1), lambda b: b.replace(b"/k?", b"/l?", 1),
-                   lambda b: b.replace(b"GET", b"PUT", 1).replace(b"\r\n\r\n", b"\r\ncontent-length: 0\r\n\r\n")):
+    for change in (
+        lambda b: b.replace(b"content-type=a", b"content-type=b", 1),
+        lambda b: b.replace(b"/k?", b"/l?", 1),
+        lambda b: b.replace(b"GET", b"PUT", 1).replace(b"\r\n\r\n", b"\r\ncontent-length: 0\r\n\r\n"),
+    ):
         reply = raw.exchange(change(good))
         assert (reply.status, reply.code) == (403, "SignatureDoesNotMatch"), reply
 
@@ -201,12 +217,25 @@ def test_another_region_or_service_in_the_scope_is_refused(server, raw, bucket):
     assert raw.exchange(bad).status in (400, 403)
 
 
-@pytest.mark.parametrize("text", [
-    "AWS4-HMAC-SHA256", "AWS4-HMAC-SHA256 Credential=x", "AWS4-HMAC-SHA256 Credential=a/b/c/d/e, SignedHeaders=, Signature=",
-    "AWS4-HMAC-SHA256 Credential=////, SignedHeaders=host, Signature=zz", "Basic YTpi", "Bearer x", "AWS4-HMAC-SHA512 x", "",
-])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "AWS4-HMAC-SHA256",
+        "AWS4-HMAC-SHA256 Credential=x",
+        "AWS4-HMAC-SHA256 Credential=a/b/c/d/e, SignedHeaders=, Signature=",
+        "AWS4-HMAC-SHA256 Credential=////, SignedHeaders=host, Signature=zz",
+        "Basic YTpi",
+        "Bearer x",
+        "AWS4-HMAC-SHA512 x",
+        "",
+    ],
+)
 def test_a_malformed_authorization_is_refused(raw, bucket, text):
-    reply = raw.plain("GET", f"/{bucket}/k", {"authorization": text, "x-amz-date": "20240101T000000Z", "x-amz-content-sha256": sigv4.UNSIGNED})
+    reply = raw.plain(
+        "GET",
+        f"/{bucket}/k",
+        {"authorization": text, "x-amz-date": "20240101T000000Z", "x-amz-content-sha256": sigv4.UNSIGNED},
+    )
     assert reply.status in (400, 403, 501) and reply.code, reply
 
 
@@ -219,7 +248,14 @@ def test_an_anonymous_request_is_denied(raw, bucket):
 
 
 def test_a_version_2_header_is_told_to_use_version_4(raw, bucket):
-    reply = raw.plain("GET", f"/{bucket}/k", {"authorization": "AWS TESTKEYAAAAAAAAAAAAA:frJIUN8DYpKDtOLCwo//yllqDzg=", "date": "Tue, 27 Mar 2007 19:36:42 +0000"})
+    reply = raw.plain(
+        "GET",
+        f"/{bucket}/k",
+        {
+            "authorization": "AWS TESTKEYAAAAAAAAAAAAA:frJIUN8DYpKDtOLCwo//yllqDzg=",
+            "date": "Tue, 27 Mar 2007 19:36:42 +0000",
+        },
+    )
     assert (reply.status, reply.code) == (400, "InvalidRequest") and "AWS4-HMAC-SHA256" in reply.message, reply
 
 
@@ -241,7 +277,9 @@ def test_presigned_urls_of_version_2_put_and_get(raw, bucket):
     target = raw.signer.presign_v2("GET", path, subresources="?response-content-type=text/x-a")
     reply = raw.plain("GET", target)
     assert reply.status == 200 and reply.headers["content-type"] == "text/x-a"
-    reply = raw.plain("PUT", raw.signer.presign_v2("PUT", path, content_type="text/css"), {"content-type": "text/css"}, b"x")
+    reply = raw.plain(
+        "PUT", raw.signer.presign_v2("PUT", path, content_type="text/css"), {"content-type": "text/css"}, b"x"
+    )
     assert reply.status == 200, reply
 
 
@@ -269,7 +307,12 @@ def test_a_presigned_url_from_the_future_is_denied(server, raw, bucket):
 
 def test_a_changed_presigned_url_is_refused(raw, bucket):
     good = raw.signer.presign("GET", raw.host, f"/{bucket}/k")
-    for bad in (good.replace("/k?", "/l?"), good.replace("Expires=300", "Expires=3000"), good + "&x-id=1", good[:-1] + ("0" if good[-1] != "0" else "1")):
+    for bad in (
+        good.replace("/k?", "/l?"),
+        good.replace("Expires=300", "Expires=3000"),
+        good + "&x-id=1",
+        good[:-1] + ("0" if good[-1] != "0" else "1"),
+    ):
         reply = raw.plain("GET", bad)
         assert (reply.status, reply.code) == (403, "SignatureDoesNotMatch"), (bad, reply)
     missing = good.split("&X-Amz-Signature")[0]
@@ -290,14 +333,17 @@ def presigned_v4(server, raw, bucket, key, headers):
 
 def presigned_v2_by_boto3(server, raw, bucket, key, headers):
     client = server.boto3(signature_version="s3")
-    client.meta.events.register_first("before-sign.s3", lambda request, **_: [request.headers.add_header(*pair) for pair in headers.items()])
+    client.meta.events.register_first(
+        "before-sign.s3", lambda request, **_: [request.headers.add_header(*pair) for pair in headers.items()]
+    )
     url = client.generate_presigned_url("put_object", Params={"Bucket": bucket, "Key": key})
-    return url[url.index("/", len("https://")):]
+    return url[url.index("/", len("https://")) :]
 
 
 @pytest.mark.parametrize("presigned", [presigned_v4, presigned_v2_by_boto3])
 def test_signed_headers_in_the_query_of_a_url_take_effect(server, s3, raw, bucket, presigned):
     """Regression: the headers that SDKs move into a presigned URL's query were silently dropped."""
+
     def put(key, body, headers):
         return raw.plain("PUT", presigned(server, raw, bucket, key, headers), body=body)
 
@@ -306,7 +352,10 @@ def test_signed_headers_in_the_query_of_a_url_take_effect(server, s3, raw, bucke
     assert s3.head_object(Bucket=bucket, Key="k")["Metadata"] == {"color": "deep blue"}
     assert put("copied", b"", {"x-amz-copy-source": f"/{bucket}/source"}).status == 200
     assert s3.get_object(Bucket=bucket, Key="copied")["Body"].read() == b"source"
-    for asks, refusal in (({"x-amz-acl": "public-read"}, (400, "AccessControlListNotSupported")), ({"x-amz-mfa": "1 2"}, (501, "NotImplemented"))):
+    for asks, refusal in (
+        ({"x-amz-acl": "public-read"}, (400, "AccessControlListNotSupported")),
+        ({"x-amz-mfa": "1 2"}, (501, "NotImplemented")),
+    ):
         reply = put("refused", b"x", asks)
         assert (reply.status, reply.code) == refusal, asks
     assert raw.request("HEAD", f"/{bucket}/refused").status == 404

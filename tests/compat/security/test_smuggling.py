@@ -103,7 +103,9 @@ def test_an_ambiguous_chunked_body_ends_the_connection(raw, bucket, name):
 
 
 def test_chunked_in_http_1_0_is_refused(raw, bucket):
-    data = put(raw, f"/{bucket}/k", b"transfer-encoding: chunked\r\nconnection: keep-alive\r\n").replace(b"HTTP/1.1", b"HTTP/1.0", 1)
+    data = put(raw, f"/{bucket}/k", b"transfer-encoding: chunked\r\nconnection: keep-alive\r\n").replace(
+        b"HTTP/1.1", b"HTTP/1.0", 1
+    )
     one_reply(raw, data + b"5\r\nhello\r\n0\r\n\r\n" + raw.prepare("PUT", f"/{bucket}/behind", body=b"b"))
     assert raw.request("HEAD", f"/{bucket}/behind").status == 404
 
@@ -111,7 +113,11 @@ def test_chunked_in_http_1_0_is_refused(raw, bucket):
 def test_a_request_inside_a_body_is_a_body(raw, bucket):
     inside = raw.prepare("PUT", f"/{bucket}/inside", body=b"b")
     length = {"content-length": str(len(inside))}
-    for method, path, statuses in (("GET", f"/{bucket}/none", (404,)), ("DELETE", f"/{bucket}/none", (204,)), ("PUT", "/no-such-bucket/k", (404,))):
+    for method, path, statuses in (
+        ("GET", f"/{bucket}/none", (404,)),
+        ("DELETE", f"/{bucket}/none", (204,)),
+        ("PUT", "/no-such-bucket/k", (404,)),
+    ):
         with raw.connect() as wire:
             wire.send(head_bytes(method, path, raw.signer.headers(method, raw.host, path, (), length)) + inside)
             assert wire.final().status in statuses
@@ -143,14 +149,20 @@ def test_an_absolute_target_cannot_name_another_host_than_was_signed(own_server)
     assert raw.plain("GET", f"http://mine.s3.test.local{good}").body == b"mine"
 
 
-UNSIGNED_TRAILER = {"x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER", "x-amz-decoded-content-length": "1", "x-amz-trailer": "x-amz-checksum-crc32"}
+UNSIGNED_TRAILER = {
+    "x-amz-content-sha256": "STREAMING-UNSIGNED-PAYLOAD-TRAILER",
+    "x-amz-decoded-content-length": "1",
+    "x-amz-trailer": "x-amz-checksum-crc32",
+}
 # minio-go's form: the trailer ends in LF, and the body in two CR LF.
 MINIO_GO = b"1\r\n<\r\n0\r\nx-amz-checksum-crc32:/W2TCg==\n\r\n\r\n"
 
 
 def put_aws_chunked(raw, path, framing):
     headers = {**UNSIGNED_TRAILER, **framing}
-    return head_bytes("PUT", path, raw.signer.headers("PUT", raw.host, path, (), headers, headers["x-amz-content-sha256"]))
+    return head_bytes(
+        "PUT", path, raw.signer.headers("PUT", raw.host, path, (), headers, headers["x-amz-content-sha256"])
+    )
 
 
 @pytest.mark.parametrize("chunked", (False, True))
@@ -158,14 +170,20 @@ def test_the_request_behind_an_aws_chunked_body_begins_where_http_says(raw, buck
     body = b"%x\r\n%s\r\n0\r\n\r\n" % (len(MINIO_GO), MINIO_GO) if chunked else MINIO_GO
     framing = {"transfer-encoding": "chunked"} if chunked else {"content-length": str(len(body))}
     with raw.connect() as wire:
-        wire.send(put_aws_chunked(raw, f"/{bucket}/k", framing) + body + raw.prepare("PUT", f"/{bucket}/behind", body=b"b"))
+        wire.send(
+            put_aws_chunked(raw, f"/{bucket}/k", framing) + body + raw.prepare("PUT", f"/{bucket}/behind", body=b"b")
+        )
         assert [wire.final().status for _ in range(2)] == [200, 200]
     assert [raw.request("GET", f"/{bucket}/{key}").body for key in ("k", "behind")] == [b"<", b"b"]
 
 
 @pytest.mark.parametrize("name", ("a request", "an empty line", "a trailer"))
 def test_bytes_of_the_body_behind_its_aws_chunks_are_never_a_request(raw, bucket, name):
-    inside = {"a request": raw.prepare("PUT", f"/{bucket}/inside", body=b"b"), "an empty line": b"\r\n", "a trailer": b"a: b\r\n\r\n"}[name]
+    inside = {
+        "a request": raw.prepare("PUT", f"/{bucket}/inside", body=b"b"),
+        "an empty line": b"\r\n",
+        "a trailer": b"a: b\r\n\r\n",
+    }[name]
     data = put_aws_chunked(raw, f"/{bucket}/k", {"content-length": str(len(MINIO_GO + inside))}) + MINIO_GO + inside
     with raw.connect() as wire:
         wire.send(data + raw.prepare("PUT", f"/{bucket}/behind", body=b"b"))

@@ -27,18 +27,27 @@ def test_a_session_has_what_its_key_and_its_policy_allow_and_ends_with_the_key(s
     client = at(servers[0], limited).boto3()
     assert [outcome(client.get_object, Bucket=bucket, Key=key) for key in ("a", "b")] == ["ok", DENIED]
     assert outcome(client.put_object, Bucket=bucket, Key="a") == DENIED
-    assert outcome(assume, user=limited, name=user.key_name) == outcome(limited.boto3("sts").get_session_token) == DENIED
+    assert (
+        outcome(assume, user=limited, name=user.key_name) == outcome(limited.boto3("sts").get_session_token) == DENIED
+    )
     url = limited.boto3(signature_version="s3v4").generate_presigned_url("get_object", {"Bucket": bucket, "Key": "a"})
     assert fetch(url) == 200
     for wrong in (None, assume(user).session_token, limited.session_token[:-4] + "AAAA"):
-        assert outcome(caller(server, limited.access_key, limited.secret_key, wrong).boto3().get_object, Bucket=bucket, Key="b") != "ok"
+        assert (
+            outcome(
+                caller(server, limited.access_key, limited.secret_key, wrong).boto3().get_object, Bucket=bucket, Key="b"
+            )
+            != "ok"
+        )
     key_verb(server, "revoke", user.key_name)
     assert outcome(client.get_object, Bucket=bucket, Key="a") == "InvalidAccessKeyId" and fetch(url) == 403
 
 
 def test_another_key_is_assumed_only_with_the_permission(server, bucket):
     role = new_key(server, "--read", bucket)
-    user = new_key(server, {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": f"{ACCOUNT}:role/{role.key_name}"})
+    user = new_key(
+        server, {"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": f"{ACCOUNT}:role/{role.key_name}"}
+    )
     assert outcome(assume, user=role, name=user.key_name) == outcome(assume, user=user, name="root") == DENIED
     assert outcome(assume, user=user, Policy='{"Statement": []}') == "MalformedPolicyDocument"
     assert outcome(assume, user=user, DurationSeconds=43201) == "ValidationError"
@@ -48,9 +57,15 @@ def test_another_key_is_assumed_only_with_the_permission(server, bucket):
     assert outcome(client.list_objects_v2, Bucket=bucket) == "InvalidAccessKeyId"
 
 
-@pytest.mark.parametrize("grant", [
-    "--admin", {"Effect": "Allow", "Action": "*", "Resource": "*"}, {"Effect": "Allow", "NotAction": "s3:Delete*", "Resource": "*"},
-], ids=["admin", "wildcard", "negation"])
+@pytest.mark.parametrize(
+    "grant",
+    [
+        "--admin",
+        {"Effect": "Allow", "Action": "*", "Resource": "*"},
+        {"Effect": "Allow", "NotAction": "s3:Delete*", "Resource": "*"},
+    ],
+    ids=["admin", "wildcard", "negation"],
+)
 def test_only_a_statement_that_names_sts_lets_a_key_assume_another(server, grant):
     assert outcome(assume, user=new_key(server, grant), name=new_key(server, "--admin").key_name) == DENIED
 
@@ -77,7 +92,11 @@ def issuer():
             key = public_key()
             self.send_response(200)
             self.end_headers()
-            self.wfile.write(json.dumps({"keys": [key]} if self.path == "/keys" else {"issuer": url, "jwks_uri": url + "/keys"}).encode())
+            self.wfile.write(
+                json.dumps(
+                    {"keys": [key]} if self.path == "/keys" else {"issuer": url, "jwks_uri": url + "/keys"}
+                ).encode()
+            )
 
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as listener:
         url = f"http://127.0.0.1:{listener.server_port}"
@@ -93,7 +112,9 @@ def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, 
 
     def assume_with(text, name=role):
         sts = servers[0].boto3("sts")
-        return sts.assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{name}", RoleSessionName="test", WebIdentityToken=text)
+        return sts.assume_role_with_web_identity(
+            RoleArn=f"{ACCOUNT}:role/{name}", RoleSessionName="test", WebIdentityToken=text
+        )
 
     client = session(server, assume_with(token(claims))).boto3()
     assert [outcome(client.put_object, Bucket=bucket, Key=key) for key in ("team-a/k", "team-b/k")] == ["ok", DENIED]
@@ -118,11 +139,22 @@ def test_removing_a_signing_key_of_a_role_ends_its_sessions(server, bucket, tmp_
     def trust(*key_ids):
         keys = [public_key(key_id) for key_id in key_ids]
         (tmp_path / "keys").write_text(json.dumps({"keys": keys}))
-        return ["--oidc-issuer", "https://id.example", "--oidc-audience", "hamster", "--oidc-subject", "a", "--oidc-keys", str(tmp_path / "keys")]
+        return [
+            "--oidc-issuer",
+            "https://id.example",
+            "--oidc-audience",
+            "hamster",
+            "--oidc-subject",
+            "a",
+            "--oidc-keys",
+            str(tmp_path / "keys"),
+        ]
 
     role = new_key(server, *trust("one"), "--write", bucket).key_name
     claims = {"iss": "https://id.example", "aud": "hamster", "sub": "a", "exp": int(time.time()) + 600}
-    assumed = server.boto3("sts").assume_role_with_web_identity(RoleArn=f"{ACCOUNT}:role/{role}", RoleSessionName="test", WebIdentityToken=token(claims))
+    assumed = server.boto3("sts").assume_role_with_web_identity(
+        RoleArn=f"{ACCOUNT}:role/{role}", RoleSessionName="test", WebIdentityToken=token(claims)
+    )
     client = session(server, assumed).boto3()
     for key_ids, expected in [(["one", "two"], "ok"), (["two"], "InvalidAccessKeyId")]:
         key_verb(server, "update", role, *trust(*key_ids))

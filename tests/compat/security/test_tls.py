@@ -17,9 +17,26 @@ from support.tools import require
 def certificate(folder, name):
     require("openssl")
     subprocess.run(
-        ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}", "-addext",
-         f"subjectAltName=IP:{HOST},DNS:localhost", "-keyout", folder / "key.pem", "-out", folder / "cert.pem"],
-        check=True, capture_output=True,
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-days",
+            "2",
+            "-subj",
+            f"/CN={name}",
+            "-addext",
+            f"subjectAltName=IP:{HOST},DNS:localhost",
+            "-keyout",
+            folder / "key.pem",
+            "-out",
+            folder / "cert.pem",
+        ],
+        check=True,
+        capture_output=True,
     )
 
 
@@ -27,9 +44,15 @@ def client(node, folder):
     import boto3
     from botocore.config import Config
 
-    return boto3.client("s3", endpoint_url=node.endpoint.replace("http:", "https:"), region_name=node.region, verify=str(folder / "cert.pem"),
-                        aws_access_key_id=node.access_key, aws_secret_access_key=node.secret_key,
-                        config=Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 1}))
+    return boto3.client(
+        "s3",
+        endpoint_url=node.endpoint.replace("http:", "https:"),
+        region_name=node.region,
+        verify=str(folder / "cert.pem"),
+        aws_access_key_id=node.access_key,
+        aws_secret_access_key=node.secret_key,
+        config=Config(s3={"addressing_style": "path"}, retries={"total_max_attempts": 1}),
+    )
 
 
 class TlsClient(RawClient):
@@ -90,10 +113,14 @@ def test_a_new_certificate_is_taken_without_restart(own_server, folder):
 
 
 def test_a_policy_can_demand_a_version_of_tls(own_server, folder):
-    node = own_server(serve_args=["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem"), "--trust-proxy", HOST])
+    node = own_server(
+        serve_args=["--tls-cert", str(folder / "cert.pem"), "--tls-key", str(folder / "key.pem"), "--trust-proxy", HOST]
+    )
     s3 = client(node, folder)
     s3.create_bucket(Bucket="secure")
-    old = statement("ListBucket", "secure", effect="Deny", Principal="*", Condition={"NumericLessThan": {"s3:TlsVersion": 1.3}})
+    old = statement(
+        "ListBucket", "secure", effect="Deny", Principal="*", Condition={"NumericLessThan": {"s3:TlsVersion": 1.3}}
+    )
     s3.put_bucket_policy(Bucket="secure", Policy=policy(old))
     raw = TlsClient(node, folder)
     assert raw.request("GET", "/secure").status == 200

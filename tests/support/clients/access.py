@@ -15,8 +15,12 @@ _numbers = itertools.count(1)
 
 def statement(actions, *paths, effect="Allow", **elements):
     """Returns a statement. `actions` are separated by spaces and lack `s3:`; each path is BUCKET or BUCKET/KEY."""
-    return {"Effect": effect, "Action": [f"s3:{action}" for action in actions.split()],
-            "Resource": [f"arn:aws:s3:::{path}" for path in paths], **elements}
+    return {
+        "Effect": effect,
+        "Action": [f"s3:{action}" for action in actions.split()],
+        "Resource": [f"arn:aws:s3:::{path}" for path in paths],
+        **elements,
+    }
 
 
 def policy(*statements):
@@ -36,7 +40,9 @@ def at(server, other):
 
 def session(server, response):
     """Returns the caller with the credentials in a response of STS."""
-    return caller(server, *(response["Credentials"][name] for name in ("AccessKeyId", "SecretAccessKey", "SessionToken")))
+    return caller(
+        server, *(response["Credentials"][name] for name in ("AccessKeyId", "SecretAccessKey", "SessionToken"))
+    )
 
 
 def key_verb(server, *words):

@@ -22,7 +22,11 @@ def send(node, method, path, body=b"", headers=(), source=""):
         connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body, dict(headers))
         reply = connection.getresponse()
         data = reply.read()
-        return reply.status, json.loads(data) if data and reply.headers["content-type"] == "application/json" else data, reply.headers
+        return (
+            reply.status,
+            json.loads(data) if data and reply.headers["content-type"] == "application/json" else data,
+            reply.headers,
+        )
     finally:
         connection.close()
 
@@ -57,6 +61,13 @@ def remote_command(caller, *words, endpoint=None):
 
 def remote(caller, *words, endpoint=None):
     """Runs a verb with `--endpoint`, in a directory without a node. Returns the exit code and the output."""
-    done = subprocess.run(remote_command(caller, *words, endpoint=endpoint), env=caller.env(), cwd="/", stdin=subprocess.DEVNULL,
-                          capture_output=True, text=True, timeout=180)
+    done = subprocess.run(
+        remote_command(caller, *words, endpoint=endpoint),
+        env=caller.env(),
+        cwd="/",
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=180,
+    )
     return done.returncode, done.stdout + done.stderr

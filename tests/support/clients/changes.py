@@ -26,7 +26,9 @@ def history(s3, bucket):
     found = {}
     for page in s3.get_paginator("list_object_versions").paginate(Bucket=bucket):
         for entry in page.get("Versions", []) + page.get("DeleteMarkers", []):
-            found[entry["Key"], entry["VersionId"]] = {name: entry.get(name) for name in ("ETag", "Size", "LastModified", "IsLatest")}
+            found[entry["Key"], entry["VersionId"]] = {
+                name: entry.get(name) for name in ("ETag", "Size", "LastModified", "IsLatest")
+            }
     return found
 
 
@@ -53,9 +55,14 @@ def caught_up(node, seconds=90):
 
 def owner(lab):
     """Returns the node that works on the first rule."""
+
     def find():
         status = lab.running()[0].status()
-        names = [member["name"] for member in status["members"] if status["rules"] and member["number"] == status["rules"][0]["node"]]
+        names = [
+            member["name"]
+            for member in status["members"]
+            if status["rules"] and member["number"] == status["rules"][0]["node"]
+        ]
         return next((node for node in lab.running() if node.name in names), None)
 
     return until(find, what="a node to claim the rule")
@@ -105,7 +112,9 @@ class Writers:
                 until(lambda: arrivals() > before, 60, "a delivery without the killed node")
         stop_destination()
         self.progress()
-        self.lab.follower().shows(lambda status: any(check["name"] == "target_failing" for check in status["health"]["checks"]))
+        self.lab.follower().shows(
+            lambda status: any(check["name"] == "target_failing" for check in status["health"]["checks"])
+        )
         with self.lab.without(owner(self.lab)):
             self.progress()
         start_destination()
@@ -115,4 +124,6 @@ class Writers:
 def overflow(s3, bucket):
     """Makes 1,500 changes, which is more than the smallest change log holds. Each adds a delete marker."""
     for batch in range(3):
-        s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": f"marker {batch} {number}"} for number in range(500)]})
+        s3.delete_objects(
+            Bucket=bucket, Delete={"Objects": [{"Key": f"marker {batch} {number}"} for number in range(500)]}
+        )

@@ -51,7 +51,14 @@ class Console:
         self.page = page = context.new_page()
         page.on("pageerror", lambda error: self.problems.append(error))
         page.on("dialog", lambda dialog: (self.problems.append(dialog.message), dialog.dismiss()))
-        page.on("console", lambda message: message.type == "error" and "Failed to load resource" not in message.text and self.problems.append(message.text))
+        page.on(
+            "console",
+            lambda message: (
+                message.type == "error"
+                and "Failed to load resource" not in message.text
+                and self.problems.append(message.text)
+            ),
+        )
         page.on("request", lambda request: request.url.startswith(self.origins) or self.problems.append(request.url))
         page.goto(url(node))
 
@@ -127,7 +134,9 @@ class Console:
 
 @contextlib.contextmanager
 def tab(browser, node, label):
-    console = Console(browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True), node, label)
+    console = Console(
+        browser.new_context(viewport={"width": 1280, "height": 800}, ignore_https_errors=True), node, label
+    )
     try:
         yield console
         assert console.problems == []

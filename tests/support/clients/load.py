@@ -234,7 +234,9 @@ def check(session, bucket, key, possible):
             return content
     wanted = next((c for c in possible if c), None)
     at = first_difference(content_bytes(wanted), reply.body) if wanted else 0
-    raise Lost(f"{key} holds {describe(reply.body)}, which is none of {possible}; first difference from the acknowledged at byte {at}")
+    raise Lost(
+        f"{key} holds {describe(reply.body)}, which is none of {possible}; first difference from the acknowledged at byte {at}"
+    )
 
 
 def verify_all(server, bucket, workers, others=()):
@@ -255,8 +257,12 @@ def verify_all(server, bucket, workers, others=()):
     for thread in threads:
         thread.join()
     if not failures:
-        want = sorted((key, length(content)) for w in workers for key, content in w.held.items() if content is not ABSENT)
+        want = sorted(
+            (key, length(content)) for w in workers for key, content in w.held.items() if content is not ABSENT
+        )
         got = [entry for entry in Session(server).list_sizes(bucket) if entry[0] not in others]
         if got != want:
-            failures.append(f"the list differs: missing {sorted(set(want) - set(got))[:5]}, extra {sorted(set(got) - set(want))[:5]}")
+            failures.append(
+                f"the list differs: missing {sorted(set(want) - set(got))[:5]}, extra {sorted(set(got) - set(want))[:5]}"
+            )
     return failures

@@ -60,9 +60,32 @@ def forge(node, node_id):
     """Creates a key and a certificate for `node_id`, signed with the CA key of `node`. Returns their paths."""
     certificate, key = node.data_dir.parent / "forged.pem", node.data_dir.parent / "forged.key"
     # Nodes check certificates at a fixed date, so the validity has to begin before it.
-    command = ["faketime", "2025-01-01", "openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-keyout", key, "-out", certificate,
-               "-subj", "/CN=forged", "-CA", node.data_dir / "identity" / "ca.pem", "-CAkey", key_file(node, "ca.key"),
-               "-days", "36500", "-addext", f"subjectAltName=DNS:{node_id}", "-addext", "basicConstraints=CA:FALSE"]
+    command = [
+        "faketime",
+        "2025-01-01",
+        "openssl",
+        "req",
+        "-x509",
+        "-newkey",
+        "ed25519",
+        "-nodes",
+        "-keyout",
+        key,
+        "-out",
+        certificate,
+        "-subj",
+        "/CN=forged",
+        "-CA",
+        node.data_dir / "identity" / "ca.pem",
+        "-CAkey",
+        key_file(node, "ca.key"),
+        "-days",
+        "36500",
+        "-addext",
+        f"subjectAltName=DNS:{node_id}",
+        "-addext",
+        "basicConstraints=CA:FALSE",
+    ]
     subprocess.run(command, capture_output=True, check=True)
     return certificate, key
 

@@ -109,10 +109,15 @@ class Session:
         return reply, re.search(rb"<UploadId>([^<]+)</UploadId>", reply.body).group(1).decode()
 
     def upload_part(self, bucket, key, upload, number, body):
-        return self.request("PUT", f"/{bucket}/{quote_path(key)}", [("partNumber", str(number)), ("uploadId", upload)], body)
+        return self.request(
+            "PUT", f"/{bucket}/{quote_path(key)}", [("partNumber", str(number)), ("uploadId", upload)], body
+        )
 
     def complete_upload(self, bucket, key, upload, etags):
-        parts = "".join(f"<Part><PartNumber>{n}</PartNumber><ETag>{xml.sax.saxutils.escape(e)}</ETag></Part>" for n, e in sorted(etags.items()))
+        parts = "".join(
+            f"<Part><PartNumber>{n}</PartNumber><ETag>{xml.sax.saxutils.escape(e)}</ETag></Part>"
+            for n, e in sorted(etags.items())
+        )
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
         return _error_in_body(self.request("POST", f"/{bucket}/{quote_path(key)}", [("uploadId", upload)], body))
 
@@ -135,7 +140,9 @@ class Session:
             query += [("continuation-token", token)] if token else []
             reply = self.request("GET", f"/{bucket}", query)
             assert reply.status == 200, reply
-            rows = re.findall(rb"<Contents>.*?<Key>([^<]*)</Key>.*?<Size>([0-9]+)</Size>.*?</Contents>", reply.body, re.DOTALL)
+            rows = re.findall(
+                rb"<Contents>.*?<Key>([^<]*)</Key>.*?<Size>([0-9]+)</Size>.*?</Contents>", reply.body, re.DOTALL
+            )
             found += [(key.decode(), int(size)) for key, size in rows]
             more = re.search(rb"<NextContinuationToken>([^<]*)<", reply.body)
             if not more:

@@ -88,7 +88,8 @@ class Signer:
         query = list(query) + [
             ("X-Amz-Algorithm", "AWS4-HMAC-SHA256"),
             ("X-Amz-Credential", f"{self.access_key}/{self.scope(stamp[:8])}"),
-            ("X-Amz-Date", stamp), ("X-Amz-Expires", str(expires)),
+            ("X-Amz-Date", stamp),
+            ("X-Amz-Expires", str(expires)),
             ("X-Amz-SignedHeaders", ";".join(signed)),
         ]
         signature = self._signature(stamp, method, path, query, all_headers, signed, UNSIGNED)
@@ -99,7 +100,11 @@ class Signer:
         until = str(int(self.now().timestamp()) + expires)
         text = "\n".join([method, content_md5, content_type, until, path + subresources])
         digest = hmac.new(self.secret_key.encode(), text.encode(), hashlib.sha1).digest()
-        query = [("AWSAccessKeyId", self.access_key), ("Expires", until), ("Signature", base64.b64encode(digest).decode())]
+        query = [
+            ("AWSAccessKeyId", self.access_key),
+            ("Expires", until),
+            ("Signature", base64.b64encode(digest).decode()),
+        ]
         joint = "&" if subresources else "?"
         return path + subresources + joint + "&".join(f"{k}={quote(v)}" for k, v in query)
 

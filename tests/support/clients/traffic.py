@@ -31,7 +31,16 @@ class Load:
         """Runs the clients. Afterwards, all that they have ever written must be intact. The bucket may also hold the keys `others`."""
         stop = threading.Event()
         self.workers = [
-            ClusterWorker(number, self.lab, self.seeds, stop, before=old, has_disk_faults=self.has_disk_faults, keys=8, pause_seconds=0.05)
+            ClusterWorker(
+                number,
+                self.lab,
+                self.seeds,
+                stop,
+                before=old,
+                has_disk_faults=self.has_disk_faults,
+                keys=8,
+                pause_seconds=0.05,
+            )
             for number, old in enumerate(self.workers)
         ]
         before = self.writes()
@@ -41,7 +50,11 @@ class Load:
             until(lambda: self.writes() > before, what="the first write")
             yield
             enough = self.writes() + WRITES_AFTERWARDS
-            until(lambda: self.writes() >= enough or not all(worker.is_alive() for worker in self.workers), 90, "further writes")
+            until(
+                lambda: self.writes() >= enough or not all(worker.is_alive() for worker in self.workers),
+                90,
+                "further writes",
+            )
         finally:
             stop.set()
             for worker in self.workers:
@@ -75,7 +88,11 @@ class DataSet:
             self._put(s3, f"{prefix}/versions", size)
         self._put(s3, f"{prefix}/deleted", 300_000)
         s3.delete_object(Bucket=self.BUCKET, Key=f"{prefix}/deleted")
-        self.locked.append(self._put(s3, f"{prefix}/retained", 300_000, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until_tomorrow))
+        self.locked.append(
+            self._put(
+                s3, f"{prefix}/retained", 300_000, ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=until_tomorrow
+            )
+        )
         self.locked.append(self._put(s3, f"{prefix}/held", 2000, ObjectLockLegalHoldStatus="ON"))
         source = self._put(s3, f"{prefix}/source", 700_000, Metadata={"kind": "source"})
         copy = s3.copy_object(Bucket=self.BUCKET, Key=f"{prefix}/copy", CopySource=f"{self.BUCKET}/{source[0]}")

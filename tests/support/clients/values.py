@@ -18,7 +18,7 @@ def value(seed, size):
     left = size - len(out)
     start = (seed * 7919) % _POOL_BYTES
     while left:
-        piece = _pool[start:start + left]
+        piece = _pool[start : start + left]
         out += piece
         left -= len(piece)
         start = 0
@@ -28,7 +28,7 @@ def value(seed, size):
 def describe(data):
     """Describes a value for a failure message."""
     if len(data) >= _HEADER.size and data[:8] == _MAGIC:
-        _, seed, size = _HEADER.unpack(data[:_HEADER.size])
+        _, seed, size = _HEADER.unpack(data[: _HEADER.size])
         return f"value of seed {seed}, {size} bytes announced, {len(data)} there"
     return f"{len(data)} bytes: {data[:24].hex()}"
 

@@ -28,10 +28,16 @@ class CrashTest:
         for worker in self.workers:
             worker.start()
         try:
-            until(lambda: self.writes() >= enough or not all(worker.is_alive() for worker in self.workers), 300, f"{writes} writes")
+            until(
+                lambda: self.writes() >= enough or not all(worker.is_alive() for worker in self.workers),
+                300,
+                f"{writes} writes",
+            )
             time.sleep(self.rng.uniform(0, 0.2))
             faults = [worker.fault for worker in self.workers if worker.fault]
-            assert self.server.alive() and not faults, f"the node has failed by itself: {faults}\n{self.server.log_tail()}"
+            assert self.server.alive() and not faults, (
+                f"the node has failed by itself: {faults}\n{self.server.log_tail()}"
+            )
         finally:
             self.server.kill()
             stop.set()

@@ -31,7 +31,12 @@ def own_network():
 
 def create_bridge():
     """Creates the bridge that connects the nodes to each other and to this process."""
-    for command in ("link set lo up", "link add nodes type bridge", "address add 10.77.0.254/16 dev nodes", "link set nodes up"):
+    for command in (
+        "link set lo up",
+        "link add nodes type bridge",
+        "address add 10.77.0.254/16 dev nodes",
+        "link set nodes up",
+    ):
         ip(command)
 
 

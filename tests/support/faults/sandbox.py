@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs a command under a seccomp filter that denies the named features, as a container or limited file system would.
 
-    tests/support/faults/sandbox.py io_uring,direct_io,fallocate,pinning COMMAND...
+tests/support/faults/sandbox.py io_uring,direct_io,fallocate,pinning COMMAND...
 """
 
 import ctypes
@@ -23,8 +23,13 @@ def fail(number, error):
 
 
 def fail_direct(number, flags_argument):
-    return [(LOAD, 0, 0, 0), (JUMP_IF_EQUAL, 0, 3, number), (LOAD, 0, 0, 16 + 8 * flags_argument),
-            (JUMP_IF_SET, 0, 1, os.O_DIRECT), (RETURN, 0, 0, FAIL | errno.EINVAL)]
+    return [
+        (LOAD, 0, 0, 0),
+        (JUMP_IF_EQUAL, 0, 3, number),
+        (LOAD, 0, 0, 16 + 8 * flags_argument),
+        (JUMP_IF_SET, 0, 1, os.O_DIRECT),
+        (RETURN, 0, 0, FAIL | errno.EINVAL),
+    ]
 
 
 def deny(features):
@@ -40,7 +45,9 @@ def deny(features):
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
     program = struct.pack("HP", len(steps), ctypes.addressof(code))
     prctl, word = ctypes.CDLL(None, use_errno=True).prctl, ctypes.c_ulong
-    if prctl(PR_SET_NO_NEW_PRIVS, word(1), word(0), word(0), word(0)) or prctl(PR_SET_SECCOMP, word(SECCOMP_MODE_FILTER), program):
+    if prctl(PR_SET_NO_NEW_PRIVS, word(1), word(0), word(0), word(0)) or prctl(
+        PR_SET_SECCOMP, word(SECCOMP_MODE_FILTER), program
+    ):
         raise OSError(ctypes.get_errno(), "cannot install a seccomp filter")
 
 

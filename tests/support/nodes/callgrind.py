@@ -135,11 +135,22 @@ class Callgrind:
         for number, node in enumerate(self.lab.nodes):
             # Valgrind runs one thread at a time, and does not switch threads while one waits in a ring.
             node.serve_args += ["--io", "epoll"]
-            node.spawn([
-                "env", f"LD_PRELOAD={library}", f"SLOW_SINCE={self.folder}/since", f"GLIBC_TUNABLES={tunables}",
-                "valgrind", "--tool=callgrind", "--fair-sched=yes", "--instr-atstart=no", "--compress-strings=no",
-                "--separate-threads=yes", "--max-threads=2000", f"--callgrind-out-file={self.folder}/out.n{number}",
-            ])
+            node.spawn(
+                [
+                    "env",
+                    f"LD_PRELOAD={library}",
+                    f"SLOW_SINCE={self.folder}/since",
+                    f"GLIBC_TUNABLES={tunables}",
+                    "valgrind",
+                    "--tool=callgrind",
+                    "--fair-sched=yes",
+                    "--instr-atstart=no",
+                    "--compress-strings=no",
+                    "--separate-threads=yes",
+                    "--max-threads=2000",
+                    f"--callgrind-out-file={self.folder}/out.n{number}",
+                ]
+            )
         for node in self.lab.nodes:
             node.wait_ready(600)
         self.lab.healed(600)

@@ -94,5 +94,3 @@ def wait_until_quiet(nodes):
         if bytes_written(nodes) - before < MIB:
             return
     raise TimeoutError("the nodes keep writing without any requests")
-
-

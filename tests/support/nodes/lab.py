@@ -44,7 +44,11 @@ def flaws(status):
     found = [f"{name}: {count['blobs']} blobs" for name, count in counts.items() if count["blobs"]]
     for member in status["members"]:
         drives = member["drives"] if member["reachable"] else []
-        found += [f"{member['name']}: {drive['path']} is not verified" for drive in drives if not (drive["verified"] or drive["fault"] or drive["corrupting"])]
+        found += [
+            f"{member['name']}: {drive['path']} is not verified"
+            for drive in drives
+            if not (drive["verified"] or drive["fault"] or drive["corrupting"])
+        ]
     return found
 
 
@@ -111,7 +115,9 @@ class Member(Server):
     def verb(self, name, *flags):
         """Runs a CLI subcommand on this node's data directory. Returns (exit code, output)."""
         command = [self.cli_binary, name, "--data-dir", self.data_dir, *flags]
-        done = subprocess.run(command, env=self.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180)
+        done = subprocess.run(
+            command, env=self.env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180
+        )
         return done.returncode, done.stdout + done.stderr
 
     def does(self, name, *flags):
@@ -208,8 +214,19 @@ class Member(Server):
             secret_file.write_text(secret_key)
             policy_file = pathlib.Path(folder, "policy")
             policy_file.write_text(policy({"Effect": "Allow", "Action": "s3:*", "Resource": "*"}))
-            self.cli("key", "import", USER_NAME, "--access-key-id", access_key, "--secret-file", secret_file,
-                     "--policy", policy_file, "--data-dir", self.data_dir)
+            self.cli(
+                "key",
+                "import",
+                USER_NAME,
+                "--access-key-id",
+                access_key,
+                "--secret-file",
+                secret_file,
+                "--policy",
+                policy_file,
+                "--data-dir",
+                self.data_dir,
+            )
 
     def set_up(self):
         """Gives a new cluster the restricted key and BUCKET."""
@@ -234,7 +251,10 @@ class Member(Server):
         report = re.search(rf"^{self.name}: .* (\d+) damaged, 0 skipped", output, re.MULTILINE)
         assert report, output
         assert code == (1 if int(report[1]) else 0), output
-        until(lambda: self.drive(drive)["counts"]["corrupt_shards"] >= before + BURST_SHARDS, what="the damage to be found")
+        until(
+            lambda: self.drive(drive)["counts"]["corrupt_shards"] >= before + BURST_SHARDS,
+            what="the damage to be found",
+        )
 
     def fill(self, prefix, count, size):
         """Writes random objects, with the retries of an SDK. Returns their bytes by key."""

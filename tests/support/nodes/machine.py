@@ -14,7 +14,10 @@ from support.nodes.lab import until
 
 TOOLS = ("systemd-nspawn", "nsenter", "unshare", "findmnt", "mkfs.ext4", "curl", "adduser")
 ENVIRONMENT = {
-    "PATH": "/usr/local/bin:/usr/sbin:/usr/bin", "HOME": "/root", "LANG": "C.UTF-8", "DEBIAN_FRONTEND": "noninteractive",
+    "PATH": "/usr/local/bin:/usr/sbin:/usr/bin",
+    "HOME": "/root",
+    "LANG": "C.UTF-8",
+    "DEBIAN_FRONTEND": "noninteractive",
 }
 DISK_MIB = 8192
 CGROUPS = pathlib.Path("/sys/fs/cgroup")
@@ -70,15 +73,26 @@ class Machine:
         self.loops = []
         self.cgroups = []
         unique = f"hamster-{os.urandom(6).hex()}"
-        flags = ["--machine", unique, "--hostname", name, *(f"--bind-ro={source}:{path}" for path, source in shared.items())]
+        flags = [
+            "--machine",
+            unique,
+            "--hostname",
+            name,
+            *(f"--bind-ro={source}:{path}" for path, source in shared.items()),
+        ]
         # Only systemd can give the machine a unit of its own. Machines in one control group would stop each other's services.
         if not os.path.isdir("/run/systemd/system"):
             flags.append("--keep-unit")
             self.cgroups = new_cgroups(unique)
         enter = "".join(f"echo $$ >{group}/cgroup.procs\n" for group in self.cgroups)
         with open(self.log, "wb") as log:
-            self.process = subprocess.Popen(["unshare", "--mount", "sh", "-c", enter + BOOT, "sh", *flags], cwd=self.folder,
-                                            stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                ["unshare", "--mount", "sh", "-c", enter + BOOT, "sh", *flags],
+                cwd=self.folder,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
         add_cleanup(self.destroy)
 
     def _find_systemd(self):
@@ -116,7 +130,9 @@ class Machine:
     def run(self, script):
         """Runs a script that must succeed, and returns its standard output."""
         done = self.attempt(script)
-        assert done.returncode == 0, f"on {self.name}, {script} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+        assert done.returncode == 0, (
+            f"on {self.name}, {script} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+        )
         return done.stdout.strip()
 
     def succeeds(self, script):
@@ -138,7 +154,9 @@ class Machine:
         image = self.folder / f"disk-{len(self.loops)}"
         with open(image, "wb") as file:
             file.truncate(DISK_MIB * disk.MIB)
-        loop = subprocess.run(["losetup", "--find", "--show", image], check=True, capture_output=True, text=True).stdout.strip()
+        loop = subprocess.run(
+            ["losetup", "--find", "--show", image], check=True, capture_output=True, text=True
+        ).stdout.strip()
         self.loops.append(loop)
         number = os.stat(loop).st_rdev
         self.run(f"mknod {device} b {os.major(number)} {os.minor(number)}")

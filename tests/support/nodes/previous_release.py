@@ -13,7 +13,9 @@ COMMIT = "48112f5e750b"
 def is_in_history():
     if not shutil.which("git"):
         return False
-    return subprocess.run(["git", "cat-file", "-e", f"{COMMIT}^{{commit}}"], cwd=ROOT, capture_output=True).returncode == 0
+    return (
+        subprocess.run(["git", "cat-file", "-e", f"{COMMIT}^{{commit}}"], cwd=ROOT, capture_output=True).returncode == 0
+    )
 
 
 def build():
@@ -26,9 +28,18 @@ def build():
     sources.mkdir(parents=True)
     archive = subprocess.run(["git", "archive", COMMIT], cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     subprocess.run(["tar", "--extract", "--directory", sources], input=archive, check=True)
-    settings = {"CARGO_TARGET_DIR": str(sources / "target"), "CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_OPT_LEVEL": "1",
-                "CARGO_PROFILE_DEV_DEBUG": "0"}
-    subprocess.run(["cargo", "build", "--quiet", "--locked", "--bin", "hamster"], cwd=sources, env={**os.environ, **settings}, check=True)
+    settings = {
+        "CARGO_TARGET_DIR": str(sources / "target"),
+        "CARGO_INCREMENTAL": "0",
+        "CARGO_PROFILE_DEV_OPT_LEVEL": "1",
+        "CARGO_PROFILE_DEV_DEBUG": "0",
+    }
+    subprocess.run(
+        ["cargo", "build", "--quiet", "--locked", "--bin", "hamster"],
+        cwd=sources,
+        env={**os.environ, **settings},
+        check=True,
+    )
     (sources / "target/debug/hamster").rename(program)
     shutil.rmtree(sources)
     return program

@@ -103,8 +103,16 @@ class Server:
     the seconds that it took to become ready."""
 
     def __init__(
-        self, data_dir=None, cores=None, region=REGION, serve_args=(), credentials=(ACCESS_KEY, SECRET_KEY),
-        open_files=None, host=HOST, name=None, first=None,
+        self,
+        data_dir=None,
+        cores=None,
+        region=REGION,
+        serve_args=(),
+        credentials=(ACCESS_KEY, SECRET_KEY),
+        open_files=None,
+        host=HOST,
+        name=None,
+        first=None,
     ):
         self.data_dir = pathlib.Path(data_dir) if data_dir else temp_dir("node") / "data"
         self.cores = cores or 2
@@ -166,10 +174,21 @@ class Server:
 
     def command(self):
         return [
-            self.binary, "serve", "--data-dir", self.data_dir,
-            "--s3", f"{self.host}:{self.s3_port}", "--listen", f"{self.host}:{self.cluster_port}",
-            "--admin", f"{self.host}:{self.admin_port}", "--cores", str(self.cores),
-            *["--region", self.region] * self.is_given_region, *self.serve_args, *self.joining,
+            self.binary,
+            "serve",
+            "--data-dir",
+            self.data_dir,
+            "--s3",
+            f"{self.host}:{self.s3_port}",
+            "--listen",
+            f"{self.host}:{self.cluster_port}",
+            "--admin",
+            f"{self.host}:{self.admin_port}",
+            "--cores",
+            str(self.cores),
+            *["--region", self.region] * self.is_given_region,
+            *self.serve_args,
+            *self.joining,
         ]
 
     def spawn(self, wrapper=()):
@@ -289,16 +308,35 @@ class Server:
         import boto3
         from botocore.config import Config
 
-        settings = dict(retries={"total_max_attempts": 1, "mode": "standard"}, s3={"addressing_style": "path"},
-                        connect_timeout=10, read_timeout=120, max_pool_connections=32)
+        settings = dict(
+            retries={"total_max_attempts": 1, "mode": "standard"},
+            s3={"addressing_style": "path"},
+            connect_timeout=10,
+            read_timeout=120,
+            max_pool_connections=32,
+        )
         settings.update(config)
-        return boto3.client(service, endpoint_url=self.endpoint, region_name=self.region,
-                            aws_access_key_id=self.access_key, aws_secret_access_key=self.secret_key,
-                            aws_session_token=self.session_token, verify=self.trusted_certificate, config=Config(**settings))
+        return boto3.client(
+            service,
+            endpoint_url=self.endpoint,
+            region_name=self.region,
+            aws_access_key_id=self.access_key,
+            aws_secret_access_key=self.secret_key,
+            aws_session_token=self.session_token,
+            verify=self.trusted_certificate,
+            config=Config(**settings),
+        )
 
     def client_env(self, **extra):
         """Returns an environment with only the variables that a user of the aws CLI would export."""
-        return clean_env(AWS_ACCESS_KEY_ID=self.access_key, AWS_SECRET_ACCESS_KEY=self.secret_key,
-                         AWS_ENDPOINT_URL=self.endpoint, AWS_REGION=self.region, AWS_DEFAULT_REGION=self.region,
-                         AWS_CONFIG_FILE="/dev/null", AWS_SHARED_CREDENTIALS_FILE="/dev/null",
-                         AWS_EC2_METADATA_DISABLED="true", **extra)
+        return clean_env(
+            AWS_ACCESS_KEY_ID=self.access_key,
+            AWS_SECRET_ACCESS_KEY=self.secret_key,
+            AWS_ENDPOINT_URL=self.endpoint,
+            AWS_REGION=self.region,
+            AWS_DEFAULT_REGION=self.region,
+            AWS_CONFIG_FILE="/dev/null",
+            AWS_SHARED_CREDENTIALS_FILE="/dev/null",
+            AWS_EC2_METADATA_DISABLED="true",
+            **extra,
+        )

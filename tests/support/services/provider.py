@@ -53,10 +53,17 @@ class Provider:
         add_cleanup(self.kill)
 
     def start(self):
-        settings = {"issuer": self.issuer, "clients": self.clients, "people": self.people,
-                    "cert": str(self.folder / "cert.pem"), "key": str(self.folder / "key.pem")}
+        settings = {
+            "issuer": self.issuer,
+            "clients": self.clients,
+            "people": self.people,
+            "cert": str(self.folder / "cert.pem"),
+            "key": str(self.folder / "key.pem"),
+        }
         with open(self.folder / "log", "ab") as log:
-            self.process = subprocess.Popen(["node", "provider.js", json.dumps(settings)], cwd=packages(), stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                ["node", "provider.js", json.dumps(settings)], cwd=packages(), stdout=log, stderr=log
+            )
         until(self.is_up, 60)
 
     def is_up(self):
@@ -101,11 +108,24 @@ def add_node(lab, provider, client_id="console", secret="s3cr3t +/:%", **setting
     environment = {"HAMSTER_SSO_CLIENT_SECRET": secret} if secret else {}
     node = lab.node(extra_env=environment, **settings)
     console = f"http://{node.host}:{node.admin_port}/"
-    node.serve_args += ["--sso-issuer", provider.issuer, "--sso-client-id", client_id, "--sso-ca", provider.ca, "--console-url", console,
-                        *(flag for scope in ("email", "profile", "groups") for flag in ("--sso-scope", scope))]
+    node.serve_args += [
+        "--sso-issuer",
+        provider.issuer,
+        "--sso-client-id",
+        client_id,
+        "--sso-ca",
+        provider.ca,
+        "--console-url",
+        console,
+        *(flag for scope in ("email", "profile", "groups") for flag in ("--sso-scope", scope)),
+    ]
     client = next((client for client in provider.clients if client["client_id"] == client_id), None)
     if not client:
-        client = {"client_id": client_id, "redirect_uris": [], **({"client_secret": secret} if secret else {"token_endpoint_auth_method": "none"})}
+        client = {
+            "client_id": client_id,
+            "redirect_uris": [],
+            **({"client_secret": secret} if secret else {"token_endpoint_auth_method": "none"}),
+        }
         provider.clients.append(client)
     client["redirect_uris"].append(console)
     node.start()
@@ -116,5 +136,12 @@ def add_node(lab, provider, client_id="console", secret="s3cr3t +/:%", **setting
 
 def role_flags(provider, *claims, client_id="console"):
     """Returns the flags of `key create` for a role that accepts the tokens with these claims."""
-    return ["--oidc-issuer", provider.issuer, "--oidc-audience", client_id, "--oidc-ca", str(provider.ca),
-            *(flag for claim in claims for flag in ("--oidc-claim", claim))]
+    return [
+        "--oidc-issuer",
+        provider.issuer,
+        "--oidc-audience",
+        client_id,
+        "--oidc-ca",
+        str(provider.ca),
+        *(flag for claim in claims for flag in ("--oidc-claim", claim)),
+    ]

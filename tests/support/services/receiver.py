@@ -53,7 +53,9 @@ class Receiver:
 
         self.server = Server((HOST, self.port), Handler)
         if self.tls:
-            self.server.socket = self.tls.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
+            self.server.socket = self.tls.wrap_socket(
+                self.server.socket, server_side=True, do_handshake_on_connect=False
+            )
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
 
     def stop(self):

@@ -12,15 +12,20 @@ SHA256_INFO = bytes.fromhex("3031300d060960864801650304020105000420")
 
 
 def encode(data):
-    return base64.urlsafe_b64encode(data if isinstance(data, bytes) else json.dumps(data).encode()).rstrip(b"=").decode()
+    return (
+        base64.urlsafe_b64encode(data if isinstance(data, bytes) else json.dumps(data).encode()).rstrip(b"=").decode()
+    )
 
 
 def token(claims, algorithm="RS256"):
     signed = f"{encode({'alg': algorithm, 'kid': 'one'})}.{encode(claims)}"
     digest = SHA256_INFO + hashlib.sha256(signed.encode()).digest()
     padded = int.from_bytes(b"\1" + b"\xff" * (SIZE - 3 - len(digest)) + b"\0" + digest, "big")
-    signatures = {"RS256": pow(padded, pow(E, -1, (P - 1) * (Q - 1)), P * Q).to_bytes(SIZE, "big"), "none": b"",
-                  "HS256": hmac.digest((P * Q).to_bytes(SIZE, "big"), signed.encode(), "sha256")}
+    signatures = {
+        "RS256": pow(padded, pow(E, -1, (P - 1) * (Q - 1)), P * Q).to_bytes(SIZE, "big"),
+        "none": b"",
+        "HS256": hmac.digest((P * Q).to_bytes(SIZE, "big"), signed.encode(), "sha256"),
+    }
     return f"{signed}.{encode(signatures[algorithm])}"
 
 

@@ -8,7 +8,20 @@ ENDPOINT, SLOW_ENDPOINT, BUCKET = os.environ["SDK_ENDPOINT"], os.environ["SDK_SL
 ACCESS_KEY, SECRET_KEY, REGION = os.environ["SDK_ACCESS_KEY"], os.environ["SDK_SECRET_KEY"], os.environ["SDK_REGION"]
 CA = os.environ["SDK_CA"] or None
 SIZES = [0, 1, 4096, 65535, 65536, 65537, 131071, 131072, 131073, 1 << 20, (5 << 20) + 1]
-KEYS = ["plain", "a b", "a+b", "a%20b", "ä/ö/ü€", "𝄞", "q?x=1&y=2", "h#1", "<tag>&'\"", "~!*'()", "semi;colon,=:@$", "back\\slash"]
+KEYS = [
+    "plain",
+    "a b",
+    "a+b",
+    "a%20b",
+    "ä/ö/ü€",
+    "𝄞",
+    "q?x=1&y=2",
+    "h#1",
+    "<tag>&'\"",
+    "~!*'()",
+    "semi;colon,=:@$",
+    "back\\slash",
+]
 _failed = False
 
 
@@ -26,7 +39,10 @@ def step(name, run):
     except Exception as error:
         _failed = True
         where = traceback.extract_tb(error.__traceback__)[-1]
-        print(f"FAILED {name}: {type(error).__name__} {error} ({where.filename}:{where.lineno})".replace("\n", " "), flush=True)
+        print(
+            f"FAILED {name}: {type(error).__name__} {error} ({where.filename}:{where.lineno})".replace("\n", " "),
+            flush=True,
+        )
 
 
 def done():

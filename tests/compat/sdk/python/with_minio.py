@@ -45,10 +45,12 @@ def stream(key, body):
 
 def keys():
     for key in KEYS:
+
         def one():
             put("keys/" + key, key.encode())
             client.copy_object(BUCKET, "copy", CopySource(BUCKET, "keys/" + key))
             read("copy", key.encode())
+
         step("key " + key, one)
 
     def listed():
@@ -57,21 +59,28 @@ def keys():
         assert list(client.list_objects(BUCKET, "keys/", recursive=True, use_api_v1=True))
         assert not list(client.remove_objects(BUCKET, [DeleteObject(key) for key in found]))
         assert not list(client.list_objects(BUCKET, "keys/"))
+
     step("all keys are listed and deleted at once", listed)
 
 
 def metadata():
     put("meta", value(100_000), content_type="text/x", metadata={"colour": "a b", "Content-Language": "de, en"})
     found = client.stat_object(BUCKET, "meta")
-    assert (found.content_type, found.metadata["x-amz-meta-colour"], found.metadata["content-language"]) == ("text/x", "a b", "de, en")
-    client.copy_object(BUCKET, "meta2", CopySource(BUCKET, "meta"), metadata={"colour": "red"}, metadata_directive=REPLACE)
+    assert (found.content_type, found.metadata["x-amz-meta-colour"], found.metadata["content-language"]) == (
+        "text/x",
+        "a b",
+        "de, en",
+    )
+    client.copy_object(
+        BUCKET, "meta2", CopySource(BUCKET, "meta"), metadata={"colour": "red"}, metadata_directive=REPLACE
+    )
     assert client.stat_object(BUCKET, "meta2").metadata["x-amz-meta-colour"] == "red"
 
 
 def ranges():
     body = value(100_000)
     for offset, length in ((0, 1), (5, 70_000), (99_999, 0), (50_000, 50_000)):
-        read("meta", body[offset:offset + length] if length else body[offset:], offset=offset, length=length)
+        read("meta", body[offset : offset + length] if length else body[offset:], offset=offset, length=length)
 
 
 def presigned():

@@ -7,8 +7,14 @@ from steps import ACCESS_KEY, BUCKET, CA, ENDPOINT, KEYS, REGION, SECRET_KEY, SI
 
 def connect(endpoint):
     more = {"verify": CA} if CA else {}
-    return s3fs.S3FileSystem(key=ACCESS_KEY, secret=SECRET_KEY, endpoint_url=endpoint, client_kwargs={"region_name": REGION, **more},
-                             use_listings_cache=False, skip_instance_cache=True)
+    return s3fs.S3FileSystem(
+        key=ACCESS_KEY,
+        secret=SECRET_KEY,
+        endpoint_url=endpoint,
+        client_kwargs={"region_name": REGION, **more},
+        use_listings_cache=False,
+        skip_instance_cache=True,
+    )
 
 
 files = connect(ENDPOINT)
