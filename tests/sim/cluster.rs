@@ -502,15 +502,14 @@ pub async fn run(only: Option<Fault>, nodes: Option<usize>) -> Report {
         elections: check::replicas::applied_state(&cluster.rows())
             .last
             .map_or(0, |entry| entry.leader_id.term),
-        required: cluster.availability.required().requests,
+        required: cluster.availability.required(),
         ..Report::default()
     };
     let history = cluster.shared.history.borrow();
     report.add(&history);
     // A run that ended early has operations in flight, which the histories lack.
     if report.violations.is_empty() {
-        let required = cluster.availability.required();
-        report.verify(check::responses::check_required(required));
+        report.verify(check::responses::check_required(report.required));
         report.verify(check::modified::check(&history));
         match check::linearizability::check(&history, &cluster.shared.values.borrow()) {
             Ok(undecided) => report.undecided = undecided,

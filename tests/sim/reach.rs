@@ -6,9 +6,11 @@ use std::collections::BTreeMap;
 use engine::io::sim::Random;
 
 /// A run of at least this many seeds must reach every state that is not rare.
-pub const SEEDS_MIN: u64 = 2000;
+const MANY_SEEDS: u64 = 2000;
+/// A run of at least this many seeds must reach those of them that are not [`INFREQUENT`].
+const FEW_SEEDS: u64 = 200;
 
-/// The states that a run of [`SEEDS_MIN`] seeds must reach.
+/// The states that a run of [`MANY_SEEDS`] seeds must reach.
 pub const REACHED: &[&str] = &[
     "change-log-overflows",
     "change-log-removed",
@@ -269,6 +271,71 @@ pub const RARE: &[&str] = &[
     "blob-stored-but-not-proposed",
 ];
 
+/// The states of [`REACHED`] that fewer than one seed in 20 reaches.
+const INFREQUENT: &[&str] = &[
+    "asked-to-end",
+    "batch-lost-before-a-later-one",
+    "blobs-not-reclaimed",
+    "change-log-overflows",
+    "change-log-removed",
+    "client-ended-for-memory",
+    "compacted-log-still-read",
+    "compaction-aborted",
+    "copied-blob-deleted-in-the-meantime",
+    "dead-log-released-by-its-last-reader",
+    "deferred-reply-ended-in-an-error",
+    "delete-failed",
+    "delete-while-a-copy-is-queued",
+    "download-broken-off",
+    "drive-out-or-back",
+    "drive-taken-back",
+    "earlier-profile-kept",
+    "expiry-awaits-replication",
+    "extent-file-missing",
+    "extent-file-not-grown-yet",
+    "extent-sync-refused-after-one-that-failed",
+    "extents-grow-by-less-than-a-step",
+    "footer-damaged",
+    "head-skipped",
+    "leaving-leader-hands-over",
+    "log-full",
+    "log-header-damaged",
+    "metadata-replaced-in-place",
+    "no-space-for-a-log-segment",
+    "no-space-for-an-extent",
+    "notifications-missed",
+    "older-copy-replayed",
+    "piece-crosses-extents",
+    "published-but-not-synced",
+    "reclaimed-for-a-removed-node",
+    "record-located-again",
+    "removed-drive-closed",
+    "replica-replaced",
+    "replication-resynchronises",
+    "save-of-a-former-owner",
+    "sealed-extents-refused",
+    "shard-left-out",
+    "space-withheld-for-a-hidden-blob",
+    "time-kept-from-going-back",
+    "torn-tail-cut-off",
+    "unconfirmed-caller-checked-again",
+    "upload-leaves-a-straggler",
+    "wal-batch-torn",
+    "written-round-a-full-node",
+];
+
+/// Returns the states that a run of this many seeds must reach.
+pub fn expected(seeds: u64) -> impl Iterator<Item = &'static str> {
+    REACHED.iter().copied().filter(move |name| {
+        let needed = if INFREQUENT.contains(name) {
+            MANY_SEEDS
+        } else {
+            FEW_SEEDS
+        };
+        seeds >= needed
+    })
+}
+
 /// States that mark the start of a long operation, which faults and clients can interfere with.
 const OPERATION_STARTS: [&str; 8] = [
     "compaction-begun",
@@ -296,9 +363,9 @@ pub fn draw(random: &mut Random) -> &'static str {
         .unwrap_or_else(|| RARE[place - REACHED.len()])
 }
 
-/// Adds the counts of one seed to the totals.
+/// Adds one seed to the numbers of seeds that have reached each state.
 pub fn add(sums: &mut BTreeMap<&'static str, u64>, counts: &BTreeMap<&'static str, u64>) {
     for (name, count) in counts {
-        *sums.entry(name).or_default() += count;
+        *sums.entry(name).or_default() += u64::from(*count > 0);
     }
 }

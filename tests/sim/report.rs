@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::check::availability::Required;
 use crate::history::History;
 
 /// The result of a run.
@@ -14,7 +15,7 @@ pub struct Report {
     /// Elections that a cluster held.
     pub elections: u64,
     /// Requests that a cluster had to serve.
-    pub required: u64,
+    pub required: Required,
     /// Response counts by status; 0 stands for no response.
     pub responses: Vec<(u16, u64)>,
     /// Counts of unexpected responses, by error code and message.

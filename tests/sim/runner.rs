@@ -14,7 +14,8 @@ use clap::Parser;
 use engine::io::sim::Fault;
 use engine::io::sim::control::{self, Summary, Trace};
 
-use crate::check::linearizability;
+use crate::check::availability::Required;
+use crate::check::{linearizability, responses};
 use crate::report::Report;
 use crate::scenario::{self, STEPS_MAX};
 use crate::{canaries, cluster, reach, shards};
@@ -84,6 +85,13 @@ fn parse_fault(name: &str) -> Result<Fault, String> {
 
 /// The number of seeds that each child process runs.
 pub const CHUNK: u64 = 25;
+
+// Lines of a child's summary that the parent reads.
+const CLUSTERS: &str = "clusters";
+const REQUIRED: &str = "requests that a cluster had to serve";
+const OVERLOADED: &str = "such requests refused for overload";
+const HEADS: &str = "HEAD requests that a cluster had to serve";
+const REFUSED_HEADS: &str = "such HEAD requests refused";
 
 thread_local! {
     static PANIC: RefCell<String> = const { RefCell::new(String::new()) };
@@ -168,7 +176,8 @@ struct Total {
     nodes: BTreeMap<usize, u64>,
     joins: u64,
     elections: u64,
-    required: u64,
+    clusters: u64,
+    required: Required,
     steps: u64,
     time: Duration,
     operations: usize,
@@ -214,6 +223,7 @@ impl Total {
         let Outcome { summary, report } = outcome;
         self.seeds += 1;
         *self.nodes.entry(report.nodes.max(1)).or_default() += 1;
+        self.clusters += u64::from(report.nodes > 0);
         self.joins += report.joins;
         self.elections += report.elections;
         self.required += report.required;
@@ -253,10 +263,11 @@ impl Total {
         }
         print_line(&format!("nodes that joined a cluster: {}", self.joins));
         print_line(&format!("elections in clusters: {}", self.elections));
-        print_line(&format!(
-            "requests that a cluster had to serve: {}",
-            self.required
-        ));
+        print_line(&format!("{CLUSTERS}: {}", self.clusters));
+        print_line(&format!("{REQUIRED}: {}", self.required.requests));
+        print_line(&format!("{OVERLOADED}: {}", self.required.overloaded));
+        print_line(&format!("{HEADS}: {}", self.required.heads));
+        print_line(&format!("{REFUSED_HEADS}: {}", self.required.refused_heads));
         print_line(&format!("steps: {}", self.steps));
         print_line(&format!(
             "virtual hours: {:.4}",
@@ -377,9 +388,11 @@ fn run_in_children(first: u64, flags: &Flags) -> ExitCode {
         && flags.canary.is_none()
         && !flags.clusters
         && !flags.no_clusters
+        && !flags.long
         && flags.nodes.is_none()
     {
         sums.check_reach();
+        sums.check_service();
     }
     if sums.failed {
         ExitCode::FAILURE
@@ -477,12 +490,24 @@ impl Sums {
         }
     }
 
-    /// Fails a run of many seeds if it missed a state in [`reach::REACHED`].
-    fn check_reach(&mut self) {
-        if self.number("seeds") < reach::SEEDS_MIN as f64 {
-            return;
+    /// Fails a run of many seeds if its clusters had to serve too little, or refused too much.
+    fn check_service(&mut self) {
+        let required = Required {
+            requests: self.number(REQUIRED) as u64,
+            overloaded: self.number(OVERLOADED) as u64,
+            heads: self.number(HEADS) as u64,
+            refused_heads: self.number(REFUSED_HEADS) as u64,
+            ..Required::default()
+        };
+        if let Err(why) = responses::check_many_seeds(self.number(CLUSTERS) as u64, required) {
+            self.failed = true;
+            print_line(&format!("FAILED: {why}"));
         }
-        for name in reach::REACHED {
+    }
+
+    /// Fails the run if it missed a state that so many seeds must reach.
+    fn check_reach(&mut self) {
+        for name in reach::expected(self.number("seeds") as u64) {
             if self.number(&format!("reach {name}")) == 0.0 {
                 self.failed = true;
                 print_line(&format!("FAILED: no seed reached {name}"));

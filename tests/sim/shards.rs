@@ -31,8 +31,7 @@ const PROCESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// One seed in this many is an engine-only run.
 const ONE_IN: u64 = 16;
 
-/// Whether a seed is an engine-only run. The remainder was picked so that older seeds in `seeds.txt` keep their
-/// meaning.
+/// Whether a seed is an engine-only run.
 pub fn is_chosen(seed: u64) -> bool {
     seed % ONE_IN == 9
 }

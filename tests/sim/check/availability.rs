@@ -4,6 +4,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
+use std::ops::AddAssign;
 use std::time::Duration;
 
 use engine::io::sim::control;
@@ -19,13 +20,27 @@ pub const RECOVERY: Duration = Duration::from_secs(7);
 pub const DISK_RECOVERY: Duration = Duration::from_secs(14);
 
 /// Counts of the requests that the cluster had to serve.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Required {
     pub requests: u64,
+    /// The HEAD requests among them.
+    pub heads: u64,
+    /// HEAD requests refused with 503. Without a body that gives the cause, they count as overload.
+    pub refused_heads: u64,
     /// Requests refused for overload.
     pub overloaded: u64,
     /// Requests whose responses the server aborted.
     pub aborted: u64,
+}
+
+impl AddAssign for Required {
+    fn add_assign(&mut self, other: Required) {
+        self.requests += other.requests;
+        self.heads += other.heads;
+        self.refused_heads += other.refused_heads;
+        self.overloaded += other.overloaded;
+        self.aborted += other.aborted;
+    }
 }
 
 /// Tracks when the cluster must serve, based on the injected faults and not on what nodes report.
@@ -141,7 +156,9 @@ impl Availability {
             return Ok(());
         }
         let mut owed = self.required.get();
+        let is_head = request.method == "HEAD";
         owed.requests += 1;
+        owed.heads += u64::from(is_head);
         let failure = match outcome {
             Ok(response) => server_error(response).filter(|message| {
                 let cause = RetryCause::parse(message);
@@ -149,6 +166,7 @@ impl Availability {
                 let is_overload = matches!(response.status, 200 | 503)
                     && (cause.needs_no_fault() || has_timed_out);
                 owed.overloaded += u64::from(is_overload);
+                owed.refused_heads += u64::from(is_overload && is_head);
                 // The write began on a single node, and would not survive the loss of one of several.
                 let is_outgrown = cause == RetryCause::DrivesChanged
                     && self.was_alone_at.get() + RECOVERY > invoked;

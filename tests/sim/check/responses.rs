@@ -10,6 +10,13 @@ use crate::history::History;
 /// Any run may have this many 503 responses, plus a fifth of all responses.
 const BUSY_ALLOWANCE: u64 = 10;
 
+/// The sums of fewer clusters vary too much for the next two bounds.
+const CLUSTERS_MIN: u64 = 40;
+/// The least number of requests that no fault excuses, on average. About 650 is usual.
+const REQUIRED_PER_CLUSTER_MIN: u64 = 300;
+/// The greatest share of those requests that may be refused.
+const REFUSED_PER_THOUSAND_MAX: u64 = 10;
+
 /// Faults that never abort a response.
 const HARMLESS: [Fault; 5] = [
     Fault::Clock,
@@ -58,6 +65,40 @@ pub fn check_required(
     if overloaded > BUSY_ALLOWANCE + requests / 5 {
         return Err(format!(
             "{overloaded} of {requests} requests were refused for overload"
+        ));
+    }
+    Ok(())
+}
+
+/// Checks the sums over the seeds of a run. One seed may be short of memory or never steady, but
+/// most are neither, so these bounds are much tighter.
+///
+/// # Errors
+/// Faults excused nearly all requests, or too many of the others were refused.
+pub fn check_many_seeds(clusters: u64, required: Required) -> Result<(), String> {
+    let Required {
+        requests,
+        overloaded,
+        heads,
+        refused_heads,
+        ..
+    } = required;
+    if clusters < CLUSTERS_MIN {
+        return Ok(());
+    }
+    if requests < clusters * REQUIRED_PER_CLUSTER_MIN {
+        return Err(format!(
+            "{clusters} clusters had to serve only {requests} requests"
+        ));
+    }
+    if overloaded * 1000 > requests * REFUSED_PER_THOUSAND_MAX {
+        return Err(format!(
+            "{overloaded} of {requests} requests were refused for overload"
+        ));
+    }
+    if refused_heads * 1000 > heads * REFUSED_PER_THOUSAND_MAX {
+        return Err(format!(
+            "{refused_heads} of {heads} HEAD requests were refused"
         ));
     }
     Ok(())
