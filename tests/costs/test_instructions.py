@@ -16,7 +16,17 @@ pytestmark = [
 ]
 
 # The instructions and allocations that were measured with Rust 1.95. Lower them after a gain.
-MEASURED = {}
+MEASURED = {
+    "put1": (210_000, 189),
+    "get1": (50_800, 18),
+    "put": (102_100, 51),
+    "get": (49_200, 17),
+    "head": (33_100, 6),
+    "cold": (68_500, 41),
+    "list": (10_189_100, 8_068),
+    "overwrite": (113_700, 61),
+    "delete": (68_000, 38),
+}
 TOLERANCE = 1.1
 
 
