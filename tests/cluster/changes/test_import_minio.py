@@ -233,6 +233,7 @@ def test_a_matrix_of_accounts_and_requests_gets_the_same_answers_or_the_differen
     def answers(s3):
         return [is_allowed(s3, method, arguments) for _, method, arguments in requests()]
 
+    print(f"MinIO is at {minio.endpoint}, and Hamster at {node.endpoint}")
     verdicts, wrong = collections.Counter(), []
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         for access_key in [None, *ids]:

@@ -185,20 +185,16 @@ def test_a_failing_target_is_reported_delays_no_other_and_resumes(lab, receiver,
     notify(root(node), BUCKET, receiver.add_to(node, "bad"), other.add_to(node, "good"))
     vars(receiver).update(fault)
     node.fill("k", 20, 10)
-    other.wait_for(20, 8)
+    other.wait_for(20)
     node.shows(lambda status: status["health"]["status"] == "WARN")
+    until(lambda: "20 changes" in node.checks()["target_failing"], what="the whole backlog")
+    node.wait_for_metric("hamster_rule_backlog_changes", 20, target="bad")
     message = node.checks()["target_failing"]
-    assert (
-        "target bad" in message
-        and "20 changes" in message
-        and str(fault.get("status", "timeout")) in message
-        and "in-the-url" not in message
-    )
+    assert "target bad" in message and str(fault.get("status", "timeout")) in message and "in-the-url" not in message
     assert (
         node.metric("hamster_rule_target_failing", target="bad") == 1
         and node.metric("hamster_rule_lag_seconds", target="bad") > 0
     )
-    assert node.metric("hamster_rule_backlog_changes", target="bad") == 20
     assert "rules use the target" in node.refuses("target", "remove", "bad")
     # The earlier changes are owed even though the rule is gone.
     notify(root(node), BUCKET)
