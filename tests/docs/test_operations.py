@@ -25,6 +25,9 @@ from support.programs import PACKAGING, attempt, run  # isort: skip
 AWS = "aws --profile hamster "
 FULL_TOLERANCE = "tolerates the loss of 2 drives, 1 node, 1 host"
 
+# The first test also waits for the installation of seven machines.
+pytestmark = pytest.mark.timeout(3600)
+
 
 @pytest.fixture(scope="module")
 def packages():
