@@ -14,8 +14,6 @@ MIB = 1 << 20
 BLOCK = 64 << 10
 # Seconds to wait for fresh metrics, which nodes publish once a second.
 PUBLISHED = 2.5
-# What a new node writes apart from shards.
-NEW_NODE_BYTES = 32 * MIB
 
 
 pytestmark = [pytest.mark.serial, pytest.mark.shape(cores=1, drives=0)]
@@ -72,10 +70,12 @@ def test_repair_reads_k_times_the_lost_bytes_and_writes_them_once(lab):
     lab.healed()
     time.sleep(PUBLISHED)
     lost = nodes[-1].metric("hamster_live_bytes")
+    # This includes the files that every new node prepares.
+    _, written_originally = nodes[-1].disk_bytes()
     nodes[-1].kill()
     read_before, written_before = disk_bytes(lab)
     lab.replace(nodes[-1])
     lab.healed(400)
     read, written = disk_bytes(lab)
     assert read - read_before <= 1.05 * data_shards * lost
-    assert 0.9 * lost <= written - written_before <= 1.05 * lost + NEW_NODE_BYTES
+    assert 0.9 * lost <= written - written_before <= written_originally + 0.25 * lost

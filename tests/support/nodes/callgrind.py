@@ -173,8 +173,10 @@ class Callgrind:
             for wire in requests:
                 workload.check(wire.final(workload.method == "HEAD"))
 
-    def measure(self, row, keep_in=None):
-        """Returns each of COLUMNS per request of a row. Copies the median's profiles to the directory `keep_in`."""
+    def measure(self, row, keep_in=None, rank=SAMPLES // 2):
+        """Returns each of COLUMNS per request of a row.
+
+        `rank` chooses the sample, from 0 for the cheapest. Its profiles are copied to the directory `keep_in`."""
         workload = ROWS[row]
         count = workload.count // SAMPLES
         samples = []
@@ -185,11 +187,11 @@ class Callgrind:
             self.dumps += 1
             samples.append(list(self.folder.glob(f"out.n*.{self.dumps}-*")))
         samples.sort(key=lambda profiles: totals(profiles)["instructions"])
-        median = samples[SAMPLES // 2]
+        sample = samples[rank]
         if keep_in:
             keep_in.mkdir(parents=True, exist_ok=True)
-            for profile in median:
+            for profile in sample:
                 shutil.copy(profile, keep_in / f"{row}.{count}.{profile.name}")
-        found = totals(median)
+        found = totals(sample)
         assert found["hashing"] and found["allocations"], "the profile is empty, or the binary has no symbols"
         return {column: found[column] / count for column in COLUMNS}
