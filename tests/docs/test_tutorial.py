@@ -3,18 +3,19 @@
 import re
 import urllib.request
 
-from reader import READY, desk  # noqa: F401
 from support.book import Page
 from support.nodes.server import binary
 from support.terminal import field
 
-# Does what `cargo run --release -- ARGUMENTS` does after the build.
-CARGO = '[ "$1 $2 $3" = "run --release --" ] && exec target/release/hamster "${@:4}"'
+from reader import READY
+
+# Does what `cargo run -- ARGUMENTS` does after the build.
+CARGO = '[ "$1 $2" = "run --" ] && exec target/debug/hamster "${@:3}"'
 
 
 def terminal_in_a_clone(desk, page):
     """Returns a terminal in a directory with a finished build. Only the page puts `hamster` on its PATH."""
-    program = desk.folder / "target" / "release" / "hamster"
+    program = desk.folder / "target" / "debug" / "hamster"
     if not program.exists():
         program.parent.mkdir(parents=True)
         program.symlink_to(binary().resolve())

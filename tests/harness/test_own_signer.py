@@ -1,4 +1,4 @@
-"""Checks the suite's own signer (support/sigv4.py) against the worked examples in AWS's documentation."""
+"""Checks the suite's own signer (support/clients/sigv4.py) against the worked examples in AWS's documentation."""
 
 import base64
 import datetime
