@@ -114,7 +114,9 @@ fn an_encrypted_blob_is_read_with_its_key_alone_whichever_shards_are_lost() {
                     .await
                     .expect("read")
                     .expect("a block");
-                assert!(tag.is_some() && block != &payload[..block.len()]);
+                assert!(tag.is_some());
+                // A single byte equals its ciphertext under one key in 256.
+                assert!(length == 1 || block != &payload[..block.len()]);
             }
         });
     }
