@@ -68,6 +68,10 @@ impl Default for GenerationGuard {
 impl GenerationGuard {
     fn check_and_record(&self, settings: &SettingsRecord) -> crate::Result<()> {
         generation::require(settings.generation(), self.supported)?;
+        // An empty store, or one that replays old entries, does not show the cluster's generation yet.
+        if settings.raised_generation < generation::OLDEST_GENERATION {
+            return Ok(());
+        }
         (self.record)(settings.generation())
     }
 }

@@ -46,7 +46,7 @@ use crate::limits::FEED_MAILBOX;
 use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::{Kv, WriteBehind};
 use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
-use crate::state::{key, read};
+use crate::state::{generation, key, read};
 use crate::{Error, Result};
 
 /// Maximum number of proposals queued for the Raft core.
@@ -617,6 +617,8 @@ impl Node {
         let nonce = process.nonce;
         let fence = &raft.shared.fence;
         self.read_barrier().await?;
+        let (_, settings) = readers.read(|view| read::settings(view)).await?;
+        generation::require_recent(settings.raised_generation)?;
         let known_nonces = fence.record_start(nonce).await?;
         let check_known = fence.knows_starts();
         let member = Some(MemberRecord {

@@ -24,6 +24,9 @@ pub const IMPORT_GENERATION: u32 = 7;
 /// change log.
 pub const SAFEGUARD_GENERATION: u32 = 8;
 
+/// The oldest generation of a cluster in which this binary runs: that of version 0.3.
+pub const OLDEST_GENERATION: u32 = 8;
+
 impl SettingsRecord {
     /// The cluster's generation, which all members support.
     pub fn generation(&self) -> u32 {
@@ -41,4 +44,19 @@ pub fn require(needed: u32, supported: u32) -> Result<()> {
     } else {
         Err(Error::TooOld { needed, supported })
     }
+}
+
+/// Checks that a cluster of this generation is recent enough for this binary. 0 stands for a new
+/// cluster or data directory, which has no generation yet.
+///
+/// # Errors
+/// [`Error::Refused`].
+pub fn require_recent(generation: u32) -> Result<()> {
+    if generation == 0 || generation >= OLDEST_GENERATION {
+        return Ok(());
+    }
+    Err(Error::Refused(format!(
+        "generation {generation} is too old for this version, which needs generation \
+         {OLDEST_GENERATION}: upgrade all nodes of the cluster to Hamster 0.3 first"
+    )))
 }

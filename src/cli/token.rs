@@ -52,6 +52,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
 /// Issues a token with the key in the data directory.
 fn issue(flags: &Flags) -> Result<TokenReport> {
     let identity = identity::load(&flags.connection.data_dir)?;
+    // The token vouches for the generation.
+    data_dir::check_generation(&flags.connection.data_dir)?;
     let address = match &flags.address {
         Some(address) => address.clone(),
         None => {

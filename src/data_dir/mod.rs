@@ -31,6 +31,7 @@
 //! | D10 | `quickstart.env.new`                              | a crash while it was written         | replace it                                            |
 //! | D11 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: restore it, or remove it for a new credential |
 //! | D12 | `generation` above that of this binary            | a later version has used it          | refuse, before anything is changed                    |
+//! | D13 | `generation` below 8                              | the upgrade to 0.3 is not complete   | refuse, before anything is changed                    |
 
 pub mod drives;
 pub(crate) mod files;
@@ -113,16 +114,11 @@ fn one_or_more<'de, D: Deserializer<'de>>(
 }
 
 impl DataDir {
-    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs a later version, and
+    /// Creates the directory if it is missing, and locks it. Refuses a directory that needs another version, and
     /// refuses root in the directory of another user.
     pub fn lock(path: &Path) -> Result<Self> {
         user::refuse_root(path, &[])?;
-        generation::require(recorded_generation(path)?, GENERATION).map_err(|error| {
-            Error::refused(format!(
-                "cannot use {} (nothing was changed): {error}",
-                path.display()
-            ))
-        })?;
+        check_generation(path)?;
         files::make_private_dir(path)?;
         let lock_path = path.join("lock");
         let mut lock = OpenOptions::new()
@@ -198,6 +194,19 @@ impl DataDir {
             .map_err(|error| Error::failed(format!("cannot encode the addresses: {error}")))?;
         files::replace_secret(&self.path.join("addresses"), &text)
     }
+}
+
+/// Refuses a data directory whose generation is too new or too old for this binary.
+pub fn check_generation(path: &Path) -> Result<()> {
+    let recorded = recorded_generation(path)?;
+    generation::require(recorded, GENERATION)
+        .and(generation::require_recent(recorded))
+        .map_err(|error| {
+            Error::refused(format!(
+                "cannot use {} (nothing was changed): {error}",
+                path.display()
+            ))
+        })
 }
 
 /// Returns the generation that a binary must support to use a data directory; 0 if none is on record.

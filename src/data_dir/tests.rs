@@ -241,6 +241,18 @@ fn a_directory_of_a_later_generation_is_refused_untouched() {
     assert_eq!(names(dir.path()).unwrap(), [GENERATION_FILE]);
 }
 
+/// D13: the directory of a cluster that has not reached generation 8.
+#[test]
+fn a_directory_of_an_earlier_generation_is_refused_untouched() {
+    let dir = tempfile::tempdir().unwrap();
+    record_generation(dir.path(), 7).unwrap();
+    let message = DataDir::lock(dir.path()).unwrap_err().to_string();
+    assert!(message.contains("to Hamster 0.3 first"), "{message}");
+    assert_eq!(names(dir.path()).unwrap(), [GENERATION_FILE]);
+    record_generation(dir.path(), 8).unwrap();
+    DataDir::lock(dir.path()).unwrap();
+}
+
 /// Creates a log and a store that each hold one file of this name.
 fn write_metadata(data: &DataDir, name: &str) {
     data.create_private_dirs().unwrap();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine::io::unix_ms;
 use prost::Message;
+use raft::state::generation::OLDEST_GENERATION;
 
 use super::certificates::{Ca, verify};
 use super::{Identity, new_id};
@@ -48,6 +49,9 @@ pub struct Token {
     /// The issuer's [`super::NodeRecord::lineage`].
     #[prost(fixed64, tag = "7")]
     pub lineage: u64,
+    /// A generation that the cluster has reached for certain; 0 from version 0.3 and earlier.
+    #[prost(uint32, tag = "8")]
+    pub generation_min: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -76,6 +80,7 @@ impl Token {
             issuer: issuer.public_key()?,
             ca_fingerprint: ca.fingerprint.to_vec(),
             lineage: issuer.record.lineage,
+            generation_min: OLDEST_GENERATION,
             id: new_id(),
             expires_unix_ms: unix_ms() + ttl.as_millis() as u64,
         };

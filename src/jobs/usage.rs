@@ -86,7 +86,6 @@ impl Job for BucketUsage {
             if !self.group.is_leader() {
                 continue;
             }
-            engine::reach!("bucket-counted");
             let _busy = progress.busy();
             let initial = Some(metadata.initial_usage(&bucket).await?);
             metadata

@@ -19,6 +19,7 @@ use raft::consensus::wal::WalConfig;
 use raft::offline::{self, Damage, Tail};
 use raft::state::cluster::census::Census;
 use raft::state::command::CommandKind;
+use raft::state::generation::require_recent;
 use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
 use raft::state::read;
 use raft::state::record::{
@@ -153,6 +154,8 @@ impl BackupFile {
         let rows = snapshot::summary(&mut self.rewound()?)
             .map_err(|error| self.unusable(&error))?
             .snapshot();
+        let settings = read::settings(&rows).map_err(failed)?;
+        require_recent(settings.raised_generation).map_err(|error| self.unusable(&error))?;
         let backup = read::backup(&rows)
             .map_err(failed)?
             .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;

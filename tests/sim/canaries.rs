@@ -81,7 +81,6 @@ const OF_CLUSTERS: &[&str] = &[
     "key-accepted-without-a-barrier",
     "expiry-by-one-clock",
     "quota-ignores-bytes",
-    "counted-changes-counted-again",
     "straggler-recorded-as-durable",
     "unconfirmed-caller-reads",
     "early-read-of-a-replaced-version-served",

@@ -33,7 +33,7 @@ use engine::segment::Sizes;
 use engine::transport::link::{Link, Message};
 use raft::consensus::proposal::Proposal;
 use raft::state::command::{Command, CommandKind, Join};
-use raft::state::generation::{FIRST_GENERATION, GENERATION};
+use raft::state::generation::{GENERATION, OLDEST_GENERATION};
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{Bytes16, MemberRecord};
 
@@ -42,7 +42,7 @@ use crate::check::data_ids::DataIds;
 use crate::check::replicas::Replicas;
 use crate::machine::{CLUSTER, Machine, Setup, WAL_DIR, address};
 use crate::report::Report;
-use crate::workload::{self, KEYS, Probes, Shared, Worker};
+use crate::workload::{self, KEYS, Probes, Shared, Tenants, Worker};
 use crate::{check, operator};
 
 /// One seed in this many is a multi-node run.
@@ -190,7 +190,7 @@ impl Cluster {
             },
             repair_rate: [64 << 10, 512 << 10, FAST_REPAIR][random.index(3)],
             generation: Cell::new(if random.one_in(2) {
-                FIRST_GENERATION
+                OLDEST_GENERATION
             } else {
                 GENERATION
             }),
@@ -571,7 +571,7 @@ async fn safety(
         )));
     }
     if faults.contains(&Fault::Clock) || random.one_in(2) {
-        tasks.push(spawn(upgrade::then_serve_tenants(cluster.clone())));
+        tasks.push(spawn(serve_tenants(cluster.clone())));
     }
     if faults.contains(&Fault::Garbage) {
         tasks.push(spawn(workload::abuse(shared.clone(), control::random())));
@@ -621,4 +621,17 @@ async fn work(shared: Rc<Shared>, number: usize, bursts: usize) {
         let longest = Duration::from_millis(random.below(12_000));
         let _ = timeout(longest, control::reached(FAULT_BOUNDARY)).await;
     }
+}
+
+/// Runs the tenants' clients until the load stops.
+async fn serve_tenants(cluster: Rc<Cluster>) {
+    let shared = cluster.shared.clone();
+    let availability = cluster.availability.clone();
+    Tenants {
+        shared,
+        availability,
+        machines: Box::new(move || cluster.machines()),
+    }
+    .run()
+    .await;
 }

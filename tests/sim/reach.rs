@@ -42,7 +42,6 @@ pub const REACHED: &[&str] = &[
     "repair-group-interrupted",
     "quota-exceeded",
     "version-expired",
-    "bucket-counted",
     "unfilled-segment-removed",
     "extent-file-not-grown-yet",
     "free-segment-found-at-open",
@@ -168,7 +167,6 @@ pub const REACHED: &[&str] = &[
     "link-handed-over",
     "member-out-or-back",
     "ca-phase-completed",
-    "command-awaits-the-upgrade",
     "membership-changed",
     "resynchronised",
     "most-endangered-repaired-first",
@@ -200,6 +198,8 @@ pub const RARE: &[&str] = &[
     "shard-keeps-stalling",
     "loss-stated",
     "written-round-a-slow-drive",
+    // This needs a command of a generation after the oldest.
+    "command-awaits-the-upgrade",
     // These need one particular fault of a cluster at the right moment.
     "command-cancelled",
     "entry-arrived-after-its-deadline",

@@ -8,11 +8,11 @@ use raft::state::record::{PartRecord, Quota, Record, Usage, UsageRecord, Version
 
 use super::each_row;
 
-/// Checks the rows of one replica. Returns the number of buckets that are not counted yet.
+/// Checks the rows of one replica.
 ///
 /// # Errors
 /// A usage is wrong or above its quota, or has no bucket.
-pub fn check(kv: &MemoryKv) -> Result<usize, String> {
+pub fn check(kv: &MemoryKv) -> Result<(), String> {
     let mut scanned = BTreeMap::<String, Usage>::new();
     let mut stored = Vec::new();
     each_row(kv, |row, value| {
@@ -42,7 +42,6 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
         }
         Ok(())
     })?;
-    let mut uncounted = scanned.len();
     for (bucket, record) in stored {
         let UsageRecord {
             usage,
@@ -55,10 +54,10 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
             continue;
         }
         let found = scanned
-            .get(&bucket)
+            .remove(&bucket)
             .ok_or(format!("the deleted bucket {bucket} has a usage"))?;
         let exceeds = |used, limit| limit > 0 && used > limit;
-        if is_counted && usage != *found {
+        if !is_counted || usage != found {
             return Err(format!(
                 "the bucket {bucket} has {usage:?}, but a scan finds {found:?}"
             ));
@@ -70,7 +69,9 @@ pub fn check(kv: &MemoryKv) -> Result<usize, String> {
                 "the bucket {bucket} has {found:?}, which exceeds its {quota:?}"
             ));
         }
-        uncounted -= usize::from(is_counted);
     }
-    Ok(uncounted)
+    match scanned.keys().next() {
+        Some(bucket) => Err(format!("the bucket {bucket} has no usage")),
+        None => Ok(()),
+    }
 }

@@ -2,20 +2,15 @@
 //! generation, and the monitor reports that exit, so every command that passes the gate too early is found.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use engine::io::sim::{Fault, control};
 use engine::io::sleep;
-use hamster::admin::api::{ChangeQuota, QuotaRequest};
-use raft::state::generation::{FIRST_GENERATION, GENERATION};
+use raft::state::generation::{GENERATION, OLDEST_GENERATION};
 use raft::state::kv::Kv;
 
 use super::faults::up_to;
 use super::{Cluster, Node};
 use crate::cause::ExitCause;
-use crate::check::usage;
-use crate::operator;
-use crate::workload::{BUCKET, Tenants};
 
 /// The cluster's generation according to the newest rows.
 pub fn generation(cluster: &Cluster) -> u32 {
@@ -40,7 +35,7 @@ pub async fn step(cluster: Rc<Cluster>) {
         cluster.generation.set(GENERATION);
         cluster.stop(&node, random);
         node.generation.set(if rolls_back {
-            FIRST_GENERATION
+            OLDEST_GENERATION
         } else {
             GENERATION
         });
@@ -49,30 +44,6 @@ pub async fn step(cluster: Rc<Cluster>) {
         cluster.release(&node);
         sleep(up_to(&[10, 3000], random)).await;
     }
-}
-
-/// Runs the clients of the latest generation's features, as soon as the cluster has reached it.
-pub async fn then_serve_tenants(cluster: Rc<Cluster>) {
-    while generation(&cluster) < GENERATION && !cluster.shared.stop.get() {
-        // The gate must refuse this command.
-        let no_quota = QuotaRequest {
-            bucket: BUCKET.to_owned(),
-            bytes: Some(0),
-            objects: None,
-        };
-        let _ =
-            operator::call::<ChangeQuota>(&cluster.victim(&mut control::random()), &no_quota).await;
-        sleep(Duration::from_secs(2)).await;
-    }
-    let shared = cluster.shared.clone();
-    let availability = cluster.availability.clone();
-    Tenants {
-        shared,
-        availability,
-        machines: Box::new(move || cluster.machines()),
-    }
-    .run()
-    .await;
 }
 
 /// Whether a node has exited because the upgrade ended while it was rolled back. It then gets the new version again.
@@ -84,7 +55,7 @@ pub fn is_too_old(cluster: &Cluster, node: &Node, exit: &str) -> bool {
     is_too_old
 }
 
-/// Upgrades the remaining nodes if an upgrade has begun, and checks that the generation rises and the old buckets are counted.
+/// Upgrades the remaining nodes if an upgrade has begun, and checks that the generation rises.
 pub async fn finish(cluster: &Cluster) -> Result<(), String> {
     let wanted = cluster.generation.get();
     for node in cluster
@@ -101,13 +72,5 @@ pub async fn finish(cluster: &Cluster) -> Result<(), String> {
     // A lost member counts with its last generation.
     let has_risen = || generation(cluster) == wanted || cluster.lost.get().is_some();
     let failure = format!("the generation does not become {wanted}");
-    cluster.wait_until(has_risen, &failure).await?;
-    cluster
-        .eventually(|| match usage::check(&cluster.rows())? {
-            left @ 1.. if generation(cluster) == GENERATION => {
-                Err(format!("{left} buckets are not counted"))
-            }
-            _ => Ok(()),
-        })
-        .await
+    cluster.wait_until(has_risen, &failure).await
 }

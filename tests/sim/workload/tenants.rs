@@ -68,7 +68,7 @@ struct WatchedObject {
     is_uncertain: bool,
 }
 
-/// The clients. The cluster must have the generation of these features.
+/// The clients.
 pub struct Tenants {
     pub shared: Rc<Shared>,
     pub availability: Rc<Availability>,
