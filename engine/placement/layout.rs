@@ -8,8 +8,6 @@
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 
-mod legacy;
-
 use std::cell::{Ref, RefCell};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -72,8 +70,8 @@ pub struct Policy {
     /// The profile that `hamster optimize` asked for. While it is the cluster's profile, blobs are
     /// re-encoded even if that only saves space or adds optional parity.
     pub optimize_to: Option<Profile>,
-    /// Whether to plan as versions before generation 8 do. All nodes must plan alike, because each leaves a step to the node
-    /// that its own plan names.
+    /// Whether to choose the profile as generations before 8 did. The profile decides which rows
+    /// apply writes, so a replay of their log entries needs it.
     pub is_legacy: bool,
 }
 
@@ -121,7 +119,7 @@ fn is_staying(drive: &LayoutDrive) -> bool {
 }
 
 /// Numbers each failure domain by the position of its first drive.
-fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
+fn number_domains(drives: &[LayoutDrive]) -> Vec<Domains> {
     let mut zones = BTreeMap::new();
     let mut hosts = BTreeMap::new();
     let mut nodes = BTreeMap::new();
@@ -129,9 +127,7 @@ fn number_domains(drives: &[LayoutDrive], policy: Policy) -> Vec<Domains> {
     let mut domains = Vec::with_capacity(drives.len());
     for (position, drive) in (0..).zip(drives) {
         let zone = *zones.entry(&drive.zone).or_insert(position);
-        // Earlier versions count a host once in each of its zones.
-        let host_zone = policy.is_legacy.then_some(zone);
-        let host = *hosts.entry((&drive.host, host_zone)).or_insert(position);
+        let host = *hosts.entry(&drive.host).or_insert(position);
         let node = *nodes.entry(drive.id.node()).or_insert(position);
         let file_system = drive.file_system.map_or(position, |id| {
             *file_systems.entry((node, id)).or_insert(position)
@@ -145,7 +141,7 @@ impl Layout {
     /// Creates a layout.
     pub fn new(mut drives: Vec<LayoutDrive>, policy: Policy) -> Layout {
         drives.sort_unstable_by_key(|drive| drive.id);
-        let domains = number_domains(&drives, policy);
+        let domains = number_domains(&drives);
         let mut layout = Layout {
             is_nested: domains.iter().all(|drive_domains| {
                 drive_domains[ZONE] == domains[usize::from(drive_domains[HOST])][ZONE]
@@ -181,7 +177,9 @@ impl Layout {
         let basic = Profile::for_nodes(domains);
         let Policy { pinned, kept, .. } = self.policy;
         if self.policy.is_legacy {
-            self.profile = self.legacy_profile(basic);
+            self.profile = pinned
+                .filter(|pinned| self.allows(*pinned))
+                .unwrap_or(basic);
             self.required_parity = self.profile.m;
         } else if let Some(narrowed) = pinned.and_then(|pinned| self.narrow(pinned, is_staying)) {
             self.profile = narrowed;
@@ -390,7 +388,7 @@ impl Layout {
         if !self.fits(profile, is_staying) {
             return false;
         }
-        if self.policy.is_legacy || new_profile.m != profile.m {
+        if new_profile.m != profile.m {
             return true;
         }
         let by_level = self.compare(new_profile, profile);
@@ -547,8 +545,8 @@ impl Layout {
     ) -> DriveIds {
         let usable: Usable = (0..self.drives.len()).map(usable).collect();
         let rule = self.rule(profile);
-        let uses_active_drives = self.policy.is_legacy
-            || (0..usable.len()).all(|position| usable[position] == self.is_active(position));
+        let uses_active_drives =
+            (0..usable.len()).all(|position| usable[position] == self.is_active(position));
         let thresholds = if uses_active_drives {
             rule.thresholds
         } else {
@@ -648,12 +646,8 @@ impl Layout {
         if let Ok(rule) = Ref::filter_map(self.rules.borrow(), |rules| rules.get(&profile)) {
             return rule;
         }
-        let (thresholds, weights) = if self.policy.is_legacy {
-            (spread::EVEN, self.legacy_weights())
-        } else {
-            let (_, thresholds) = self.search(profile, |position| self.is_active(position));
-            (thresholds, self.weights(profile, thresholds))
-        };
+        let (_, thresholds) = self.search(profile, |position| self.is_active(position));
+        let weights = self.weights(profile, thresholds);
         let ids = self.drives.iter().map(|drive| drive.id);
         let orders = Orders::new(ids.zip(weights).collect());
         self.rules

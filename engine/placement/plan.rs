@@ -223,23 +223,6 @@ impl Topology {
         target.is_some()
     }
 
-    /// Whether the group can afford to wait for `planned`, and `detour` would leave it less safe
-    /// than both its current placement and the planned placement.
-    pub fn is_needless_risk(&self, group: &Group, planned: &Action, detour: &Action) -> bool {
-        let planner = Planner {
-            topology: self,
-            layout: &self.layout,
-            group,
-        };
-        let can_wait = match detour {
-            Action::Move { shard, .. } => planner.counts_for_tolerance(*shard),
-            Action::Reencode { .. } => {
-                planner.can_wait(reencode_reason(&self.layout, group).unwrap_or(Reason::Drain))
-            }
-        };
-        can_wait && planner.reduces_safety(planned, detour)
-    }
-
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
         let planner = Planner {
@@ -449,15 +432,6 @@ impl Planner<'_> {
     /// should if it would leave the group less safe than it is now, and also less safe than `ideal`
     /// would.
     fn should_wait_for(&self, ideal: &Action, action: &Action) -> bool {
-        // All nodes must plan alike, and earlier versions never wait.
-        if self.layout.policy().is_legacy {
-            return false;
-        }
-        self.reduces_safety(ideal, action)
-    }
-
-    /// Whether `action` leaves the group less safe than it is now, and than `ideal` would.
-    fn reduces_safety(&self, ideal: &Action, action: &Action) -> bool {
         let (profile, drives) = action.outcome(self.group);
         let (ideal_profile, ideal_drives) = ideal.outcome(self.group);
         let after = (profile, &drives[..]);
@@ -536,8 +510,7 @@ impl Planner<'_> {
 
     /// Whether a whole group tolerates fewer failures, wider domains first, if a shard moves between two positions.
     fn move_lowers_tolerance(&self, others: &[usize], from: usize, to: usize) -> bool {
-        !self.layout.policy().is_legacy
-            && self.tolerated_with(others, to) < self.tolerated_with(others, from)
+        self.tolerated_with(others, to) < self.tolerated_with(others, from)
     }
 
     /// Returns the failures that the group tolerates with one shard at `position` and the rest at

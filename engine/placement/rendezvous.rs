@@ -188,7 +188,7 @@ fn distance(partition: Partition, drive: DriveId) -> u64 {
 
 /// Returns `-log2(fraction / 2^64)` as a fixed-point number with [`FRACTION_BITS`] fractional bits.
 /// `fraction` must not be zero.
-pub(super) fn minus_log2(fraction: u64) -> u64 {
+fn minus_log2(fraction: u64) -> u64 {
     let whole = fraction.leading_zeros();
     // In [1, 2), with 63 fractional bits. Squaring doubles the logarithm, whose next bit is 1 if the square reaches 2.
     let mut mantissa = fraction << whole;

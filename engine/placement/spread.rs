@@ -40,9 +40,6 @@ pub(super) type Tolerated = [u8; LEVELS];
 /// Positions of drives in a layout.
 pub(super) type Positions = SmallVec<[usize; 8]>;
 
-/// The thresholds with which shards are spread as evenly as possible over zones, hosts and nodes, whatever that gains.
-pub(super) const EVEN: Thresholds = [Some(0), Some(0), Some(0), None];
-
 /// What a further shard on a drive costs. Less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Crowding {

@@ -165,39 +165,12 @@ impl ClusterView {
     pub fn topology(&self) -> Topology {
         let layout = self.layout();
         let drives = layout.drives().iter().map(|drive| drive.id);
-        let conditions = drives
-            .clone()
-            .map(|drive| {
-                if layout.policy().is_legacy {
-                    self.legacy_condition(drive)
-                } else {
-                    self.condition(drive)
-                }
-            })
-            .collect();
+        let conditions = drives.clone().map(|drive| self.condition(drive)).collect();
         let unverified = drives.filter(|drive| self.is_unverified(*drive)).collect();
         Topology {
             layout,
             conditions,
             unverified,
-        }
-    }
-
-    /// Returns a drive's condition as earlier versions see it, because all nodes must plan alike.
-    /// Those versions only know whether a working drive is full.
-    fn legacy_condition(&self, drive: DriveId) -> Condition {
-        match self.condition(drive) {
-            Condition::Full | Condition::AlmostFull | Condition::Corrupting => {
-                let is_full = self
-                    .drive_status(drive)
-                    .is_some_and(|status| status.is_full);
-                if is_full {
-                    Condition::Full
-                } else {
-                    Condition::Up
-                }
-            }
-            condition => condition,
         }
     }
 

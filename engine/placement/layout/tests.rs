@@ -279,42 +279,19 @@ fn one_zone_label_costs_no_tolerance() {
     }
 }
 
-/// Nodes of two versions must choose the same drives. The values are those of version 0.2.
 #[test]
-fn the_legacy_placement_never_changes() {
-    let legacy = Policy {
-        is_legacy: true,
-        ..Policy::default()
+fn the_legacy_profile_is_neither_widened_nor_narrowed() {
+    let chosen = |pinned| {
+        let policy = Policy {
+            pinned,
+            is_legacy: true,
+            ..Policy::default()
+        };
+        Layout::new(nodes(&[2; 3]), policy).profile()
     };
-    let cases = [
-        zoned(weighted(nodes(&[2; 5]), &[1, 2, 3]), "aaaab"),
-        weighted(nodes(&[2, 1, 3, 2]), &[3, 1]),
-        with_role(weighted(nodes(&[3; 8]), &[5, 1]), 2, Role::Out),
-        weighted(nodes(&[9]), &[1, 4]),
-    ];
-    let digests = cases.map(|drives| {
-        let layout = Layout::new(drives, legacy);
-        let mut digest = 0;
-        for partition in 0..PARTITIONS {
-            for profile in [layout.profile(), layout.profile().for_small()] {
-                for drive in layout.choose(partition, profile, |at| {
-                    layout.drives()[at].role == Role::Active
-                }) {
-                    digest = crate::ids::mix64(digest ^ u64::from(drive.0));
-                }
-            }
-        }
-        digest
-    });
-    assert_eq!(
-        digests,
-        [
-            14318609001911873955,
-            9784968395878975056,
-            1151141107133725875,
-            14087966329205641812
-        ]
-    );
+    assert_eq!(chosen(None), profile(2, 1));
+    assert_eq!(chosen(Some(profile(4, 2))), profile(4, 2));
+    assert_eq!(chosen(Some(profile(5, 2))), profile(2, 1));
 }
 
 #[test]

@@ -398,8 +398,7 @@ fn a_drain_reencodes_a_blob_that_would_tolerate_fewer_failures_than_a_new_one() 
 
 /// Regression: a third zone had 4+2 blobs rewritten with less parity, and nodes of two versions left a repair to each other.
 #[test]
-fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_version_plans_too()
-{
+fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect() {
     let mut drives = nodes(&[2; 4]);
     for drive in &mut drives {
         drive.zone = ["a", "a", "b", "c"][usize::from(drive.id.node()) - 1].to_owned();
@@ -407,11 +406,6 @@ fn a_profile_that_fits_is_kept_if_the_new_one_is_worse_in_any_respect_or_an_old_
     drives.pop();
     assert!(layout(drives).may_keep(profile(4, 2), profile(2, 1)));
     assert!(!layout(nodes(&[2; 5])).may_keep(profile(4, 2), profile(3, 2)));
-    let legacy = Policy {
-        is_legacy: true,
-        ..Policy::default()
-    };
-    assert!(Layout::new(nodes(&[2; 5]), legacy).may_keep(profile(4, 2), profile(3, 2)));
 }
 
 /// Regression: the new shards shared a zone, because the only drive of the third zone was full.

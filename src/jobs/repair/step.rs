@@ -141,12 +141,6 @@ impl Repairer {
         let other = topology
             .plan(&group)
             .filter(|other| other.reason <= Reason::Drain)?;
-        // Until the upgrade is complete, the planner does not keep a drain from lowering the fault tolerance.
-        if topology.layout.policy().is_legacy
-            && topology.is_needless_risk(&group, &step.action, &other.action)
-        {
-            return None;
-        }
         Some(other.action)
     }
 

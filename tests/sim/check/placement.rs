@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::read;
 use raft::state::record::{BlobRecord, DriveRecord, DriveState, Member, MemberState};
@@ -85,7 +84,6 @@ pub struct Topology {
     pub sites: Vec<Site>,
     pinned: Option<Profile>,
     kept: Option<Profile>,
-    generation: u32,
     /// The results of [`Topology::best_tolerance`].
     best: RefCell<BTreeMap<(Profile, Vec<DriveId>), Tolerated>>,
 }
@@ -124,7 +122,6 @@ impl Topology {
             kept: settings.kept_profile.map(|profile| (profile.k, profile.m)),
             best: RefCell::default(),
             pinned: settings.profile.map(|profile| (profile.k, profile.m)),
-            generation: settings.generation(),
         }
     }
 
@@ -171,11 +168,6 @@ impl Topology {
         self.pinned.is_some_and(|pinned| !self.fits(pinned))
     }
 
-    /// Whether the cluster follows the rules of the generations before 8.
-    pub fn is_legacy(&self) -> bool {
-        self.generation < SAFEGUARD_GENERATION
-    }
-
     /// The profile that follows from the number of nodes, or of a single node's drives.
     fn basic_profile(&self) -> Profile {
         let staying = self.staying();
@@ -198,12 +190,6 @@ impl Topology {
     /// The profile of large blobs.
     pub fn profile(&self) -> Profile {
         let basic = self.basic_profile();
-        if self.is_legacy() {
-            return self
-                .pinned
-                .filter(|pinned| self.fits(*pinned))
-                .unwrap_or(basic);
-        }
         if let Some(profile) = self
             .pinned
             .or(self.kept)
@@ -242,11 +228,7 @@ impl Topology {
             .sites
             .iter()
             .any(|site| site.is_draining && staying.contains(&site.id));
-        if before.is_legacy()
-            || has_changed_profile
-            || has_undrained
-            || before.staying().iter().any(is_given_up)
-        {
+        if has_changed_profile || has_undrained || before.staying().iter().any(is_given_up) {
             return Ok(());
         }
         let old = before.profile();
@@ -268,7 +250,6 @@ impl Topology {
         let (_, m) = self.profile();
         let basic = self.basic_profile().1;
         match self.pinned {
-            _ if self.is_legacy() => m,
             Some(pinned) if self.fits(pinned) => m,
             Some(_) => m.min(basic.max(1)),
             None => m.min(basic),
@@ -347,12 +328,8 @@ impl Topology {
             .collect();
         let own = (blob.k, blob.m);
         let (k, m) = self.profile_of(blob);
-        let is_weaker = || {
-            !self.is_legacy()
-                && blob.m == m
-                && self.is_as_safe((k, m), own)
-                && !self.is_as_safe(own, (k, m))
-        };
+        let is_weaker =
+            || blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m));
         let may_keep = profiles == Profiles::AlsoEarlier
             && !blob.is_provisional
             && blob.m >= self.required_parity()
@@ -387,10 +364,6 @@ impl Topology {
             return Err(format!(
                 "placement: a blob has too many shards at one node: {blob:?}"
             ));
-        }
-        if self.is_legacy() {
-            return check_spread(&chosen, &others)
-                .map_err(|what| format!("placement: a blob is on {what}: {blob:?}"));
         }
         let found = tolerated(&chosen, blob.m);
         let best = self.best_tolerance(own, &live);

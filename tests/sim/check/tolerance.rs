@@ -26,7 +26,6 @@ impl Level {
             let name = match self {
                 Level::Drive => id.to_string(),
                 Level::Node => id.node().to_string(),
-                Level::Host if topology.is_legacy() => format!("{zone}/{host}"),
                 Level::Host => host.clone(),
                 Level::Zone => zone.clone(),
             };

@@ -126,7 +126,7 @@ pub async fn run(cluster: Rc<Cluster>) {
                 .verify(destroy_removed(&cluster, &view, &mut random));
         }
         several_for += 1;
-        if view.topology.profile().1 == 0 || view.topology.is_legacy() {
+        if view.topology.profile().1 == 0 {
             lacked_parity_at = now();
         }
         if cluster.is_loaded.get() && !view.topology.has_several_nodes() {
