@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::error::corrupt;
 use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES, Stamp};
-use crate::state::generation::{self, FIRST_GENERATION, GENERATION};
+use crate::state::generation::{self, GENERATION, OLDEST_GENERATION};
 use crate::{Error, Result};
 
 /// The maximum overhead of an entry besides its commands: version, time, generation and stamp.
@@ -75,7 +75,7 @@ impl Proposal {
         let generation = kinds
             .map(CommandKind::generation)
             .max()
-            .unwrap_or(FIRST_GENERATION);
+            .unwrap_or(OLDEST_GENERATION);
         let message = Commands {
             at_ms,
             generation,
@@ -181,7 +181,7 @@ fn decode(entry: &[u8]) -> Result<Commands> {
         Some((&VERSION_SINGLE_COMMAND, message)) => {
             Command::decode(message).map(|command| Commands {
                 at_ms: command.at_ms,
-                generation: FIRST_GENERATION,
+                generation: OLDEST_GENERATION,
                 commands: vec![command],
                 stamp: None,
             })

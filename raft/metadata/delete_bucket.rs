@@ -22,11 +22,7 @@ impl Metadata {
     ///
     /// # Errors
     /// As for [`Metadata::commit`], or the store can't be read.
-    pub async fn delete_bucket(
-        &self,
-        name: &str,
-        authority: Option<&Authority>,
-    ) -> Result<Outcome> {
+    pub async fn delete_bucket(&self, name: &str, authority: &Authority) -> Result<Outcome> {
         for _ in 0..ATTEMPTS {
             match self.try_delete_bucket(name, authority).await? {
                 Outcome::FenceCleared => {}
@@ -36,17 +32,13 @@ impl Metadata {
         Ok(Outcome::FenceCleared)
     }
 
-    async fn try_delete_bucket(
-        &self,
-        name: &str,
-        authority: Option<&Authority>,
-    ) -> Result<Outcome> {
+    async fn try_delete_bucket(&self, name: &str, authority: &Authority) -> Result<Outcome> {
         let setting = Some(Setting::DeleteFence(self.new_data_id().0.into()));
         let set_fence = CommandKind::ChangeBucket(ChangeBucket {
             name: name.to_owned(),
             setting,
         });
-        match self.commit(set_fence.under(authority.cloned())).await? {
+        match self.commit(set_fence.under(authority.clone())).await? {
             Outcome::Done => {}
             refused => return Ok(refused),
         }
@@ -94,7 +86,7 @@ impl Metadata {
                     uploads: uploads.clone(),
                 };
                 match self
-                    .commit(CommandKind::DeleteBucket(delete).under(authority.cloned()))
+                    .commit(CommandKind::DeleteBucket(delete).under(authority.clone()))
                     .await?
                 {
                     // The uploads have more parts than one command may delete. Apply has read
@@ -113,7 +105,7 @@ impl Metadata {
                     return Ok(Outcome::FenceCleared);
                 }
                 let aborted = self
-                    .commit(CommandKind::AbortUpload(upload).under(authority.cloned()))
+                    .commit(CommandKind::AbortUpload(upload).under(authority.clone()))
                     .await?;
                 if matches!(aborted, Outcome::Stale(_) | Outcome::CredentialsExpired) {
                     return Ok(aborted);

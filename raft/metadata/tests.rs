@@ -16,7 +16,9 @@ use crate::assemble;
 use crate::consensus::feed::Feed;
 use crate::consensus::node::{GroupConfig, Node, NodeInit};
 use crate::state::apply::Change;
-use crate::state::command::{CommandKind, CreateBucket, DeleteBucket, DeleteVersion, PutVersion};
+use crate::state::command::{
+    Authority, CommandKind, CreateBucket, DeleteBucket, DeleteVersion, PutVersion,
+};
 use crate::state::kv::MemoryKv;
 use crate::state::record::{BlobRecord, VersionKind};
 
@@ -764,7 +766,15 @@ fn a_bucket_is_deleted_although_its_uploads_have_more_parts_than_one_command_del
                     metadata.commit(create_bucket()).await.expect("commits");
                     fill_upload(&metadata, id(1)).await;
                     fill_upload(&metadata, id(2)).await;
-                    assert_eq!(metadata.delete_bucket("b", None).await, Ok(Outcome::Done));
+                    let bucket = metadata.bucket("b").await.expect("reads").expect("exists");
+                    let authority = Authority {
+                        bucket: bucket.access_version,
+                        ..Authority::default()
+                    };
+                    assert_eq!(
+                        metadata.delete_bucket("b", &authority).await,
+                        Ok(Outcome::Done)
+                    );
                 }
                 barrier(&finished, 2).await;
                 drop(node);

@@ -9,20 +9,13 @@
 //! 2. Return it from `CommandSpec::generation` for every command that uses the addition. `Metadata` then refuses the command
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].
+//!
+//! No node runs in a cluster below [`OLDEST_GENERATION`]. A log may still begin with entries of that time, though, and their
+//! replay must give the rows that it gave then. Apply, and nothing else, therefore keeps the earlier rules (`is_legacy`).
 
 use super::record::SettingsRecord;
 pub use crate::limits::GENERATION;
 use crate::{Error, Result};
-
-/// The generation of version 0.2, which every later version reads.
-pub const FIRST_GENERATION: u32 = 5;
-/// The generation that added access keys, policies, ACLs, CORS, lifecycle, usage and quotas.
-pub const TENANCY_GENERATION: u32 = 6;
-/// The generation that added imported versions.
-pub const IMPORT_GENERATION: u32 = 7;
-/// The generation that added the safeguards against late commands, revoked rights and hostile callers, and the
-/// change log.
-pub const SAFEGUARD_GENERATION: u32 = 8;
 
 /// The oldest generation of a cluster in which this binary runs: that of version 0.3.
 pub const OLDEST_GENERATION: u32 = 8;
@@ -30,8 +23,14 @@ pub const OLDEST_GENERATION: u32 = 8;
 impl SettingsRecord {
     /// The cluster's generation, which all members support.
     pub fn generation(&self) -> u32 {
-        self.raised_generation.max(FIRST_GENERATION)
+        self.raised_generation.max(OLDEST_GENERATION)
     }
+}
+
+/// Whether apply follows the rules from before version 0.3, given the
+/// [`SettingsRecord::raised_generation`] at an entry.
+pub(crate) fn is_legacy(raised_generation: u32) -> bool {
+    raised_generation < 8
 }
 
 /// Checks that a binary whose latest generation is `supported` can read data of the generation `needed`.

@@ -232,11 +232,6 @@ impl Condition {
         }
     }
 
-    /// Whether the condition tests this key, or has it as a variable.
-    pub(super) fn uses(&self, key: &Key) -> bool {
-        self.key == *key || self.patterns().iter().any(|pattern| pattern.uses(key))
-    }
-
     /// See [`Pattern::cost`].
     pub(super) fn cost(&self) -> usize {
         if let Test::Like(patterns) = &self.test {

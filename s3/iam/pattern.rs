@@ -190,12 +190,6 @@ impl Pattern {
         })
     }
 
-    /// Whether the pattern has this key as a variable.
-    pub(super) fn uses(&self, key: &Key) -> bool {
-        let mut tokens = self.tokens.iter();
-        tokens.any(|token| matches!(token, Token::Variable(variable) if variable.key == *key))
-    }
-
     /// Whether the pattern has a variable whose value is unknown.
     pub(super) fn has_unknown_variable(&self, context: &dyn Context) -> bool {
         let mut tokens = self.tokens.iter();

@@ -7,11 +7,9 @@
 use std::fmt;
 use std::rc::Rc;
 
-use raft::state::generation::SAFEGUARD_GENERATION;
-
 use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
-use super::context::{CallerKey, Context, Key};
+use super::context::{Context, Key};
 use super::json::{Json, Members};
 use super::pattern::{Pattern, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
@@ -239,23 +237,6 @@ impl Policy {
         })
     }
 
-    /// Checks that all members of a cluster of this generation can parse the policy. The others
-    /// would deny everything.
-    ///
-    /// # Errors
-    /// The error names the first element that is too new.
-    pub fn check_generation(&self, generation: u32) -> Result<(), PolicyError> {
-        if generation >= SAFEGUARD_GENERATION {
-            return Ok(());
-        }
-        match self.statements.iter().find_map(Statement::newest_element) {
-            Some(element) => Err(PolicyError::new(format!(
-                "\"{element}\" is accepted only after every node was upgraded"
-            ))),
-            None => Ok(()),
-        }
-    }
-
     /// Whether the policy grants anything to everyone, as AWS's public access block defines that.
     pub fn is_public(&self) -> bool {
         self.statements.iter().any(Statement::is_public)
@@ -419,32 +400,6 @@ impl Statement {
             conditions: Vec::new(),
             ignored: None,
         }
-    }
-
-    /// Returns an element that only generation 8 accepts.
-    fn newest_element(&self) -> Option<&str> {
-        if self
-            .conditions
-            .iter()
-            .any(|condition| condition.key == Key::TlsVersion)
-        {
-            return Some("s3:TlsVersion");
-        }
-        for (name, key) in [
-            ("jwt:email", Key::Caller(CallerKey::Email)),
-            ("jwt:preferred_username", Key::Caller(CallerKey::Username)),
-        ] {
-            if self
-                .resources
-                .items
-                .iter()
-                .any(|pattern| pattern.uses(&key))
-                || self.conditions.iter().any(|condition| condition.uses(&key))
-            {
-                return Some(name);
-            }
-        }
-        self.ignored.as_deref()
     }
 
     /// Whether each resource names objects, so that none can match a bucket.

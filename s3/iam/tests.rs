@@ -73,23 +73,6 @@ fn decide(
 const GET: (&str, &str) = ("s3:GetObject", "b/k");
 
 #[test]
-fn what_an_earlier_version_cannot_parse_waits_for_the_upgrade() {
-    use raft::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
-    for changes in [
-        json!({"Action": ["s3:GetObject", "s3:HeadBucket"]}),
-        json!({"Action": "kms:Decrypt"}),
-        json!({"Resource": ["*", "arn:aws:kms:::key/1"]}),
-        json!({"Condition": {"NumericGreaterThan": {"s3:TlsVersion": 1.2}}}),
-    ] {
-        let policy = Policy::parse(&document(&statement(changes)), Holder::Key).unwrap();
-        assert!(policy.check_generation(IMPORT_GENERATION).is_err());
-        assert!(policy.check_generation(SAFEGUARD_GENERATION).is_ok());
-    }
-    let plain = Policy::parse(&document(&statement(json!({}))), Holder::Key).unwrap();
-    assert!(plain.check_generation(IMPORT_GENERATION).is_ok());
-}
-
-#[test]
 fn an_element_that_is_not_understood_is_refused() {
     for (changes, named) in [
         (json!({"Effect": "allow"}), "allow"),

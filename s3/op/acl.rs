@@ -50,8 +50,6 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             ex.change_bucket(Setting::Grants(grants), 200).await
         };
     }
-    // A cluster that is being upgraded accepts a private ACL too, although it cannot store ACLs
-    // yet.
     if !bucket.has_acls() && existing_object(ex).await?.version.grants == 0 {
         return unchanged(ex).await;
     }

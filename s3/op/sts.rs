@@ -7,8 +7,6 @@
 
 use std::fmt::Display;
 
-use raft::state::generation::SAFEGUARD_GENERATION;
-
 use crate::auth::identities::SessionToken;
 use crate::auth::web_identity;
 use crate::conn::Reply;
@@ -183,14 +181,14 @@ fn new_session(
     Ok(SessionToken {
         policy: parameters
             .get("Policy")?
-            .map(|text| session_policy(&text, ex.service.metadata.generation()))
+            .map(|text| session_policy(&text))
             .transpose()?,
         ..SessionToken::new(key_id, &name, ex.now_ms, duration_s)
     })
 }
 
 /// Validates a session's policy, and returns it without white space.
-fn session_policy(text: &str, generation: u32) -> S3Result<String> {
+fn session_policy(text: &str) -> S3Result<String> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(invalid_session_policy)?;
     let compact = json.to_string();
     if compact.len() > POLICY_BYTES_MAX {
@@ -200,9 +198,7 @@ fn session_policy(text: &str, generation: u32) -> S3Result<String> {
         )));
     }
     // The original text is validated, because the compact form has dropped repeated names.
-    Policy::parse(text, Holder::Key)
-        .and_then(|policy| policy.check_generation(generation))
-        .map_err(invalid_session_policy)?;
+    Policy::parse(text, Holder::Key).map_err(invalid_session_policy)?;
     Ok(compact)
 }
 
@@ -281,10 +277,9 @@ async fn session_for_web_identity(
     let claims = ex
         .service
         .throttled(ex.access.client, None, engine::io::now(), verified)?;
-    let knows_people = ex.service.metadata.generation() >= SAFEGUARD_GENERATION;
     Ok(SessionToken {
         subject: Some(claims.subject().to_owned()),
-        person: knows_people.then(|| claims.person()),
+        person: Some(claims.person()),
         ..new_session(ex, parameters, &key.pairs[0].access_key_id)?
     })
 }

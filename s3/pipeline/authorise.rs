@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 
 use engine::io::{self, Instant, RequestInFlight};
 use raft::state::command::Selector;
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{ObjectLock, Tags, UploadRecord, VersionRecord};
 
 use super::confirm::KnownVersions;
@@ -54,9 +53,6 @@ pub(crate) struct Access {
     /// When the request was last authorised, in milliseconds since 1970; `None` if it was
     /// authorised only once.
     pub(crate) reauthorised_ms: Option<u64>,
-    /// Whether the state machine can check that the authorisation still holds. False during an
-    /// upgrade, until every member stores access versions.
-    pub(crate) is_checked_in_apply: bool,
     /// The reason for the first denial.
     pub(crate) denial: RefCell<Option<String>>,
     /// Notes for the access log.
@@ -82,7 +78,6 @@ impl Access {
             upload: None,
             authorised_at: None,
             reauthorised_ms: None,
-            is_checked_in_apply: false,
             denial: RefCell::new(None),
             audit: RefCell::default(),
             stopwatch,
@@ -302,8 +297,6 @@ impl Exchange<'_, '_> {
     /// this passes the barrier and decides again.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
         self.access.authorised_at = Some(io::now());
-        self.access.is_checked_in_apply =
-            self.service.metadata.generation() >= SAFEGUARD_GENERATION;
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;

@@ -4,9 +4,6 @@
 //! command names the versions of the key and the buckets that allowed it ([`Authority`]), and apply
 //! hands it back if one has changed. Every check that the write needs is then repeated. If the
 //! write is still allowed, it is proposed again with the same blob; if not, the blob is deleted.
-//!
-//! While an upgrade is in progress, apply cannot make that comparison. The checks are then repeated
-//! before every commit, after a read barrier.
 
 use std::pin::{Pin, pin};
 use std::time::Duration;
@@ -144,16 +141,12 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Returns the versions of the records that have allowed the request; `None` while apply cannot
-    /// check them.
-    pub(crate) fn authority(&self) -> Option<Authority> {
-        if !self.access.is_checked_in_apply {
-            return None;
-        }
+    /// Returns the versions of the records that have allowed the request.
+    pub(crate) fn authority(&self) -> Authority {
         let identity = self.access.principal.identity();
         let bucket = self.access.bucket.as_ref();
         let source = self.access.source.as_ref();
-        Some(Authority {
+        Authority {
             keys: identity
                 .map(|identity| identity.records.clone())
                 .unwrap_or_default(),
@@ -163,7 +156,7 @@ impl Exchange<'_, '_> {
             requester: bucket
                 .is_some_and(|bucket| bucket.record.logs_changes())
                 .then(|| self.requester()),
-        })
+        }
     }
 
     /// Describes the request for the event of its write.
@@ -188,18 +181,12 @@ impl Exchange<'_, '_> {
     /// Whether the request must be authorised again before its first commit.
     pub(crate) fn is_authorisation_due(&self) -> bool {
         let authorised_at = self.access.authorised_at;
-        self.needs_barrier() || authorised_at.is_some_and(|time| time.elapsed() > AUTHORISATION_TTL)
-    }
-
-    /// Whether only a read barrier can reveal that the caller has lost its rights. False for the
-    /// root credential, which skips the barrier.
-    fn needs_barrier(&self) -> bool {
-        !self.access.is_checked_in_apply && !self.access.principal.is_root()
+        authorised_at.is_some_and(|time| time.elapsed() > AUTHORISATION_TTL)
     }
 
     /// Authorises the request's operation again, against this node's current state.
     pub(crate) async fn renew_authorisation(&mut self) -> S3Result<()> {
-        let needs_barrier = self.needs_barrier() || self.is_unconfirmed();
+        let needs_barrier = self.is_unconfirmed();
         if needs_barrier {
             self.service.metadata.read_barrier().await?;
         }

@@ -193,7 +193,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         setting: PlainSetting,
         status: u16,
     ) -> S3Result<Reply> {
-        let change = setting.into_change(self.service.metadata.generation());
+        let change = Setting::Plain(setting.into());
         self.change_bucket(change, status).await
     }
 

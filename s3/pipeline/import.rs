@@ -12,7 +12,6 @@
 //! default retention. A replica does neither, so it needs only `s3:ReplicateObject`, or `s3:ReplicateDelete` for a delete marker.
 
 use raft::state::command::{Import, Precondition, Selector};
-use raft::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use raft::state::record::Bytes16;
 
 use super::Exchange;
@@ -70,7 +69,7 @@ impl Fields<'_> {
 /// dispatch would miss them.
 ///
 /// # Errors
-/// The caller, the operation or the cluster's generation does not allow the header.
+/// The caller or the operation does not allow the header.
 pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> {
     use Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
@@ -110,9 +109,6 @@ fn authorise_import(ex: &Exchange<'_, '_>) -> S3Result<()> {
         return Err(Code::AccessDenied
             .with("An import needs the root credential, or an admin key without a policy."));
     }
-    if ex.service.metadata.generation() < IMPORT_GENERATION {
-        return Err(Code::NotImplemented.with("An import needs every node to be upgraded first."));
-    }
     Ok(())
 }
 
@@ -124,9 +120,6 @@ fn authorise_replica(ex: &Exchange<'_, '_>) -> S3Result<()> {
         Operation::HeadBucket if ex.may_act_on_some_object(Action::REPLICATE_OBJECT) => {}
         Operation::DeleteObject => ex.require(&ex.check(Action::REPLICATE_DELETE))?,
         _ => ex.require(&ex.check(Action::REPLICATE_OBJECT))?,
-    }
-    if ex.service.metadata.generation() < SAFEGUARD_GENERATION {
-        return Err(Code::NotImplemented.with("Replication needs every node to be upgraded first."));
     }
     Ok(())
 }

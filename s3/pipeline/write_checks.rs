@@ -242,9 +242,6 @@ pub(crate) fn authorise_settings(ex: &Exchange<'_, '_>, create: &CreateBucket) -
 pub(crate) async fn check_policy(ex: &Exchange<'_, '_>, text: &str) -> S3Result<Policy> {
     let bucket = ex.bucket_record().await?;
     let policy = Policy::parse(text, Holder::Bucket(&bucket.name)).map_err(malformed_policy)?;
-    policy
-        .check_generation(ex.service.metadata.generation())
-        .map_err(malformed_policy)?;
     for name in policy.key_names() {
         if ex.service.metadata.keys().named(name).is_none() {
             return Err(malformed_policy(format!(

@@ -8,7 +8,6 @@ use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::shard::LocalDrive;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -295,12 +294,6 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
     }
     admin.wait_for_start().await?;
     admin.metadata.read_barrier().await?;
-    if admin.metadata.generation() < SAFEGUARD_GENERATION {
-        return Err(ErrorCode::FailedPrecondition.with(
-            "cannot add a drive to a running node until all members are upgraded: finish the \
-             upgrade, or restart the node with --drive",
-        ));
-    }
     let drives_before = own_drives(admin)?;
     let replaces = request
         .replaces

@@ -21,7 +21,7 @@ const ABSENT_PER_PAGE: usize = 256;
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuotaRequest {
-    /// The bucket. From generation 8 on, it need not exist.
+    /// The bucket, which need not exist.
     #[prost(string, tag = "1")]
     pub bucket: String,
     /// The limit in bytes.
@@ -129,13 +129,6 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
         };
         match admin.commit(CommandKind::ChangeUsage(change)).await? {
             Outcome::Done => {}
-            Outcome::NoSuchBucket => {
-                return Err(ErrorCode::NotFound.with(format!(
-                    "the bucket {bucket} does not exist: create it first, or finish the upgrade \
-                     of the cluster",
-                    bucket = quoted(&bucket)
-                )));
-            }
             other => return Err(unexpected(&other)),
         }
     }

@@ -109,8 +109,7 @@ fn table(reports: &[UsageReport]) -> String {
         .any(|report| report.objects.is_none() && !report.is_absent)
     {
         notes.push(
-            "? marks a bucket whose usage is counted once the upgrade is complete. Its quota \
-             applies from then on.",
+            "? marks a bucket whose usage is still being counted. Its quota applies after that.",
         );
     }
     if reports.iter().any(|report| report.is_absent) {

@@ -8,7 +8,6 @@ use std::time::Duration;
 use engine::io::{Instant, now, unix_ms, yield_if_needed};
 use raft::Metadata;
 use raft::state::command::{ChangeKey, CommandKind, RecordKeyUse};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{KeyRecord, Member};
 use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Credentials, Secret};
@@ -193,9 +192,7 @@ impl Job for KeyUse {
     const NAME: &'static str = "key-use";
 
     async fn step(&mut self, _: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if self.checked_at.elapsed() < USE_INTERVAL
-            || self.metadata.generation() < SAFEGUARD_GENERATION
-        {
+        if self.checked_at.elapsed() < USE_INTERVAL {
             return Ok(Next::Idle);
         }
         self.checked_at = now();

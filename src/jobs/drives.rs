@@ -16,7 +16,6 @@ use engine::io::{Instant, Semaphore, now, spawn};
 use engine::segment::Sizes;
 use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, Outcome, ReportDrives};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState};
 
 use super::{Context, Job, JobError, Next, backoff, blocking};
@@ -75,15 +74,10 @@ struct Absence {
 impl DriveKeeper {
     /// Creates the job.
     pub fn new(context: Context, source: Arc<dyn DriveSource>, sizes: Sizes) -> DriveKeeper {
-        // Until the upgrade is complete, the metadata drops the file systems that a start reports.
-        let records = source.initial_records();
-        let is_incomplete = context.metadata.generation() < SAFEGUARD_GENERATION
-            && records.iter().any(|record| record.file_system != 0);
-        let unreported = RefCell::new(is_incomplete.then_some(records));
         let state = KeeperState {
             changing: Semaphore::new(1),
             drives: RefCell::default(),
-            unreported,
+            unreported: RefCell::default(),
         };
         DriveKeeper {
             context,
@@ -214,11 +208,6 @@ impl DriveKeeper {
         let Some(drives) = self.state.unreported.borrow().clone() else {
             return Ok(());
         };
-        // Until the upgrade is complete, a drive can only return to its old path, so its record
-        // stays correct.
-        if metadata.generation() < SAFEGUARD_GENERATION {
-            return Ok(());
-        }
         let report = ReportDrives {
             node: cluster.number().into(),
             drives,

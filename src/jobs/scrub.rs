@@ -20,7 +20,6 @@ use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::LocalDrive;
 use raft::state::cluster::index::IndexEntry;
 use raft::state::command::{CommandKind, SaveScrub};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::key;
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
 
@@ -280,13 +279,10 @@ impl Scrub {
         };
         let is_due = record.current != saved.current && saved_at.elapsed() >= interval;
         if is_due || has_reached_milestone(record, saved) {
-            let mut save = SaveScrub {
+            let save = SaveScrub {
                 node: self.context.cluster.number().into(),
                 progress: record.clone(),
             };
-            if self.context.metadata.generation() < SAFEGUARD_GENERATION {
-                save.progress.drive_cursors.clear();
-            }
             self.context
                 .metadata
                 .commit(CommandKind::SaveScrub(save))

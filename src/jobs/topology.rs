@@ -10,7 +10,6 @@ use engine::placement::DriveId;
 use raft::state::cluster::outage::{Observation, OutageClock};
 use raft::state::cluster::topology::staying_drives;
 use raft::state::command::{ChangeSettings, ChangeTopology, CommandKind, Outcome, TopologyChange};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState, MemberState};
 
 use super::{Context, Job, JobError, Next};
@@ -57,10 +56,8 @@ impl TopologyMaintenance {
                 return None;
             }
             let mut remove = command(TopologyChange::Remove);
-            if metadata.generation() >= SAFEGUARD_GENERATION {
-                // `hamster drive add` may take the drive back before this is applied.
-                remove.expected_drives = staying_drives(&cluster.layout());
-            }
+            // `hamster drive add` may take the drive back before this is applied.
+            remove.expected_drives = staying_drives(&cluster.layout());
             return Some(remove);
         }
         let status = cluster.drive_status(id)?;
@@ -84,9 +81,6 @@ impl TopologyMaintenance {
             return Some(command(TopologyChange::MarkOut));
         }
         let outage_ms = clock.to_save(drive.outage_ms, delay)?;
-        if metadata.generation() < SAFEGUARD_GENERATION {
-            return None;
-        }
         Some(ChangeTopology::save_outage(
             id.node(),
             Some(drive.number),

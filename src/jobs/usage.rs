@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use engine::io::{Instant, now};
 use raft::state::command::{ChangeUsage, CommandKind};
-use raft::state::generation::TENANCY_GENERATION;
 use raft::state::record::UsageRecord;
 
 use super::{Context, Job, JobError, Next};
@@ -60,7 +59,7 @@ impl Job for BucketUsage {
             metadata, registry, ..
         } = &self.context;
         let began = now();
-        if began < self.due || metadata.generation() < TENANCY_GENERATION {
+        if began < self.due {
             return Ok(Next::Idle);
         }
         let mut shown = Vec::new();

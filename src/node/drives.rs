@@ -33,7 +33,6 @@ struct HostDrives {
     data: Arc<DataDir>,
     node: Vec<u8>,
     cores: u16,
-    initial_records: Vec<DriveRecord>,
     /// Held for the whole of each operation. It owns the locks of the directories.
     drives: Mutex<Drives>,
     notes: Mutex<DriveNotes>,
@@ -111,7 +110,6 @@ pub(super) fn open(
         data: data.clone(),
         node: record.node.clone(),
         cores,
-        initial_records: records.clone(),
         drives: Mutex::new(drives),
         notes: Mutex::new(notes),
     });
@@ -295,10 +293,6 @@ impl DriveSource for HostDrives {
         }
         self.update_notes(&drives);
         Ok(records(&drives))
-    }
-
-    fn initial_records(&self) -> Vec<DriveRecord> {
-        self.initial_records.clone()
     }
 
     fn release(&self, number: u16, is_removed: bool) {

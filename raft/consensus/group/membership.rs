@@ -16,7 +16,6 @@ use crate::consensus::types::Membership;
 use crate::limits::MEMBERSHIP_INTERVAL;
 use crate::state::cluster::outage::{Observation, OutageClock};
 use crate::state::command::{ChangeMember, ChangeTopology, Command, CommandKind};
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::read;
 use crate::state::record::{Member, MemberState, SettingsRecord};
 use crate::{Error, Result};
@@ -167,7 +166,7 @@ fn observe_member(
         MemberState::Active if clock.is_overdue(delay) => MemberState::Out,
         MemberState::Leaving if !may_vote => MemberState::Removed,
         MemberState::Out if is_up => MemberState::Active,
-        MemberState::Active | MemberState::Out if settings.generation() >= SAFEGUARD_GENERATION => {
+        MemberState::Active | MemberState::Out => {
             let outage_ms = clock.to_save(member.record.outage_ms, delay)?;
             return Some(CommandKind::ChangeTopology(ChangeTopology::save_outage(
                 member.number,

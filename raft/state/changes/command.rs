@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord};
 
@@ -23,7 +23,7 @@ pub struct ChangeTarget {
 
 impl CommandSpec for ChangeTarget {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -74,7 +74,7 @@ pub struct WatchBucket {
 
 impl CommandSpec for WatchBucket {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -118,7 +118,7 @@ pub struct TrimLog {
 
 impl CommandSpec for TrimLog {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -164,7 +164,7 @@ pub struct ClaimConsumer {
 
 impl CommandSpec for ClaimConsumer {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -216,7 +216,7 @@ pub struct SaveConsumer {
 
 impl CommandSpec for SaveConsumer {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -273,7 +273,7 @@ pub struct SteerConsumer {
 
 impl CommandSpec for SteerConsumer {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -16,7 +16,6 @@ pub(super) mod versioning;
 pub(super) mod website;
 
 use raft::state::command::{CommandKind, CreateBucket, Outcome};
-use raft::state::generation::TENANCY_GENERATION;
 use raft::state::record::Ownership;
 
 use crate::conn::Reply;
@@ -88,12 +87,6 @@ fn requested_ownership(ex: &Exchange<'_, '_>) -> S3Result<Option<Ownership>> {
     let Some(ownership) = xml::acl::ownership_named(name) else {
         return Err(Code::InvalidArgument.field("ArgumentName", HEADER));
     };
-    // A cluster that is being upgraded cannot store the choice yet, but this is the only ownership
-    // that it has.
-    let is_upgrading = ex.service.metadata.generation() < TENANCY_GENERATION;
-    if is_upgrading && ownership == Ownership::BucketOwnerEnforced {
-        return Ok(None);
-    }
     Ok(Some(ownership))
 }
 
@@ -134,7 +127,7 @@ pub(crate) async fn delete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     for _ in 0..ATTEMPTS_MAX {
         let authority = ex.authority();
         let metadata = &ex.service.metadata;
-        match metadata.delete_bucket(&name, authority.as_ref()).await? {
+        match metadata.delete_bucket(&name, &authority).await? {
             Outcome::Stale(_) => ex.authorise_after_change().await?,
             Outcome::NoSuchBucket => return Err(no_such_bucket(&name)),
             other => return outcome::to_result(other).map(|_| Reply::empty(204)),

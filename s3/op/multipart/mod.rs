@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use engine::placement::{self, Partition};
 use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
 
 use crate::conn::Reply;
@@ -35,10 +34,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.bucket()?.to_owned();
     let key = ex.key()?.to_owned();
     let upload_id = import::upload_id(ex)?;
-    let mut policy_headers = None;
-    if ex.service.metadata.generation() >= SAFEGUARD_GENERATION {
-        policy_headers = Some(context::policy_headers(ex.head)?);
-    }
+    let policy_headers = Some(context::policy_headers(ex.head)?);
     let upload = UploadRecord {
         upload_id,
         bucket: bucket.clone(),

@@ -13,7 +13,6 @@ use engine::placement::Partition;
 use raft::state::command::{
     ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
 };
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{
     BucketRecord, Bytes16, ObjectHeaders, ObjectLock, Tags, VersionRecord, Versioning,
 };
@@ -205,8 +204,7 @@ impl CopyRequest {
             .precondition
             .as_ref()
             .is_none_or(|checked| checked.base_version == Some(source.write_id()));
-        service.metadata.generation() >= SAFEGUARD_GENERATION
-            && source.is_replaced_by_writes(&self.bucket)
+        source.is_replaced_by_writes(&self.bucket)
             && self.lock.is_none()
             && has_checksum
             && is_encrypted == service.master_key().is_some()

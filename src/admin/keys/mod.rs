@@ -264,7 +264,6 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
         key.is_read_only_admin = is_read_only_admin;
         for text in policy.iter().chain(&shorthand_policy(key)) {
             Policy::parse(text, Holder::Key)
-                .and_then(|policy| policy.check_generation(admin.metadata.generation()))
                 .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
         }
         key.policy = policy.unwrap_or_default();

@@ -22,7 +22,6 @@ use raft::state::cluster::topology::{
 use raft::state::command::{
     ChangeTopology, CommandKind, Outcome, StatedProfile, TopologyChange, TopologyRefusal,
 };
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::{DriveRecord, DriveState, Member, MemberState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -199,13 +198,11 @@ impl Proposal {
             tolerance: Some(tolerance.after),
             ..ChangeReport::default()
         };
-        let mut command = ChangeTopology {
+        let command = ChangeTopology {
             accepted_profile: request.accepted_profile,
+            expected_drives: staying_drives(&topology.layout),
             ..command
         };
-        if admin.metadata.generation() >= SAFEGUARD_GENERATION {
-            command.expected_drives = staying_drives(&topology.layout);
-        }
         Ok(Proposal {
             command,
             member,
@@ -446,7 +443,6 @@ async fn propose_removal(admin: &Admin, request: &ChangeRequest) -> RpcResult<Pr
         .await?;
         report.lost = lost.count.into();
         engine::reach!("loss-stated", lost.count.blobs > 0);
-        // Before generation 8, the state machine overlooks some of these blobs.
         if request.confirmed && lost.count.blobs > request.accepted_loss {
             return Err(refused(
                 TopologyRefusal::WouldLoseData(lost.count),

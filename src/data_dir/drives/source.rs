@@ -90,11 +90,6 @@ pub trait DriveSource: Send + Sync {
         Err(Error::refused("this node cannot add drives"))
     }
 
-    /// Returns the records of the drives that the node has started with. It does not block.
-    fn initial_records(&self) -> Vec<DriveRecord> {
-        Vec::new()
-    }
-
     /// Unlocks the directory of a drive that is closed.
     fn release(&self, _number: u16, _is_removed: bool) {}
 

@@ -18,7 +18,6 @@ use pass::{Candidate, Pass};
 use raft::Metadata;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::command::{CommandKind, Outcome, SaveLifecycle};
-use raft::state::generation::TENANCY_GENERATION;
 use raft::state::record::{ClockRecord, LifecycleProgress};
 
 use super::{Job, JobError, Next};
@@ -200,7 +199,7 @@ impl Job for Lifecycle {
     const NAME: &'static str = "lifecycle";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if !self.group.is_leader() || self.metadata.generation() < TENANCY_GENERATION {
+        if !self.group.is_leader() {
             self.passes = VecDeque::new();
             self.planned = None;
             return Ok(Next::Idle);

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use engine::io::{unix_ms, yield_if_needed};
-use raft::state::generation::SAFEGUARD_GENERATION;
 use raft::state::record::KeyRecord;
 use s3::auth::identities::SessionToken;
 use s3::auth::web_identity::{self, Claims};
@@ -60,11 +59,6 @@ pub(super) async fn assume(
             "cannot look up your roles ({error}): without a quorum, only the root credential works"
         ))
     })?;
-    if metadata.generation() < SAFEGUARD_GENERATION {
-        return Err(ApiError::unavailable(
-            "single sign-on works only after every node was upgraded",
-        ));
-    }
     let mut roles: Vec<Arc<KeyRecord>> = Vec::new();
     for key in metadata.keys().all() {
         if chosen.as_ref().is_none_or(|name| *name == key.name) && person.may_use(&key) {

@@ -1,7 +1,6 @@
 //! Tests that a write is executed only under the authority that allowed it.
 
 use super::*;
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::read;
 use crate::state::record::{KeyPair, PublicAccessBlock, Tag, Tags};
 
@@ -130,8 +129,8 @@ fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed(
     ] {
         // The applier's caches must give the same result as its rows.
         for restarts in [false, true] {
-            let mut world = cluster(SAFEGUARD_GENERATION);
-            let write = put("k", 1, None).under(Some(authority(&world)));
+            let mut world = cluster(8);
+            let write = put("k", 1, None).under(authority(&world));
             for (number, kind) in (10..).zip(between.clone()) {
                 run_as(&mut world, number, kind);
             }
@@ -152,7 +151,7 @@ fn a_write_is_handed_back_with_its_blob_if_a_record_that_allowed_it_has_changed(
 
 #[test]
 fn a_write_is_refused_once_a_quorum_of_clocks_has_passed_the_expiry_of_its_credentials() {
-    let mut world = cluster(SAFEGUARD_GENERATION);
+    let mut world = cluster(8);
     let authority = Authority {
         expires_ms: Some(5000),
         ..authority(&world)
@@ -161,11 +160,11 @@ fn a_write_is_refused_once_a_quorum_of_clocks_has_passed_the_expiry_of_its_crede
         passed_ms: 4999,
         ..Stamp::at(9000)
     };
-    let outcome = world.run_stamped(early, put("k", 1, None).under(Some(authority.clone())));
+    let outcome = world.run_stamped(early, put("k", 1, None).under(authority.clone()));
     assert!(matches!(outcome, Some(Outcome::Written { .. })));
     world.at_ms = 5000;
     assert_eq!(
-        world.run(put("k", 2, None).under(Some(authority))),
+        world.run(put("k", 2, None).under(authority)),
         Outcome::CredentialsExpired
     );
     assert_eq!(world.reclaimed_now(), [id(2)]);
@@ -173,7 +172,7 @@ fn a_write_is_refused_once_a_quorum_of_clocks_has_passed_the_expiry_of_its_crede
 
 #[test]
 fn records_get_no_access_version_while_a_member_would_not_store_it() {
-    let mut world = cluster(SAFEGUARD_GENERATION - 1);
+    let mut world = cluster(7);
     run_as(
         &mut world,
         10,
@@ -181,8 +180,4 @@ fn records_get_no_access_version_while_a_member_would_not_store_it() {
     );
     let authority = authority(&world);
     assert_eq!([authority.bucket, authority.keys[0].version], [None, None]);
-    assert_eq!(
-        put("k", 1, None).under(Some(authority)).generation(),
-        SAFEGUARD_GENERATION
-    );
 }

@@ -5,7 +5,6 @@ use prost::Message;
 use super::*;
 use crate::limits::LIFECYCLE_DAY_MS as DAY_MS;
 use crate::state::changes::read::{self, ReplicationStatus};
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::record::*;
 
 const OWNER: Owner = Owner { node: 1, claim: 7 };
@@ -68,7 +67,7 @@ impl World {
     fn with_targets() -> World {
         let mut world = World::new();
         let member = MemberRecord {
-            generation: SAFEGUARD_GENERATION,
+            generation: 8,
             ..MemberRecord::default()
         };
         world.start(1, member);
@@ -428,7 +427,7 @@ fn the_bytes_of_the_change_log_are_frozen() {
         requester: Some(Box::new(requester)),
         ..Authority::default()
     };
-    world.run(put("k", 1, None).under(Some(authority)));
+    world.run(put("k", 1, None).under(authority));
     assert_eq!(world.kinds(), [EventKind::Blank, EventKind::Copy]);
     let deferred = DeferredRecord {
         key: "k".into(),
@@ -462,7 +461,6 @@ fn the_bytes_of_the_change_log_are_frozen() {
             steering: Steering::Verify.into(),
         }),
     ] {
-        assert_eq!(kind.generation(), SAFEGUARD_GENERATION);
         lines += &format!(
             "{}\n",
             hex::encode(Command::new([0; 16], kind).encode_to_vec())

@@ -40,7 +40,6 @@ fn a_history_keeps_its_times_and_its_null_version_and_is_not_written_twice() {
                 import(40, false, Some(Selector::Id(id(2)))),
             ),
         ] {
-            assert_eq!(command.generation(), 7);
             world.run(command);
         }
         for stale in [None, Some(Selector::Null(true)), Some(Selector::Id(id(2)))] {

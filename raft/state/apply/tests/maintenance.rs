@@ -81,10 +81,10 @@ fn new_node(number: u64, generation: u32) -> MemberRecord {
 #[test]
 fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
     let mut world = World::with_members(&[1, 1, 1]);
-    for (node, generation) in [(1, 6), (2, 5), (3, 5), (2, 6), (1, 5), (3, 6)] {
+    for (node, generation) in [(1, 9), (2, 8), (3, 8), (2, 9), (1, 8), (3, 9)] {
         assert_eq!(
             (world.start_with(node, generation), world.generation()),
-            (Outcome::Done, 5)
+            (Outcome::Done, 8)
         );
     }
     let replaces = Join {
@@ -92,24 +92,24 @@ fn the_generation_is_the_lowest_of_the_members_and_never_falls() {
         ..Join::default()
     };
     assert_eq!(
-        world.join_with(1, new_node(4, 5), replaces),
+        world.join_with(1, new_node(4, 8), replaces),
         Outcome::Joined { number: 4 }
     );
     assert_eq!(
         world.generation(),
-        5,
+        8,
         "an old node has replaced the last old one"
     );
-    world.start_with(4, 7);
-    assert_eq!(world.generation(), 6);
-    assert_eq!(world.start_with(2, 5), Outcome::StartRefused);
+    world.start_with(4, 10);
+    assert_eq!(world.generation(), 9);
+    assert_eq!(world.start_with(2, 8), Outcome::StartRefused);
     assert_eq!(
-        world.join_with(2, new_node(5, 5), Join::default()),
-        Outcome::JoinRefused(JoinRefusal::TooOld(6))
+        world.join_with(2, new_node(5, 8), Join::default()),
+        Outcome::JoinRefused(JoinRefusal::TooOld(9))
     );
-    world.start_with(2, 7);
+    world.start_with(2, 10);
     world.expel(3);
-    assert_eq!(world.generation(), 7);
+    assert_eq!(world.generation(), 10);
 }
 
 #[test]

@@ -5,7 +5,6 @@ use super::history::run_bounded;
 use super::*;
 use crate::limits::MIN_PART_BYTES;
 use crate::state::catalog::multipart::apply::MAX_OBJECT_BYTES;
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::read;
 use crate::state::record::tests::checksum;
 use crate::state::record::{Checksum, ChecksumSpec, ChecksumType};
@@ -588,7 +587,7 @@ fn small_commands_on_an_object_of_many_parts_invalidate_it_without_reading_them(
 /// Regression: a lifecycle rule aborted the new uploads of a node whose clock was behind.
 #[test]
 fn a_slow_clock_makes_no_upload_older() {
-    for (generation, created_ms) in [(SAFEGUARD_GENERATION - 1, 5), (SAFEGUARD_GENERATION, 9000)] {
+    for (generation, created_ms) in [(7, 5), (8, 9000)] {
         let mut world = World::with_bucket(Versioning::Enabled);
         let member = MemberRecord {
             generation,

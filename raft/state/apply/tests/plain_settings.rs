@@ -3,7 +3,6 @@
 use prost::Message;
 
 use super::*;
-use crate::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use crate::state::read;
 use crate::state::record::{Cors, CorsRule, PlainSetting, StoredSetting, Tag, Tags};
 
@@ -33,11 +32,16 @@ fn upgrade(world: &mut World, generation: u32) {
 
 /// Changes bucket `b` as a node that sees this generation would, and returns the stored record.
 fn change(world: &mut World, setting: PlainSetting, generation: u32) -> BucketRecord {
+    let setting = match (setting, generation) {
+        (PlainSetting::Tags(tags), ..8) => Setting::LegacyTags(tags),
+        (PlainSetting::Cors(cors), ..8) => Setting::LegacyCors(cors),
+        (PlainSetting::EncryptionConfigured(is_on), ..8) => Setting::LegacyEncryption(is_on),
+        (setting, _) => Setting::Plain(setting.into()),
+    };
     let command = CommandKind::ChangeBucket(ChangeBucket {
         name: "b".into(),
-        setting: Some(setting.into_change(generation)),
+        setting: Some(setting),
     });
-    assert!(command.generation() <= generation);
     assert_eq!(world.run(command), Outcome::Done);
     read::bucket(&world.kv.snapshot(), "b").unwrap().unwrap()
 }
@@ -45,30 +49,22 @@ fn change(world: &mut World, setting: PlainSetting, generation: u32) -> BucketRe
 /// Returns an upgraded cluster whose bucket `b` still has all settings in the legacy form.
 fn upgraded_cluster() -> World {
     let mut world = World::new();
-    upgrade(&mut world, IMPORT_GENERATION);
+    upgrade(&mut world, 7);
     world.set_bucket("b", Versioning::Unversioned);
-    change(
-        &mut world,
-        PlainSetting::Tags(tags("old")),
-        IMPORT_GENERATION,
-    );
-    change(&mut world, PlainSetting::Cors(cors()), IMPORT_GENERATION);
-    let bucket = change(
-        &mut world,
-        PlainSetting::EncryptionConfigured(true),
-        IMPORT_GENERATION,
-    );
+    change(&mut world, PlainSetting::Tags(tags("old")), 7);
+    change(&mut world, PlainSetting::Cors(cors()), 7);
+    let bucket = change(&mut world, PlainSetting::EncryptionConfigured(true), 7);
     assert_eq!(bucket.plain, [], "older members would drop this field");
     assert_eq!(bucket.tags(), Some(&tags("old")));
     assert_eq!(bucket.cors(), Some(&cors()));
     assert!(bucket.is_encryption_configured());
-    upgrade(&mut world, SAFEGUARD_GENERATION);
+    upgrade(&mut world, 8);
     world
 }
 
 #[test]
 fn a_change_after_the_upgrade_converts_the_record_and_keeps_its_other_settings() {
-    for generation in [IMPORT_GENERATION, SAFEGUARD_GENERATION] {
+    for generation in [7, 8] {
         let mut world = upgraded_cluster();
         let bucket = change(&mut world, PlainSetting::Tags(tags("new")), generation);
         assert_eq!(bucket.plain.len(), 3);
@@ -85,7 +81,7 @@ fn either_command_deletes_a_setting_in_either_form() {
         PlainSetting::Cors(Cors::default()),
         PlainSetting::EncryptionConfigured(false),
     ];
-    for generation in [IMPORT_GENERATION, SAFEGUARD_GENERATION] {
+    for generation in [7, 8] {
         // Only the first deletion finds the legacy form, so each comes first once.
         for _ in 0..deletions.len() {
             deletions.rotate_left(1);
@@ -120,7 +116,6 @@ fn the_stored_form_is_frozen() {
         setting: Some(Setting::Plain(record.plain[2].clone())),
     };
     assert_eq!(hex::encode(command.encode_to_vec()), "0a016272021801");
-    assert_eq!(command.generation(), SAFEGUARD_GENERATION);
 }
 
 #[test]

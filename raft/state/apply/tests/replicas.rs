@@ -49,7 +49,6 @@ proptest! {
             } else {
                 put("k", proposed, precondition)
             };
-            prop_assert_eq!(command.generation(), 8);
             let is_refused = world.run(command) == Outcome::ReplicaRefused(ReplicaRefusal::Exists);
             prop_assert_eq!(is_refused, seen.contains(&number));
             seen.push(number);

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::limits::LIFECYCLE_DAY_MS as DAY_MS;
-use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
 use crate::state::read;
 use crate::state::record::{
     KeyPair, Lifecycle, LifecycleRule, ObjectLock, Tag, Tags, Usage, UsageRecord,
@@ -14,7 +13,7 @@ fn with_rule(versioning: Versioning, rule: LifecycleRule) -> World {
     world.start(
         1,
         MemberRecord {
-            generation: TENANCY_GENERATION,
+            generation: 6,
             ..MemberRecord::default()
         },
     );
@@ -232,7 +231,7 @@ fn the_contents_of_an_older_bucket_are_added_once() {
     world.start(
         1,
         MemberRecord {
-            generation: TENANCY_GENERATION,
+            generation: 6,
             ..MemberRecord::default()
         },
     );
@@ -303,10 +302,7 @@ fn keys_have_unique_ids_and_an_update_cannot_undo_a_revocation() {
 /// Regression: a tenant shed its quota by deleting its bucket and creating it again.
 #[test]
 fn a_quota_outlives_its_bucket_once_every_member_keeps_it() {
-    for (generation, is_kept) in [
-        (SAFEGUARD_GENERATION - 1, false),
-        (SAFEGUARD_GENERATION, true),
-    ] {
+    for (generation, is_kept) in [(7, false), (8, true)] {
         let mut world = World::new();
         world.start(
             1,
@@ -352,7 +348,7 @@ fn a_name_without_a_bucket_can_have_a_quota_once_every_member_allows_that() {
     world.start(
         1,
         MemberRecord {
-            generation: SAFEGUARD_GENERATION - 1,
+            generation: 7,
             ..MemberRecord::default()
         },
     );
@@ -362,7 +358,7 @@ fn a_name_without_a_bucket_can_have_a_quota_once_every_member_allows_that() {
     world.start(
         1,
         MemberRecord {
-            generation: SAFEGUARD_GENERATION,
+            generation: 8,
             ..MemberRecord::default()
         },
     );

@@ -6,7 +6,6 @@ use engine::placement::group::BlobCount;
 use engine::placement::layout::{Layout, Role};
 
 use super::*;
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::read;
 use crate::state::record::{DriveState, MemberState, ProfileRecord};
 
@@ -77,7 +76,7 @@ impl World {
         let member = Some(MemberRecord {
             node_id: id(100 + node),
             name: node.to_string(),
-            generation: SAFEGUARD_GENERATION,
+            generation: 8,
             ..MemberRecord::default()
         });
         let token_id = id(node);
@@ -208,10 +207,6 @@ fn a_change_is_refused_if_another_has_come_first_since_its_consequences_were_wor
         expected_drives: expected_drives.clone(),
         ..change(node, Some(1), Drain)
     });
-    assert_eq!(
-        CommandKind::ChangeTopology(first.clone()).generation(),
-        SAFEGUARD_GENERATION
-    );
     assert_eq!(world.change(change(3, Some(1), MarkOut)), Ok(()));
     assert_eq!(
         world.change(first.clone()),
@@ -309,7 +304,7 @@ fn a_replacement_counts_with_the_drives_of_its_predecessor_until_it_has_reported
     let mut world = World::with_members(&[4, 4, 4]);
     for node in 1..=3 {
         let reported = MemberRecord {
-            generation: SAFEGUARD_GENERATION,
+            generation: 8,
             ..world.member(node as usize)
         };
         world.start(node, reported);

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::KeyRecord;
 
@@ -23,18 +23,7 @@ pub struct ChangeKey {
 
 impl CommandSpec for ChangeKey {
     fn generation(&self) -> u32 {
-        let Some(key) = &self.new else {
-            return TENANCY_GENERATION;
-        };
-        let has_claims = key
-            .web_identity
-            .as_ref()
-            .is_some_and(|trust| !trust.claims.is_empty());
-        if key.is_read_only_admin || key.is_disabled || has_claims {
-            SAFEGUARD_GENERATION
-        } else {
-            TENANCY_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -84,7 +73,7 @@ impl RecordKeyUse {
 
 impl CommandSpec for RecordKeyUse {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

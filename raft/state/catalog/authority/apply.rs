@@ -2,7 +2,7 @@
 
 use crate::state::apply::{Change, Session};
 use crate::state::command::{Authorised, Authority, CommandKind, Outcome};
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::is_legacy;
 use crate::state::kv::Reader;
 use crate::state::record::Bytes16;
 use crate::{Error, Result};
@@ -41,7 +41,7 @@ impl<R: Reader> Session<'_, R> {
     /// Returns the access version for a record that the current command changes. Returns `None`
     /// before generation 8, because older members would not store it.
     pub(crate) fn new_access_version(&self) -> Option<Bytes16> {
-        (self.applier.derived.generation >= SAFEGUARD_GENERATION).then_some(self.command_id)
+        (!is_legacy(self.applier.derived.generation)).then_some(self.command_id)
     }
 
     fn is_current(&mut self, authority: &Authority, write: &CommandKind) -> Result<bool> {

@@ -10,7 +10,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, Requester};
 
@@ -27,11 +27,9 @@ pub struct Authorised {
 
 impl CommandSpec for Authorised {
     fn generation(&self) -> u32 {
-        let write = self
-            .kind
+        self.kind
             .as_ref()
-            .map_or(SAFEGUARD_GENERATION, CommandKind::generation);
-        write.max(SAFEGUARD_GENERATION)
+            .map_or(OLDEST_GENERATION, CommandKind::generation)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -103,11 +101,8 @@ pub struct AccessVersion {
 }
 
 impl CommandKind {
-    /// Wraps a write in its authority, if it has one. The write must be of a kind that [`Authorised::kind`] lists.
-    pub fn under(self, authority: Option<Authority>) -> CommandKind {
-        let Some(authority) = authority else {
-            return self;
-        };
+    /// Wraps a write in its authority. The write must be of a kind that [`Authorised::kind`] lists.
+    pub fn under(self, authority: Authority) -> CommandKind {
         assert!(
             self.is_s3_write(),
             "only the write of an S3 request has an authority"

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::state::apply::{Change, Session};
 use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::is_legacy;
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -194,7 +194,7 @@ impl<R: Reader> Session<'_, R> {
 
     /// Whether every member can read [`BucketRecord::plain`].
     fn has_plain_settings(&self) -> bool {
-        self.applier.derived.generation >= SAFEGUARD_GENERATION
+        !is_legacy(self.applier.derived.generation)
     }
 
     fn put_bucket(

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
@@ -35,11 +35,7 @@ pub struct CreateBucket {
 
 impl CommandSpec for CreateBucket {
     fn generation(&self) -> u32 {
-        if self.ownership.is_some() || self.grants != 0 {
-            TENANCY_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -86,7 +82,7 @@ pub struct DeleteBucket {
 
 impl CommandSpec for DeleteBucket {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -134,7 +130,7 @@ impl CommandSpec for ChangeBucket {
     fn generation(&self) -> u32 {
         self.setting
             .as_ref()
-            .map_or(TENANCY_GENERATION, Setting::generation)
+            .map_or(OLDEST_GENERATION, Setting::generation)
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -256,20 +252,20 @@ impl Setting {
             | Setting::ObjectLock(_)
             | Setting::LegacyTags(_)
             | Setting::LegacyEncryption(_)
-            | Setting::DeleteFence(_) => FIRST_GENERATION,
-            Setting::Lifecycle(lifecycle) if lifecycle.minimum_size_varies => SAFEGUARD_GENERATION,
-            Setting::Notifications(_) | Setting::Replication(_) => SAFEGUARD_GENERATION,
-            Setting::Policy(_)
+            | Setting::DeleteFence(_)
+            | Setting::Notifications(_)
+            | Setting::Replication(_)
+            | Setting::Policy(_)
             | Setting::LegacyCors(_)
             | Setting::Lifecycle(_)
             | Setting::PublicAccessBlock(_)
             | Setting::NoPublicAccessBlock(_)
             | Setting::Ownership(_)
-            | Setting::Grants(_) => TENANCY_GENERATION,
+            | Setting::Grants(_) => OLDEST_GENERATION,
             Setting::Plain(stored) => stored
                 .setting
                 .as_ref()
-                .map_or(SAFEGUARD_GENERATION, PlainSetting::generation),
+                .map_or(OLDEST_GENERATION, PlainSetting::generation),
         }
     }
 }

@@ -1,18 +1,16 @@
 //! Plain bucket settings: the settings that apply stores without interpreting them.
 //!
-//! They share one command ([`Setting::Plain`]) and one field of the bucket record, so a new one
+//! They share one command (`Setting::Plain`) and one field of the bucket record, so a new one
 //! changes only this file. A setting that decides who may access the bucket is not plain, because
 //! a change of it must also change [`BucketRecord::access_version`].
 //!
-//! Before [`SAFEGUARD_GENERATION`], tags, CORS rules and the encryption flag each had their own
-//! command and field. A cluster writes that legacy form until its upgrade is complete. A record is
+//! Before generation 8, tags, CORS rules and the encryption flag each had their own
+//! command and field. Old log entries and records still have that legacy form. A record is
 //! converted when it next changes, so readers accept both forms.
 
-use std::mem::{discriminant, take};
-
-use crate::state::command::Setting;
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::record::{BucketRecord, Cors, Tags, Website};
+use std::mem::{discriminant, take};
 
 /// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
@@ -54,7 +52,7 @@ impl PlainSetting {
             PlainSetting::Tags(_)
             | PlainSetting::Cors(_)
             | PlainSetting::EncryptionConfigured(_)
-            | PlainSetting::Website(_) => SAFEGUARD_GENERATION,
+            | PlainSetting::Website(_) => OLDEST_GENERATION,
         }
     }
 
@@ -74,19 +72,6 @@ impl PlainSetting {
             PlainSetting::Cors(cors) => cors.rules.is_empty(),
             PlainSetting::EncryptionConfigured(is_configured) => !is_configured,
             PlainSetting::Website(website) => **website == Website::default(),
-        }
-    }
-
-    /// Returns the change that stores this setting in a cluster of the given generation.
-    pub fn into_change(self, generation: u32) -> Setting {
-        let is_legacy = generation < SAFEGUARD_GENERATION;
-        match self {
-            PlainSetting::Tags(tags) if is_legacy => Setting::LegacyTags(tags),
-            PlainSetting::Cors(cors) if is_legacy => Setting::LegacyCors(cors),
-            PlainSetting::EncryptionConfigured(is_configured) if is_legacy => {
-                Setting::LegacyEncryption(is_configured)
-            }
-            setting => Setting::Plain(setting.into()),
         }
     }
 }

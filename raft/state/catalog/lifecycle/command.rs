@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::TENANCY_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, ClockRecord, LifecycleProgress, Tags};
 
@@ -40,7 +40,7 @@ pub struct Expire {
 
 impl CommandSpec for Expire {
     fn generation(&self) -> u32 {
-        TENANCY_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -89,7 +89,7 @@ pub struct SaveLifecycle {
 
 impl CommandSpec for SaveLifecycle {
     fn generation(&self) -> u32 {
-        TENANCY_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

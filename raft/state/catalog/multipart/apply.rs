@@ -13,7 +13,7 @@ use crate::state::apply::{Change, Session};
 use crate::state::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
 };
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::is_legacy;
 use crate::state::key::{self, MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -53,9 +53,7 @@ impl<R: Reader> Session<'_, R> {
         self.clear_delete_fence(&bucket, changes)?;
         let mut stored = upload.clone();
         // If the proposer's clock is behind, a lifecycle rule would abort the upload early.
-        if self.applier.derived.generation >= SAFEGUARD_GENERATION
-            && upload.created_ms < self.now_ms
-        {
+        if !is_legacy(self.applier.derived.generation) && upload.created_ms < self.now_ms {
             stored.created_ms = self.now_ms;
             stored.authorised_ms = Some(upload.created_ms);
         }

@@ -2,12 +2,10 @@
 
 use crate::Result;
 use crate::state::apply::{Change, Session};
-use crate::state::command::{CommandSpec, Import, Outcome, Precondition, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::command::{CommandSpec, Outcome, Precondition, Scope, without_new_blob};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
-use crate::state::record::{
-    BlobRecord, Bytes16, Checksum, ObjectHeaders, PartRecord, UploadRecord,
-};
+use crate::state::record::{BlobRecord, Bytes16, Checksum, PartRecord, UploadRecord};
 
 /// Starts an upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -19,16 +17,7 @@ pub struct CreateUpload {
 
 impl CommandSpec for CreateUpload {
     fn generation(&self) -> u32 {
-        if self.upload.is_conditional
-            || self.upload.policy_headers.is_some()
-            || ObjectHeaders::has_redirect(self.upload.headers.as_ref())
-        {
-            SAFEGUARD_GENERATION
-        } else if self.upload.grants != 0 {
-            TENANCY_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -81,7 +70,7 @@ pub struct PutPart {
 
 impl CommandSpec for PutPart {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -136,7 +125,7 @@ pub struct AbortUpload {
 
 impl CommandSpec for AbortUpload {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -214,8 +203,7 @@ pub struct CompleteUpload {
 
 impl CommandSpec for CompleteUpload {
     fn generation(&self) -> u32 {
-        Precondition::import_of(self.precondition.as_ref())
-            .map_or(FIRST_GENERATION, Import::generation)
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -4,7 +4,7 @@ use super::import::Import;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
@@ -66,15 +66,7 @@ pub struct PutVersion {
 
 impl CommandSpec for PutVersion {
     fn generation(&self) -> u32 {
-        if ObjectHeaders::has_redirect(self.version.headers.as_ref()) {
-            SAFEGUARD_GENERATION
-        } else if let Some(import) = Precondition::import_of(self.precondition.as_ref()) {
-            import.generation()
-        } else if self.version.grants != 0 {
-            TENANCY_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -154,8 +146,7 @@ pub struct DeleteVersion {
 
 impl CommandSpec for DeleteVersion {
     fn generation(&self) -> u32 {
-        Precondition::import_of(self.precondition.as_ref())
-            .map_or(FIRST_GENERATION, Import::generation)
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -210,14 +201,7 @@ pub struct ChangeVersion {
 
 impl CommandSpec for ChangeVersion {
     fn generation(&self) -> u32 {
-        let changes_grants = matches!(self.change, Some(VersionChange::Grants(_)));
-        if matches!(self.change, Some(VersionChange::Metadata(_))) {
-            SAFEGUARD_GENERATION
-        } else if changes_grants || self.expected.is_some() {
-            TENANCY_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -40,10 +40,3 @@ pub struct ObjectHeaders {
     #[prost(string, optional, tag = "9")]
     pub website_redirect: Option<String>,
 }
-
-impl ObjectHeaders {
-    /// Whether a command that stores these headers needs generation 8.
-    pub(crate) fn has_redirect(headers: Option<&ObjectHeaders>) -> bool {
-        headers.is_some_and(|headers| headers.website_redirect.is_some())
-    }
-}

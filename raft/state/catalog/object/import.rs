@@ -1,7 +1,6 @@
 //! The part of a write's precondition that makes it an import. Field numbers are frozen.
 
 use crate::state::command::Selector;
-use crate::state::generation::{IMPORT_GENERATION, SAFEGUARD_GENERATION};
 use crate::state::record::Bytes16;
 
 /// Describes a version that is copied from another server. The bucket's default retention applies only to a replica.
@@ -21,15 +20,4 @@ pub struct Import {
     /// version at the source. Since generation 8.
     #[prost(message, optional, tag = "6")]
     pub replica_id: Option<Bytes16>,
-}
-
-impl Import {
-    /// Returns the generation that a command with this import needs.
-    pub(crate) fn generation(&self) -> u32 {
-        if self.replica_id.is_some() {
-            SAFEGUARD_GENERATION
-        } else {
-            IMPORT_GENERATION
-        }
-    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::Result;
 use crate::state::apply::{CACHED_BUCKETS, Session};
 use crate::state::command::{ChangeUsage, Outcome};
-use crate::state::generation::{SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::is_legacy;
 use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{Quota, Record, Usage, UsageRecord, VersionRecord};
@@ -42,7 +42,8 @@ impl<R: Reader> Session<'_, R> {
     /// Loads the usage record of an existing bucket. Call this before counting usage or checking
     /// the quota.
     pub(crate) fn load_usage(&mut self, bucket: &str) -> Result<()> {
-        if self.applier.derived.generation >= TENANCY_GENERATION
+        // Log entries from before generation 6 count no usage.
+        if self.applier.derived.generation >= 6
             && !self.applier.usages.by_bucket.contains_key(bucket)
         {
             let record = self.record(&key::usage(bucket))?.unwrap_or_default();
@@ -74,7 +75,7 @@ impl<R: Reader> Session<'_, R> {
         };
         let quota = cached.record.quota;
         self.rows.delete(key::lifecycle(bucket));
-        if quota != Quota::default() && self.applier.derived.generation >= SAFEGUARD_GENERATION {
+        if quota != Quota::default() && !is_legacy(self.applier.derived.generation) {
             self.rows.put(
                 key::usage(bucket),
                 UsageRecord {
@@ -158,7 +159,7 @@ impl<R: Reader> Session<'_, R> {
 
     /// Changes the quota of a name that has no bucket. The next bucket of that name gets it.
     fn change_quota_of_name(&mut self, command: &ChangeUsage) -> Result<Outcome> {
-        if self.applier.derived.generation < SAFEGUARD_GENERATION
+        if is_legacy(self.applier.derived.generation)
             || command.initial.is_some()
             || key::check_bucket(&command.bucket).is_err()
         {

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::TENANCY_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::Usage;
 
@@ -28,7 +28,7 @@ pub struct ChangeUsage {
 
 impl CommandSpec for ChangeUsage {
     fn generation(&self) -> u32 {
-        TENANCY_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::FIRST_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, WrappedKey};
 
@@ -29,7 +29,7 @@ pub struct ChangeBlob {
 
 impl CommandSpec for ChangeBlob {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -91,7 +91,7 @@ pub struct RewrapKeys {
 
 impl CommandSpec for RewrapKeys {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::FIRST_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::CaPhase;
 
@@ -23,7 +23,7 @@ pub struct ChangeCa {
 
 impl CommandSpec for ChangeCa {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

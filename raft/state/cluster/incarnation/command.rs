@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::FIRST_GENERATION;
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::MemberRecord;
 
@@ -30,7 +30,7 @@ pub struct StartIncarnation {
 
 impl CommandSpec for StartIncarnation {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -66,7 +66,7 @@ pub struct Noop {}
 
 impl CommandSpec for Noop {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -18,7 +18,7 @@ pub(crate) struct Derived {
     is_loaded: bool,
     pub(crate) census: Census,
     pub(crate) layout: Layout,
-    /// The cluster's generation.
+    /// The cluster's generation at this point of the log; 0 before the founder's first start.
     pub(crate) generation: u32,
     /// The maximum number of events in a bucket's change log.
     pub(crate) change_log_limit: u64,
@@ -79,7 +79,7 @@ impl<R: Reader> Session<'_, R> {
     pub(crate) fn reload_layout(&mut self) -> Result<()> {
         let settings = read::settings(&self.rows)?;
         self.applier.derived.layout = layout(&read::members(&self.rows)?, &settings);
-        self.applier.derived.generation = settings.generation();
+        self.applier.derived.generation = settings.raised_generation;
         self.applier.derived.change_log_limit = settings.change_log_limit();
         Ok(())
     }

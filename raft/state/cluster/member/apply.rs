@@ -14,7 +14,7 @@ use crate::state::cluster::topology::{Consent, settings_after};
 use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
 };
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::is_legacy;
 use crate::state::kv::Reader;
 use crate::state::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
@@ -118,7 +118,7 @@ impl<R: Reader> Session<'_, R> {
         record.drives = Vec::new();
         record.state = MemberState::Joining.into();
         let old_layout = self.applier.derived.layout.clone();
-        if generation >= SAFEGUARD_GENERATION {
+        if !is_legacy(generation) {
             let replaced_number = replaced.map(|old| old.number);
             let drives = old_layout.drives().iter().filter(|drive| {
                 drive.role != Role::Draining && Some(drive.id.node()) == replaced_number
@@ -221,8 +221,8 @@ impl<R: Reader> Session<'_, R> {
         } else {
             reported.generation
         };
-        if generation < SAFEGUARD_GENERATION {
-            // The members that run an earlier version drop this field.
+        if is_legacy(generation) {
+            // Version 0.2 dropped this field.
             for drive in &mut reported.drives {
                 drive.file_system = 0;
             }

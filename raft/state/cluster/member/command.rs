@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, MemberRecord, MemberState};
 
@@ -38,7 +38,7 @@ pub struct Join {
 
 impl CommandSpec for Join {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -85,7 +85,7 @@ pub struct ChangeMember {
 
 impl CommandSpec for ChangeMember {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -128,7 +128,7 @@ pub struct ReportDrives {
 
 impl CommandSpec for ReportDrives {
     fn generation(&self) -> u32 {
-        SAFEGUARD_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

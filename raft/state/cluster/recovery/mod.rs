@@ -5,7 +5,6 @@ pub(crate) mod backup;
 pub(crate) mod record;
 
 use crate::Result;
-use crate::state::generation::SAFEGUARD_GENERATION;
 use crate::state::kv::{Batch, Reader};
 use crate::state::record::{
     CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord,
@@ -73,17 +72,14 @@ pub fn refound(
         }
         .to_row(),
     );
-    // An older binary would recover without adding to the list, which would then mislead.
-    if old.generation() >= SAFEGUARD_GENERATION {
-        let mut recoveries = read::recoveries(rows)?;
-        let (term, index) = end;
-        recoveries.push(RecoveryRecord { term, index, nonce });
-        let excess = recoveries
-            .len()
-            .saturating_sub(RecoveriesRecord::LENGTH_MAX);
-        recoveries.drain(..excess);
-        batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
-    }
+    let mut recoveries = read::recoveries(rows)?;
+    let (term, index) = end;
+    recoveries.push(RecoveryRecord { term, index, nonce });
+    let excess = recoveries
+        .len()
+        .saturating_sub(RecoveriesRecord::LENGTH_MAX);
+    recoveries.drain(..excess);
+    batch.put(key::RECOVERIES, RecoveriesRecord { recoveries }.to_row());
     batch.delete(key::DIGEST);
     batch.delete(key::BACKUP);
     Ok((batch, skip_ahead(rows, survivor.number, nonce)?))
@@ -91,9 +87,6 @@ pub fn refound(
 
 /// Returns the epoch after a recovery. It is the time in seconds, so that it also rises if one backup is recovered twice.
 fn next_epoch(old: &SettingsRecord, now_ms: u64) -> u32 {
-    if old.generation() < SAFEGUARD_GENERATION {
-        return old.epoch;
-    }
     let now_s = u32::try_from(now_ms / 1000).unwrap_or(0);
     now_s.max(old.epoch.saturating_add(1))
 }

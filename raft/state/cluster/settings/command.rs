@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION, TENANCY_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, ProfileRecord, ScrubRecord};
 
@@ -53,13 +53,7 @@ pub struct ChangeSettings {
 
 impl CommandSpec for ChangeSettings {
     fn generation(&self) -> u32 {
-        if self.default_cors.is_some() || self.change_log_limit.is_some() {
-            SAFEGUARD_GENERATION
-        } else if self.acls_by_default.is_some() {
-            TENANCY_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -129,11 +123,7 @@ pub struct SaveScrub {
 
 impl CommandSpec for SaveScrub {
     fn generation(&self) -> u32 {
-        if self.progress.drive_cursors.is_empty() {
-            FIRST_GENERATION
-        } else {
-            SAFEGUARD_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

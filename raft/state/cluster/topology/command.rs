@@ -5,7 +5,7 @@ use engine::placement::layout::Layout;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FIRST_GENERATION, SAFEGUARD_GENERATION};
+use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
 use crate::state::record::ProfileRecord;
 
@@ -65,11 +65,7 @@ pub struct ChangeTopology {
 
 impl CommandSpec for ChangeTopology {
     fn generation(&self) -> u32 {
-        if !self.expected_drives.is_empty() || self.change() == TopologyChange::SaveOutage {
-            SAFEGUARD_GENERATION
-        } else {
-            FIRST_GENERATION
-        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -159,7 +155,7 @@ pub struct ChangeLabels {
 
 impl CommandSpec for ChangeLabels {
     fn generation(&self) -> u32 {
-        FIRST_GENERATION
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -7,7 +7,7 @@ pub use apply::lowers_profile;
 use engine::placement::DriveId;
 use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 
-use crate::state::generation::SAFEGUARD_GENERATION;
+use crate::state::generation::is_legacy;
 use crate::state::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, ProfileRecord, SettingsRecord,
 };
@@ -21,7 +21,7 @@ pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
         pinned: settings.profile.and_then(ProfileRecord::profile),
         kept: settings.kept_profile.and_then(ProfileRecord::profile),
         optimize_to: settings.optimize_to.and_then(ProfileRecord::profile),
-        is_legacy: settings.generation() < SAFEGUARD_GENERATION,
+        is_legacy: is_legacy(settings.raised_generation),
     };
     Layout::new(members.iter().flat_map(drives_of).collect(), policy)
 }
