@@ -1,8 +1,7 @@
 //! The status that a node reports to its peers for each of its drives, and its encoding in a pong.
 //!
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
-//! flags, the second its room for clients, and the third its room for repair. Nodes before generation 8 send only the first, and
-//! ignore the others.
+//! flags, the second its room for clients, and the third its room for repair. A room that is unknown is left out.
 //!
 //! | bits of the flags | meaning |
 //! |---|---|
@@ -24,8 +23,7 @@ pub struct DriveStatus {
     pub fault: Option<DiskFault>,
     /// Whether the drive has no room for the data of clients.
     pub is_full: bool,
-    /// Whether the drive has room for repair and drains, even if it is full. Always false for nodes
-    /// before generation 8.
+    /// Whether the drive has room for repair and drains, even if it is full.
     pub has_repair_room: bool,
     /// The largest shard of a client that fits, bytes; `None` if that is unknown. A peer's figure is up to a fifth too low.
     pub room_bytes: Option<u64>,
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn the_drive_of_an_earlier_version_has_room_until_it_is_full() {
+    fn a_drive_that_reports_only_flags_has_room_until_it_is_full() {
         assert!(DriveStatus::in_report(&[1, 0, 2], 1).fits(u64::MAX));
         assert!(!DriveStatus::in_report(&[1, 0, 3], 1).fits(1));
         assert_eq!(

@@ -14,11 +14,6 @@ use crate::cluster::{ErrorCode, RpcError, RpcResult};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;
-    // An empty data directory may only mean that the volume is not mounted, and a replacement
-    // cannot be undone.
-    if candidate.is_unattended {
-        return Err(name_taken(admin, &candidate.name));
-    }
     let member = MemberRecord {
         node_id: candidate.node.0.into(),
         name: candidate.name.clone(),

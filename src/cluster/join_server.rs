@@ -57,9 +57,7 @@ pub struct Join {
     /// The index of that entry.
     #[prost(uint64, tag = "11")]
     pub log_index: u64,
-    /// No operator has chosen the member that it replaces. Only earlier versions send this, and it is refused.
-    #[prost(bool, tag = "12")]
-    pub is_unattended: bool,
+    // Tag 12 is reserved: it asked for a replacement that no operator had chosen. tag = "12")]
     /// With `readmit`: see [`Position::fork`].
     #[prost(message, optional, tag = "13")]
     pub fork: Option<Fork>,
@@ -134,8 +132,6 @@ pub struct Candidate {
     pub generation: u32,
     /// How far its metadata reaches, if a recovery has separated it from the cluster's.
     pub former_position: Option<Position>,
-    /// No operator has chosen the member that it replaces.
-    pub is_unattended: bool,
     /// Whether to refuse the node if its address belongs to a member that it does not replace.
     pub needs_unused_address: bool,
 }
@@ -269,7 +265,6 @@ fn candidate(call: Join, key: &PublicKey, token: Token) -> Result<Candidate, Str
         readmit: call.readmit,
         generation: call.generation,
         former_position: (node.lineage != token.lineage).then_some(position),
-        is_unattended: call.is_unattended,
         needs_unused_address: call.needs_unused_address,
         address: node.advertised(node.listen_address()),
         name: node.node_name,

@@ -49,7 +49,7 @@ use std::path::{Path, PathBuf};
 use files::Secrecy;
 use raft::state::generation::{self, GENERATION};
 use record::RecordType;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Result};
 
@@ -83,8 +83,7 @@ pub struct DataDir {
 /// The listen addresses of a running node, which CLI commands read to call it.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Addresses {
-    /// The S3 ports, unless they are off. Older nodes recorded one, or none.
-    #[serde(deserialize_with = "one_or_more")]
+    /// The S3 ports, unless they are off.
     pub s3: Vec<SocketAddr>,
     /// The website ports.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -96,21 +95,6 @@ pub struct Addresses {
     /// The port that serves only metrics and health checks, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<SocketAddr>,
-}
-
-fn one_or_more<'de, D: Deserializer<'de>>(
-    from: D,
-) -> std::result::Result<Vec<SocketAddr>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum OneOrMore {
-        One(Option<SocketAddr>),
-        More(Vec<SocketAddr>),
-    }
-    Ok(match OneOrMore::deserialize(from)? {
-        OneOrMore::One(address) => address.into_iter().collect(),
-        OneOrMore::More(addresses) => addresses,
-    })
 }
 
 impl DataDir {

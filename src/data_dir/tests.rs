@@ -35,27 +35,6 @@ fn addresses_are_read_back_by_another_command() {
     assert_eq!(addresses(dir.path()).unwrap(), Some(recorded));
 }
 
-#[test]
-fn addresses_in_the_old_format_are_read() {
-    let dir = tempfile::tempdir().unwrap();
-    for (s3, read) in [
-        ("null", &[][..]),
-        ("\"[::1]:9\"", &["[::1]:9"]),
-        ("[\"[::1]:9\",\"1.2.3.4:5\"]", &["[::1]:9", "1.2.3.4:5"]),
-    ] {
-        let text = format!("{{\"s3\":{s3},\"listen\":\"127.0.0.1:1\",\"admin\":\"127.0.0.1:2\"}}");
-        files::replace_secret(&dir.path().join("addresses"), text.as_bytes()).unwrap();
-        let shown: Vec<_> = addresses(dir.path())
-            .unwrap()
-            .unwrap()
-            .s3
-            .iter()
-            .map(SocketAddr::to_string)
-            .collect();
-        assert_eq!(shown, read);
-    }
-}
-
 /// The name and contents of a file or subdirectory.
 type Entry<'a> = (&'a str, &'a [u8]);
 

@@ -147,7 +147,7 @@ pub struct Status {
     /// Problems that do not keep the node from serving.
     #[prost(string, repeated, tag = "20")]
     pub warnings: Vec<String>,
-    /// The same warnings as checks, without the node's name. Earlier versions do not send them.
+    /// The same warnings as checks, without the node's name.
     #[prost(message, repeated, tag = "29")]
     #[serde(skip)]
     pub warning_checks: Vec<Check>,
@@ -155,10 +155,7 @@ pub struct Status {
     /// soon have to stop.
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
-    /// The warnings that only name a slower way of doing I/O. Earlier versions need this list.
-    #[prost(string, repeated, tag = "21")]
-    #[serde(skip)]
-    pub fallbacks: Vec<String>,
+    // Tag 21 is reserved: it listed the warnings about slower ways of doing I/O.
     /// A sentence for each file system that several of this node's drives share.
     #[prost(string, repeated, tag = "24")]
     #[serde(skip)]
@@ -447,16 +444,10 @@ impl Status {
             .unwrap_or(0)
     }
 
-    /// Sets the reporting node's warnings: as checks, and as text for JSON and for earlier
-    /// versions.
+    /// Sets the reporting node's warnings: as checks, and as text for JSON.
     pub fn set_warnings(&mut self, warnings: &[Warning]) {
         self.warning_checks = warnings.iter().map(Warning::check).collect();
         self.warnings = warnings.iter().map(Warning::to_string).collect();
-        self.fallbacks = warnings
-            .iter()
-            .filter(|warning| matches!(warning, Warning::Fallback { .. }))
-            .map(Warning::to_string)
-            .collect();
     }
 
     /// Returns the member with this number.

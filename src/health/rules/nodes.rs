@@ -147,10 +147,10 @@ pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Sta
             "see its log if this lasts",
         );
     }
-    for check in warning_checks(report) {
+    for check in &report.warning_checks {
         findings.checks.push(Check {
             message: format!("{name}: {}", check.message),
-            ..check
+            ..check.clone()
         });
     }
     for note in &report.drive_notes {
@@ -168,22 +168,4 @@ pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Sta
             "wait: repair rebuilds any damaged shards",
         );
     }
-}
-
-/// Returns a node's warnings as checks. An earlier version sends only their text, which is shown
-/// whole.
-fn warning_checks(report: &Status) -> Vec<Check> {
-    if !report.warning_checks.is_empty() {
-        return report.warning_checks.clone();
-    }
-    let mut checks = Vec::new();
-    for warning in &report.warnings {
-        let kind = if report.fallbacks.contains(warning) {
-            CheckKind::Fallback
-        } else {
-            CheckKind::NodeWarning
-        };
-        checks.push(Check::new(kind, warning, "see its log"));
-    }
-    checks
 }

@@ -139,31 +139,6 @@ fn parentheses_in_a_warning_stay_in_its_message() {
 }
 
 #[test]
-fn earlier_versions_exchange_warnings_as_text() {
-    let full = "the disk of the data directory is full (delete objects or other files, or \
-         enlarge the disk)";
-    let unpinned = "the cores are not pinned to CPUs (allow it)";
-    let mut status = cluster(3);
-    let peer = report(&mut status, 1);
-    peer.set_warnings(&[Warning::DataDirFull, no_pinning()]);
-    // These are the fields that an earlier version reads and sends.
-    assert_eq!(peer.warnings, [full, unpinned]);
-    assert_eq!(peer.fallbacks, [unpinned]);
-    peer.warning_checks.clear();
-    assert_eq!(
-        verdict(&status).checks,
-        [
-            Check::new(CheckKind::NodeWarning, format!("n2: {full}"), "see its log"),
-            Check::new(
-                CheckKind::Fallback,
-                format!("n2: {unpinned}"),
-                "see its log"
-            ),
-        ]
-    );
-}
-
-#[test]
 fn objects_behind_failing_links_are_not_called_unreadable() {
     let mut status = cluster(3);
     status.data.unavailable = SOME;
