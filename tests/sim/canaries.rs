@@ -43,7 +43,6 @@ const OF_CLUSTERS: &[&str] = &[
     "follower-reads-at-once",
     "restarted-leader-leads-on",
     "successor-speaks-for-its-predecessor",
-    "vote-right-after-a-restart",
     "written-to-one-of-several-nodes",
     "missing-shard-not-recorded",
     "two-shards-at-one-node",

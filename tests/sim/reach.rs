@@ -186,7 +186,6 @@ pub const REACHED: &[&str] = &[
     "shard-rebuilt",
     "snapshot-received",
     "space-withheld-for-a-hidden-blob",
-    "vote-withheld-after-a-restart",
     "written-narrower",
     "written-round-a-full-node",
 ];

@@ -38,10 +38,6 @@ use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{LogId, TypeConfig, Vote};
 use crate::state::read;
 
-/// A member withholds its vote for this long after a start. A leader of generation 7 or earlier serves reads under a lease,
-/// which may rely on the member's previous incarnation.
-const VOTE_DELAY: Duration = Duration::from_secs(1);
-
 /// If no known member has confirmed a new or copied directory within this time, the node accepts an unknown peer's
 /// claim that it is stale: the known members may all have been replaced.
 const MEMBERS_WAIT: Duration = Duration::from_secs(20);
@@ -390,11 +386,9 @@ impl RpcHandler {
             &request.vote,
             request.last_log_id,
         )?;
-        let is_early = !request.leadership_transfer && self.0.started.elapsed() < VOTE_DELAY;
-        engine::reach!("vote-withheld-after-a-restart", is_early);
         // A pre-vote is not binding, and lets a candidate raise its term above the fence's floor.
         let is_allowed = kind == RpcKind::PreVote || shared.fence.allows_vote(&request.vote);
-        if is_early || !is_allowed || !shared.fence.allows_log(request.last_log_id) {
+        if !is_allowed || !shared.fence.allows_log(request.last_log_id) {
             let vote = group.metrics().borrow_watched().vote;
             let is_granted = false;
             return Ok(VoteResponse::new(vote, None, is_granted).into());

@@ -126,17 +126,6 @@ fn append(
     message(RpcKind::Append, &head, &entries)
 }
 
-/// A leader of an earlier version may still serve reads under a lease that the member's previous incarnation acknowledged.
-#[test]
-fn a_member_that_has_just_started_withholds_its_vote() {
-    on_node(2, async |handler| {
-        open_fence(&handler, 0, None);
-        assert!(!is_granted(&handler, 5, None).await);
-        sleep(VOTE_DELAY).await;
-        assert!(is_granted(&handler, 6, None).await);
-    });
-}
-
 #[test]
 fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
     on_node(2, async |handler| {
@@ -148,7 +137,6 @@ fn an_unconfirmed_member_acts_as_if_it_had_the_vote_and_the_log_of_its_peers() {
                 .await
                 .is_ok()
         };
-        sleep(VOTE_DELAY).await;
         assert!(!is_granted(&handler, 6, long).await && !follows(6).await);
         open_fence(&handler, 5, long);
         assert!(
