@@ -29,11 +29,6 @@ def switch(lab, node, program):
     node.start()
 
 
-def contents(node):
-    paths = [*node.data_dir.rglob("*"), *node.stored("**/*")]
-    return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
-
-
 @pytest.mark.serial
 def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     old, new = binary(), next_release.build()
@@ -57,9 +52,24 @@ def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     kept.finish(second)
 
     second.stop()
-    before, second.binary = contents(second), old
-    assert f"generation {generation + 1}" in second.refusal() and contents(second) == before
+    before, second.binary = second.contents(), old
+    assert f"generation {generation + 1}" in second.refusal() and second.contents() == before
     assert f"generation {generation + 1}" in lab.node().refusal()
+
+
+@pytest.mark.serial
+def test_removing_the_last_old_node_asks_before_it_ends_the_rollback(lab):
+    old, program = lab.add(), next_release.build()
+    for _ in range(3):
+        new = lab.node()
+        new.binary = program
+        new.start()
+    lab.settle()
+    generation = new.status()["generation"]
+    new.does("drain", "--node", old.name, "--yes")
+    assert "cannot be rolled back" in new.refuses("remove", "--node", old.name)
+    new.does("remove", "--node", old.name, "--yes")
+    new.wait_logged(f"the cluster has reached generation {generation + 1}")
 
 
 def check_notification(node, target, key, signing_key):

@@ -1,6 +1,5 @@
 """A cluster of the previous release, built from its own sources, is filled with all its features and upgraded under load."""
 
-import datetime
 import json
 import os
 import subprocess
@@ -8,7 +7,6 @@ import time
 
 import pytest
 import urllib3
-from botocore.exceptions import ClientError
 
 from support.clients.access import ACCOUNT, at, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.clients.admin import call
@@ -17,14 +15,14 @@ from support.clients.traffic import DataSet, Load
 from support.clients.values import value
 from support.nodes import previous_release
 from support.nodes.lab import MIB, Member, until
-from support.nodes.server import binary, temp_dir
+from support.nodes.server import ROOT, binary, temp_dir
 from support.services.receiver import Receiver, notify
 from support.services.tokens import public_key, token
 
 pytestmark = [
     pytest.mark.serial,
     pytest.mark.skipif(
-        not previous_release.is_in_history(), reason="no history: the previous release is built from a commit"
+        not previous_release.is_available(), reason="no history: the previous release is built from a commit"
     ),
 ]
 
@@ -42,6 +40,7 @@ SETTINGS = [
             "tagging",
             "encryption",
             "versioning",
+            "website",
         )
     ),
 ]
@@ -89,6 +88,7 @@ class Features:
         encryption = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "AES256"}}
         s3.put_bucket_encryption(**bucket, ServerSideEncryptionConfiguration={"Rules": [encryption]})
         s3.put_public_access_block(**bucket, PublicAccessBlockConfiguration={"BlockPublicAcls": False})
+        s3.put_bucket_website(**bucket, WebsiteConfiguration=WEBSITE)
         s3.create_bucket(Bucket="full")
         node.does("quota", "full", "--objects", "1")
         s3.put_object(Bucket="full", Key="only")
@@ -205,7 +205,7 @@ class Features:
             facts["tags", number] = s3.get_object_tagging(**name)["TagSet"]
             facts["grants", number] = s3.get_object_acl(**name)["Grants"]
         for bucket in ("settings", "suspended", "imported"):
-            facts["history", bucket] = in_whole_seconds(history(s3, bucket))
+            facts["history", bucket] = history(s3, bucket)
         facts["out delay"] = node.report("tune")["out_delay_ms"]
         return facts
 
@@ -243,22 +243,6 @@ class Features:
         )
 
 
-def in_whole_seconds(facts):
-    """Drops the milliseconds from all times, because the previous release listed them and AWS does not."""
-    if isinstance(facts, datetime.datetime):
-        return facts.replace(microsecond=0)
-    if isinstance(facts, dict):
-        return {name: in_whole_seconds(fact) for name, fact in facts.items()}
-    if isinstance(facts, list):
-        return [in_whole_seconds(fact) for fact in facts]
-    return facts
-
-
-class DataSetInWholeSeconds(DataSet):
-    def _read_facts(self, s3):
-        return in_whole_seconds(super()._read_facts(s3))
-
-
 def restart_with(node, program, serve_args=None):
     """Does what the guide says: installs a binary, asks it `can-stop`, and restarts the node."""
     node.cli_binary = program
@@ -285,7 +269,7 @@ def form_cluster(lab, program):
         node.start()
     node.set_up()
     lab.settle()
-    kept = DataSetInWholeSeconds(node)
+    kept = DataSet(node)
     kept.add(node, "unencrypted")
     founder = lab.nodes[0]
     lab.retire(founder, "--yes")
@@ -311,6 +295,8 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
     second = lab.follower()
     last = lab.follower(second)
     features = Features(leader)
+    receiver = Receiver()
+    notify(root(leader), "settings", receiver.add_to(leader, "hook"), prefix="private")
     generation = leader.status()["generation"]
     assert {member["version"] for member in leader.status()["members"]} == {previous_release.VERSION}
 
@@ -338,13 +324,14 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
         elect(old)
         step(second, new)
         elect(new)
-        with pytest.raises(ClientError, match="finish the upgrade"):
-            second.boto3().put_bucket_website(Bucket="settings", WebsiteConfiguration=WEBSITE)
+        new_generation = second.member(second)["generation"]
         step(leader, old)
         step(last, new)
-        assert last.status()["generation"] == generation and leader.name in last.checks()["upgrade"]
+        assert last.status()["generation"] == generation
+        if new_generation > generation:
+            assert leader.name in last.checks()["upgrade"]
         step(leader, new)
-        until(lambda: all(node.status()["generation"] > generation for node in lab.nodes), what="the next generation")
+        until(lambda: all(node.status()["generation"] == new_generation for node in lab.nodes), what="the generation")
         lab.healed()
         last.does("optimize", "--yes")
 
@@ -353,30 +340,59 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
         features.check(leader)
         kept.finish(last)
     features.check_expiry(second)
-    root(second).put_bucket_website(Bucket="settings", WebsiteConfiguration=WEBSITE)
-    receiver = Receiver()
-    notify(root(second), "settings", receiver.add_to(second, "hook"))
     root(last).delete_object(Bucket="settings", Key="private")
     receiver.wait_for(1)
     receiver.stop()
 
     assert second.stop() == 0
     second.binary = old
-    assert "generation" in second.refusal()
-    second.binary = new
+    if new_generation > generation:
+        assert "generation" in second.refusal()
+        second.binary = new
     second.start()
     kept.check(second)
 
 
-def test_removing_the_last_old_node_asks_before_it_ends_the_rollback(lab):
+def add_new_node(lab, old):
+    """Returns a node of this version that has not started, with a token that the binary of `old` has made."""
+    node = lab.node(first=old)
+    node.cli_binary = old.binary
+    node.init()
+    node.cli_binary = node.binary
+    return node
+
+
+def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouched(lab):
+    """The backup is one of version 0.2, with a second member added. That member holds the cluster at generation 7."""
+    advice = "to Hamster 0.3 first"
+    backup = ROOT / "tests/fixtures/generation-7.backup"
+    key = temp_dir("keys") / "master"
+    key.write_bytes(bytes(range(32)))
+    lab.shape = {"drives": 0, "serve_args": ["--master-key-file", key]}
     old = lab.node()
-    old.binary = previous_release.build()
-    old.cli_binary = old.binary
+    recover = ["recover", "--force", "--from", backup, "--node", old.name]
+    assert advice in old.verb(*recover)[1]
+    assert [path.name for path in old.data_dir.iterdir()] == ["lock"]
+
+    old.binary = old.cli_binary = previous_release.build()
+    old.does(*recover)
     old.start()
-    new = [lab.add() for _ in range(3)][0]
-    lab.settle()
-    generation = new.status()["generation"]
-    new.does("drain", "--node", old.name, "--yes")
-    assert "cannot be rolled back" in new.refuses("remove", "--node", old.name)
-    new.does("remove", "--node", old.name, "--yes")
-    new.wait_logged(f"the cluster has reached generation {generation + 1}")
+    assert old.status()["generation"] == 7
+    new = add_new_node(lab, old)
+    assert advice in new.refusal()
+    assert len(old.status()["members"]) == 2
+
+    assert old.stop() == 0
+    before = old.contents()
+    old.binary = old.cli_binary = binary()
+    assert advice in old.refusal() and advice in old.verb("token")[1]
+    assert old.contents() == before
+    (old.data_dir / "generation").unlink()
+    assert advice in old.refusal()
+
+    # The advice works, and the token is still unused.
+    old.binary = old.cli_binary = previous_release.build()
+    old.start()
+    old.does("remove", "--node", "absent", "--force", "--yes")
+    until(lambda: old.status()["generation"] == 8)
+    new.start()

@@ -95,6 +95,11 @@ class Member(Server):
         """Returns the paths that match a glob pattern on any of the node's drives."""
         return sorted(path for drive in self.drives or [self.data_dir] for path in drive.glob(pattern))
 
+    def contents(self):
+        """Returns the size and the time of the last change of each of the node's files."""
+        paths = [*self.data_dir.rglob("*"), *self.stored("**/*")]
+        return {path: (path.stat().st_size, path.stat().st_mtime_ns) for path in paths}
+
     def delete(self):
         for path in (self.data_dir, *self.drives):
             shutil.rmtree(path, True)

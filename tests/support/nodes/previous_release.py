@@ -1,16 +1,23 @@
-"""Builds the previous release from this repository's history, for the test of an upgrade."""
+"""Builds the previous release from this repository's history, for the test of an upgrade.
+
+HAMSTER_PREVIOUS_BINARY can name a binary of that release instead.
+"""
 
 import os
+import pathlib
 import shutil
 import subprocess
 
 from support.nodes.server import ROOT, target_dir
 
-VERSION = "0.2.0"
-COMMIT = "48112f5e750b"
+VERSION = "0.3.0"
+COMMIT = "840af1f64eb8"
+READY_BINARY = os.environ.get("HAMSTER_PREVIOUS_BINARY")
 
 
-def is_in_history():
+def is_available():
+    if READY_BINARY:
+        return True
     if not shutil.which("git"):
         return False
     return (
@@ -20,6 +27,8 @@ def is_in_history():
 
 def build():
     """Returns the path of the binary. It is built once, with its own dependencies and with assertions."""
+    if READY_BINARY:
+        return pathlib.Path(READY_BINARY).resolve()
     program = target_dir().resolve() / f"hamster-{VERSION}-{COMMIT}"
     if program.exists():
         return program
