@@ -109,6 +109,15 @@ impl FooterTrailer {
         out
     }
 
+    /// Returns the salt in bytes that may be a trailer.
+    pub fn unverified_salt(bytes: &[u8]) -> Option<Salt> {
+        let trailer = bytes.get(..TRAILER_BYTES)?;
+        Some(Salt {
+            segment: u32_at(trailer, 12),
+            generation: u32_at(trailer, 16),
+        })
+    }
+
     /// Reads the trailer of the segment with the given salt and length.
     ///
     /// # Errors
@@ -116,11 +125,7 @@ impl FooterTrailer {
     pub fn decode(bytes: &[u8], salt: Salt, segment_bytes: u64) -> Result<FooterTrailer> {
         let mut trailer = [0; TRAILER_BYTES];
         trailer.copy_from_slice(bytes.get(..TRAILER_BYTES).ok_or(Corrupt::Short)?);
-        let stored_salt = Salt {
-            segment: u32_at(&trailer, 12),
-            generation: u32_at(&trailer, 16),
-        };
-        if trailer[..4] != MAGIC || stored_salt != salt {
+        if trailer[..4] != MAGIC || Self::unverified_salt(&trailer) != Some(salt) {
             return Err(Corrupt::Magic.into());
         }
         let stored_crc = u32_at(&trailer, 8);

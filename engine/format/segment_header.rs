@@ -1,4 +1,4 @@
-//! The header of a log segment, in the first page of its file.
+//! The header of a log segment, in the first page of its file. The last page has a copy until the segment is sealed.
 //!
 //! ```text
 //! 0 magic "HMSG"   4 version u8   5 zeros   8 CRC u32   12 segment u32   16 generation u32   20 core u32
@@ -6,7 +6,7 @@
 //! ```
 //! The CRC covers the 64 bytes with its own field as zero.
 
-use super::{u32_at, u64_at};
+use super::{Salt, u32_at, u64_at};
 use crate::error::{Corrupt, Error, Result};
 use crate::hash::crc32c;
 
@@ -27,11 +27,24 @@ pub struct SegmentHeader {
     pub core: u32,
     /// Length of the file, bytes.
     pub length: u64,
-    /// When this use of the file began, milliseconds since 1970.
+    /// When the header was written, milliseconds since 1970.
     pub created_ms: u64,
 }
 
 impl SegmentHeader {
+    /// Returns the salt of the segment's records.
+    pub fn salt(&self) -> Salt {
+        Salt {
+            segment: self.segment,
+            generation: self.generation,
+        }
+    }
+
+    /// Returns the generation in a header that may be damaged.
+    pub fn unverified_generation(bytes: &[u8]) -> Option<u32> {
+        Some(u32_at(bytes.get(..SEGMENT_HEADER_BYTES)?, 16))
+    }
+
     /// Encodes the header.
     pub fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut out = [0; SEGMENT_HEADER_BYTES];

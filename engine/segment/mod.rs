@@ -6,7 +6,8 @@
 //!
 //! Guarantees: once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is
 //! durable. After a crash the index holds every acknowledged record, and each other record wholly or not at all. Damage
-//! is reported and left for repair, never silently dropped. A full disk refuses new data but still accepts deletes.
+//! is reported and left for repair, never silently dropped, and a bad page costs only the records that lie in it.
+//! A full disk refuses new data but still accepts deletes.
 //!
 //! A core's directory holds these files, each named by a segment id that this core never reuses: `log-ID.seg` (a log
 //! segment; ids give their order), `extent-ID.seg`, `free-ID.seg` (an emptied log segment, kept for reuse) and
@@ -19,6 +20,7 @@ mod batch;
 mod compact;
 mod extent;
 mod file_cache;
+mod identity;
 mod index;
 mod log;
 mod log_usage;

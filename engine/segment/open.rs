@@ -7,9 +7,9 @@
 //! | S2  | `free-` of the right length                          | awaiting reuse; its contents are irrelevant           | kept                                            |
 //! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another generation       |
 //! | S4  | `free-` of another length                            | created with a different segment size                 | removed                                         |
-//! | S5  | `log-` whose first page does not verify              | damage                                                | reported, left alone, never reused              |
-//! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | as S5                                           |
-//! | S7  | `log-` shorter than its header says                  | damage                                                | as S5                                           |
+//! | S5  | `log-` whose first page does not verify              | damage                                                | reported, replayed, its header written again    |
+//! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | reported, left alone, never reused              |
+//! | S7  | `log-` shorter than its header says                  | damage                                                | as S11                                          |
 //! | S8  | `log-` with a footer                                 | sealed                                                | replayed from the footer                        |
 //! | S9  | ... whose trailer does not verify                    | sealing was interrupted, or harmless corruption       | replayed from its batches, sealed again         |
 //! | S10 | ... whose entries do not verify, all batches intact  | as S9                                                 | as S9                                           |
@@ -28,6 +28,8 @@
 //! | S23 | publish records that overlap                         | the earlier was never acknowledged, or is deleted     | the later record wins                           |
 //! | S24 | some extents of a blob, but not the last             | publishing was interrupted                            | reads fail; deleted as an orphan                |
 //! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | treated as the end of the log                   |
+//! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | as S6                                           |
+//! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
 //!
 //! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
 //! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
@@ -40,6 +42,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::extent::Extents;
+use super::identity::{Identity, identify, salt_at_end};
 use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role, file_name};
@@ -49,9 +52,7 @@ use super::state::StoreState;
 use super::{Class, Config, core_dir};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
-use crate::format::{
-    ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, SegmentHeader, decode_entries,
-};
+use crate::format::{ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, decode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, File};
 use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
@@ -130,6 +131,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         state,
         report,
         unsealed: Vec::new(),
+        missing_headers: Vec::new(),
         newest: 0,
     };
     for id in take_ids(Role::Log) {
@@ -140,6 +142,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         mut state,
         mut report,
         unsealed,
+        missing_headers,
         newest,
         ..
     } = replay;
@@ -159,6 +162,10 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     shared.counters.borrow_mut().damaged = damaged;
     for id in take_ids(Role::Free) {
         adopt_free(&shared, id).await?;
+    }
+    sync_recovered(&shared, &unsealed).await?;
+    for header in missing_headers {
+        header.restore(&shared).await;
     }
     let active = resume(&shared, unsealed, newest).await?;
     shared.begin_watching().await?;
@@ -202,6 +209,25 @@ struct UnsealedSegment {
     footer_torn: bool,
 }
 
+/// A page that should hold the header of a log segment, but does not.
+struct MissingHeader {
+    file: Arc<File>,
+    salt: Salt,
+    length: u64,
+    offset: u64,
+}
+
+impl MissingHeader {
+    /// Writes the page, which also makes a disk remap a bad sector. The segment is usable even if this fails.
+    async fn restore(self, shared: &SharedStore) {
+        let page = shared.header_page(self.salt, self.length);
+        if let Err(error) = self.file.write_synced(page, self.offset).await {
+            let directory = shared.dir.display();
+            tracing::warn!(%directory, segment = self.salt.segment, %error, "cannot restore the header of a log segment");
+        }
+    }
+}
+
 /// The replay of a directory's log segments.
 struct Replay<'a> {
     config: &'a Config,
@@ -210,6 +236,7 @@ struct Replay<'a> {
     report: Report,
     /// In the order of their ids.
     unsealed: Vec<UnsealedSegment>,
+    missing_headers: Vec<MissingHeader>,
     /// The last segment that holds batches, or is damaged and may hold some.
     newest: u32,
 }
@@ -222,28 +249,10 @@ impl Replay<'_> {
                 .await
                 .map_err(|error| open_error(&error))?,
         );
-        let length = file.len().await.map_err(|error| open_error(&error))?;
-        let header = match self.read_header(id, &file, length).await {
-            Ok(header) => header,
-            Err(Error::Corrupt(cause)) => {
-                crate::reach!("log-header-damaged");
-                self.report.add(Damage {
-                    segment: id,
-                    offset: 0,
-                    data_id: None,
-                    cause,
-                });
-                self.state.logs.add(id, 0, length, Stage::Damaged);
-                self.newest = id;
-                return Ok(());
-            }
-            Err(error) => return Err(error),
+        let Some(Identity { salt, length, .. }) = self.identify_log(id, &file).await? else {
+            return Ok(());
         };
-        let salt = Salt {
-            segment: id,
-            generation: header.generation,
-        };
-        let loaded = load_batches(&file, salt, header.length).await?;
+        let loaded = load_batches(&file, salt, length).await?;
         let stage = if loaded.from_footer {
             Stage::Sealed
         } else if loaded.bad.is_empty() {
@@ -251,9 +260,7 @@ impl Replay<'_> {
         } else {
             Stage::Damaged
         };
-        self.state
-            .logs
-            .add(id, header.generation, header.length, stage);
+        self.state.logs.add(id, salt.generation, length, stage);
         if loaded.tail > PAGE_BYTES as u64 || stage == Stage::Damaged {
             self.newest = id;
         }
@@ -275,10 +282,18 @@ impl Replay<'_> {
             self.config.open_files.insert(key, file.clone());
         }
         if stage == Stage::Unsealed {
+            if loaded.batch > 0 && salt_at_end(&file, length).await != Some(salt) {
+                self.missing_headers.push(MissingHeader {
+                    file: file.clone(),
+                    salt,
+                    length,
+                    offset: length - PAGE_BYTES as u64,
+                });
+            }
             let segment = ActiveSegment {
                 id,
-                generation: header.generation,
-                length: header.length,
+                generation: salt.generation,
+                length,
                 file,
                 tail: loaded.tail,
                 batch: loaded.batch,
@@ -293,19 +308,34 @@ impl Replay<'_> {
         Ok(())
     }
 
-    async fn read_header(&self, id: u32, file: &File, length: u64) -> Result<SegmentHeader> {
-        let page = read(file, 0, PAGE_BYTES).await;
-        if !page.unreadable.is_empty() {
-            return Err(Corrupt::Unreadable.into());
+    /// Identifies a log segment, and reports a damaged header. Returns `None` if the segment cannot be replayed.
+    async fn identify_log(&mut self, id: u32, file: &Arc<File>) -> Result<Option<Identity>> {
+        let file_bytes = file.len().await.map_err(|error| open_error(&error))?;
+        let damage = |cause| Damage {
+            segment: id,
+            offset: 0,
+            data_id: None,
+            cause,
+        };
+        let identity = match identify(file, self.config.core, id, file_bytes).await {
+            Err(Error::Corrupt(cause)) => {
+                self.report.add(damage(cause));
+                self.state.logs.add(id, 0, file_bytes, Stage::Damaged);
+                self.newest = id;
+                return Ok(None);
+            }
+            identified => identified?,
+        };
+        if let Some(cause) = identity.header_damage {
+            self.report.add(damage(cause));
+            self.missing_headers.push(MissingHeader {
+                file: file.clone(),
+                salt: identity.salt,
+                length: identity.length,
+                offset: 0,
+            });
         }
-        let header = SegmentHeader::decode(&page.bytes)?;
-        if header.segment != id || header.core as usize != self.config.core {
-            return Err(Corrupt::Field("segment id").into());
-        }
-        if header.length > length || header.length < 3 * PAGE_BYTES as u64 {
-            return Err(Corrupt::Field("segment length").into());
-        }
-        Ok(header)
+        Ok(Some(identity))
     }
 
     /// Reports extents that lie outside their files. They stay in the index, so that a read fails with an error instead
@@ -328,22 +358,25 @@ impl Replay<'_> {
     }
 }
 
+/// Syncs the directory and the batches, which a killed process may have written without syncing. Otherwise a later power failure
+/// could lose data on which acknowledged writes depend.
+async fn sync_recovered(shared: &SharedStore, unsealed: &[UnsealedSegment]) -> Result<()> {
+    ignore_read_only_error(io::sync_dir(&shared.dir).await)?;
+    for UnsealedSegment { segment, .. } in unsealed {
+        if segment.batch > 0 {
+            ignore_read_only_error(segment.file.sync_data().await)?;
+        }
+    }
+    Ok(())
+}
+
 /// Picks the segment to append to, keeps an empty segment as the next, and seals or frees the others. Segments are
 /// replayed in id order, so nothing may be appended to a segment older than `newest`, the last non-empty segment.
-///
-/// The recovered state may not be durable: a killed process may have written it without syncing. So the directory and
-/// the batches are synced first. Otherwise a later power failure could lose data on which acknowledged writes depend.
 async fn resume(
     shared: &Rc<SharedStore>,
     unsealed: Vec<UnsealedSegment>,
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
-    ignore_read_only_error(io::sync_dir(&shared.dir).await)?;
-    for UnsealedSegment { segment, .. } in &unsealed {
-        if segment.batch > 0 {
-            ignore_read_only_error(segment.file.sync_data().await)?;
-        }
-    }
     let mut active = None;
     for UnsealedSegment {
         segment,
@@ -585,7 +618,7 @@ thread_local! {
     pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
 }
 
-pub(super) async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
+async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
     #[cfg(test)]
     if UNREADABLE
         .get()

@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use super::log::SharedStore;
 use super::names::{Role, file_name};
-use super::open::try_read;
 use crate::buf::Buf;
 use crate::error::{Error, Result, busy};
-use crate::format::{PAGE_BYTES, SegmentHeader};
+use crate::format::{PAGE_BYTES, Salt, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
 use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
@@ -35,14 +34,9 @@ pub(super) struct PreparedSegment {
 }
 
 impl PreparedSegment {
-    /// Whether the next start would find this file at `path`, and accept its header.
+    /// Whether the next start would find this file at `path`, with its full length.
     async fn is_intact_at(&self, path: &Path) -> std::io::Result<bool> {
-        if !self.file.is_at(path).await? || self.file.len().await? < self.length {
-            return Ok(false);
-        }
-        let page = try_read(&self.file, 0, PAGE_BYTES).await?;
-        let header = SegmentHeader::decode(&page);
-        Ok(header.is_ok_and(|header| header.generation == self.generation))
+        Ok(self.file.is_at(path).await? && self.file.len().await? >= self.length)
     }
 }
 
@@ -143,7 +137,7 @@ impl SharedStore {
         if let Some(prepared) = self.pool.ready.take() {
             // It may have waited for days, and the periodic check does not cover it.
             let path = self.dir.join(file_name(Role::Log, prepared.id));
-            if self.is_usable(&prepared, &path).await {
+            if self.refresh(&prepared, &path).await {
                 return Ok(prepared);
             }
             tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
@@ -157,22 +151,18 @@ impl SharedStore {
             .inspect_err(|_| self.reclaim.notify())
     }
 
-    /// Whether the next start would accept a prepared segment. A header that cannot be read is written again, which makes a disk
-    /// remap a bad sector.
-    async fn is_usable(&self, prepared: &PreparedSegment, path: &Path) -> bool {
-        let check = || io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(path));
-        let error = match check().await {
-            Ok(Ok(is_intact)) => return is_intact,
-            Ok(Err(error)) => error,
-            Err(_) => ErrorKind::TimedOut.into(),
+    /// Writes the headers of a prepared segment again, and returns whether the next start would accept it. The first batch syncs them.
+    async fn refresh(&self, prepared: &PreparedSegment, path: &Path) -> bool {
+        let refreshed = match io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(path)).await {
+            Ok(Ok(false)) => return false,
+            Ok(Err(error)) => Err(error),
+            // Slow reads must not hold up writes. The periodic check covers the active log.
+            Ok(Ok(true)) | Err(_) => self.write_headers(prepared).await,
         };
-        tracing::warn!(path = %path.display(), %error, "cannot check an empty log segment; writing its header again");
-        if let Err(error) = self.write_header(prepared).await {
-            tracing::warn!(path = %path.display(), %error, "cannot write the header of a log segment");
-            return false;
+        if let Err(error) = &refreshed {
+            tracing::warn!(path = %path.display(), %error, "cannot use an empty log segment");
         }
-        // Slow reads must not hold up writes. The periodic check covers the header of the active log.
-        error.kind() == ErrorKind::TimedOut || !matches!(check().await, Ok(Ok(false) | Err(_)))
+        refreshed.is_ok()
     }
 
     /// Removes the file of an unusable prepared segment, unless its path leads to another file by now.
@@ -246,8 +236,8 @@ impl SharedStore {
         }
     }
 
-    /// Opens a free file for reuse, unless it is gone. One of the wrong length is removed, because the next start would reject
-    /// a log that differs from the length in its header.
+    /// Opens a free file for reuse, unless it is gone. One of the wrong length is removed, because the next start would report
+    /// a log that is shorter than its header says.
     pub(super) async fn open_free_file(&self, path: &Path) -> std::io::Result<Option<File>> {
         let file = match File::open(path).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -304,7 +294,8 @@ impl SharedStore {
         let old_path = self.dir.join(file_name(role, file_id));
         let path = self.dir.join(file_name(Role::Log, prepared.id));
         let named = async {
-            self.write_header(&prepared).await?;
+            self.write_headers(&prepared).await?;
+            prepared.file.sync_data().await?;
             io::rename(&old_path, &path).await?;
             io::sync_dir(&self.dir).await?;
             Ok(())
@@ -318,20 +309,32 @@ impl SharedStore {
         Ok(prepared)
     }
 
-    /// Writes and syncs the header of an empty segment.
-    async fn write_header(&self, segment: &PreparedSegment) -> std::io::Result<()> {
-        let header = SegmentHeader {
+    /// Writes the header of an empty segment to its first and last pages.
+    async fn write_headers(&self, segment: &PreparedSegment) -> std::io::Result<()> {
+        let salt = Salt {
             segment: segment.id,
             generation: segment.generation,
+        };
+        for offset in [0, segment.length - PAGE_BYTES as u64] {
+            let page = self.header_page(salt, segment.length);
+            self.track(segment.file.write_at(page, offset)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the page with the header of a log segment of `length` bytes.
+    pub(super) fn header_page(&self, salt: Salt, length: u64) -> Buf {
+        let header = SegmentHeader {
+            segment: salt.segment,
+            generation: salt.generation,
             core: self.config.core as u32,
-            length: segment.length,
+            length,
             created_ms: io::unix_ms(),
         };
         let mut page = Buf::with_capacity(PAGE_BYTES);
         page.extend_from_slice(&header.encode());
         page.pad_to(PAGE_BYTES);
-        self.track(segment.file.write_at(page, 0)).await?;
-        segment.file.sync_data().await
+        page
     }
 
     /// Turns a dead log segment into a free file, or removes it if enough are kept. It may be called again

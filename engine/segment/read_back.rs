@@ -2,20 +2,18 @@
 //!
 //! The scrub reads shards, but not the publish records of large ones, whose loss would show only at the next start. So each check
 //! reads back the publish records that were written since the last one, the end of the active log,
-//! the trailers of a few sealed logs in turn, and the headers of all these logs, without which a start loads none of their records.
+//! and the trailers of a few sealed logs in turn.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::file_cache::read_range;
 use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
-use super::{Class, open, segment_path};
-use crate::error::{Corrupt, Error, Result};
+use super::{Class, segment_path};
+use crate::error::{Error, Result};
 use crate::format::{
     EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
-    SegmentHeader,
 };
 use crate::io::File;
 
@@ -46,7 +44,6 @@ enum Place<'a> {
     /// The headers of these records. The list is in order, and not empty.
     Records(&'a [Record]),
     Trailer,
-    Header,
 }
 
 /// What the next check reads.
@@ -97,26 +94,16 @@ impl SharedStore {
     /// Reads back some logs, and treats those that have changed as vanished.
     pub(super) async fn read_back_logs(&self) {
         let records = self.read_back.take_records();
-        let mut readable_logs = BTreeSet::new();
         for neighbours in records.chunk_by(Record::shares_read_with) {
-            let id = neighbours[0].log;
-            if self.check_place(id, Place::Records(neighbours)).await {
-                readable_logs.insert(id);
-            }
+            self.check_place(neighbours[0].log, Place::Records(neighbours))
+                .await;
         }
         for id in self.next_sealed_logs() {
-            if self.check_place(id, Place::Trailer).await {
-                readable_logs.insert(id);
-            }
-        }
-        // An unreadable header counts as damaged, so a drive that fails all reads must not get this far.
-        for id in readable_logs {
-            self.check_place(id, Place::Header).await;
+            self.check_place(id, Place::Trailer).await;
         }
     }
 
-    /// Returns whether the place could be read.
-    async fn check_place(&self, id: u32, place: Place<'_>) -> bool {
+    async fn check_place(&self, id: u32, place: Place<'_>) {
         let checked = match self.read_place(id, place).await {
             Err(Error::Corrupt(_)) => self.note_vanished(Class::Log, id).await,
             read => read,
@@ -129,7 +116,6 @@ impl SharedStore {
                 self.read_back.retry(records);
             }
         }
-        checked.is_ok()
     }
 
     fn next_sealed_logs(&self) -> Vec<u32> {
@@ -185,12 +171,6 @@ impl SharedStore {
             Place::Trailer => {
                 let page = read_range(&file, length - PAGE_BYTES as u64, PAGE_BYTES).await?;
                 FooterTrailer::decode(&page, salt, length)?;
-            }
-            Place::Header => {
-                let page = open::read(&file, 0, PAGE_BYTES).await.bytes;
-                if SegmentHeader::decode(&page)?.generation != generation {
-                    return Err(Corrupt::Field("generation").into());
-                }
             }
         }
         Ok(())

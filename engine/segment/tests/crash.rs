@@ -1,6 +1,7 @@
 //! Crash recovery tests for the rows of the tables in `open.rs` and `recovery.rs`, on real files.
 
 mod extents;
+mod sectors;
 
 use super::*;
 use crate::format::{PAGE_BYTES, SegmentHeader};
@@ -15,6 +16,10 @@ async fn expect_all(store: &Store, ids: impl Iterator<Item = u64>) {
     for n in ids {
         expect(store, n, 2000).await;
     }
+}
+
+fn last_page(data: &Path) -> u64 {
+    config(data).sizes.log_segment_bytes - PAGE_BYTES as u64
 }
 
 /// Returns the segment and offset of a blob's record header.
@@ -162,15 +167,17 @@ fn a_record_of_a_later_version_refuses_the_start() {
     });
 }
 
-/// S5: the first page does not verify.
+/// S26: neither end verifies.
 #[test]
-fn a_segment_whose_first_page_is_lost_is_reported_and_never_reused() {
+fn a_segment_that_has_lost_both_ends_is_reported_and_never_reused() {
     run(async |data| {
         let store = open(data).await;
         fill(&store, 0..3).await;
         let (segment, _) = record(&store, 0);
         store.shutdown().await;
-        overwrite(data, Class::Log, segment, 10, b"rot").await;
+        for offset in [0, last_page(data)] {
+            overwrite(data, Class::Log, segment, offset, &[0; PAGE_BYTES]).await;
+        }
         let store = open(data).await;
         assert_eq!(store.report().damaged, 1);
         assert_eq!(stage(&store, segment), Some(Stage::Damaged));
@@ -410,6 +417,7 @@ fn a_short_or_missing_log_segment_loses_only_its_own_blobs() {
             let (segment, _) = record(&store, 70);
             let lost: Vec<u64> = (0..130)
                 .filter(|n| record(&store, *n).0 == segment)
+                .filter(|n| missing || record(&store, *n).1 >= 128 << 10)
                 .collect();
             store.shutdown().await;
             let path = segment_path(data, 3, Class::Log, segment);
@@ -425,11 +433,7 @@ fn a_short_or_missing_log_segment_loses_only_its_own_blobs() {
             let store = open(data).await;
             let report = store.report();
             if !missing {
-                assert_eq!(
-                    report.damage[0].cause,
-                    Corrupt::Field("segment length"),
-                    "{row}"
-                );
+                assert_eq!(report.damage[0].cause, Corrupt::Short, "{row}");
                 assert_eq!(stage(&store, segment), Some(Stage::Damaged), "{row}");
             }
             for n in 0..130 {

@@ -1,7 +1,6 @@
 //! Tests that reads need no `open`, and that open files hide no loss.
 
 use super::*;
-use crate::segment::open::UNREADABLE;
 
 #[test]
 fn a_restarted_store_reads_1000_segments_without_opening_a_file() {
@@ -171,7 +170,7 @@ fn a_free_file_that_was_truncated_is_not_reused() {
 
 /// Regression: shards were acknowledged into a log without a valid header, and the next start loaded none of them.
 #[test]
-fn a_prepared_log_that_was_truncated_or_overwritten_is_not_used() {
+fn a_prepared_log_that_was_truncated_or_overwritten_loses_no_shard() {
     for is_truncated in [true, false] {
         run(async |data| {
             let store = open_with_blobs(data).await;
@@ -186,57 +185,14 @@ fn a_prepared_log_that_was_truncated_or_overwritten_is_not_used() {
                 let file = File::open(&path).await.expect("opens");
                 file.truncate(8192).await.expect("truncates");
             } else {
-                overwrite(data, Class::Log, newest, 0, &[7; 64]).await;
+                let noise = vec![7; shared.config.sizes.log_segment_bytes as usize];
+                overwrite(data, Class::Log, newest, 0, &noise).await;
             }
             seal_active_log(&store).await;
             put(&store, 3, SMALL_BYTES).await;
             let store = reopen(store, data).await;
             expect(&store, 3, SMALL_BYTES).await;
-            assert!(!io::file_exists(&path));
-            store.shutdown().await;
-        });
-    }
-}
-
-/// Regression: a prepared log whose header could not be read was used, and the next start loaded none of its shards.
-#[test]
-fn a_prepared_log_whose_header_stays_unreadable_is_replaced() {
-    run(async |data| {
-        let store = open_with_blobs(data).await;
-        let shared = store.shared();
-        shared.prepare_ahead().await.expect("prepares");
-        let prepared = shared.take_prepared().await.expect("is ready");
-        let unreadable = prepared.id;
-        assert!(shared.pool.offer_ready(prepared));
-        UNREADABLE.set(Some(0));
-        let taken = shared.take_prepared().await.expect("has a segment");
-        UNREADABLE.set(None);
-        assert_ne!(taken.id, unreadable);
-        let path = segment_path(data, shared.config.core, Class::Log, unreadable);
-        assert!(!io::file_exists(&path));
-        store.shutdown().await;
-    });
-}
-
-/// Regression: nothing read the header of a log in use, and the next start loaded none of its shards.
-#[test]
-fn the_records_of_a_log_whose_header_rots_are_copied() {
-    for is_sealed in [false, true] {
-        run(async |data| {
-            let store = open_with_blobs(data).await;
-            let path = path_of(&store, 1);
-            if is_sealed {
-                seal_active_log(&store).await;
-            }
-            let file = std::fs::OpenOptions::new()
-                .write(true)
-                .open(&path)
-                .expect("opens");
-            std::os::unix::fs::FileExt::write_all_at(&file, &[7; 64], 0).expect("writes");
-            store.check_files().await.expect("checks");
-            let store = reopen(store, data).await;
-            expect(&store, 1, SMALL_BYTES).await;
-            expect(&store, 2, LARGE_BYTES).await;
+            assert_eq!(io::file_exists(&path), !is_truncated);
             store.shutdown().await;
         });
     }
