@@ -73,6 +73,8 @@ pub(super) struct LoadedSegment {
     /// Sealing was interrupted: the batches are intact, the footer is not.
     pub(super) footer_torn: bool,
     pub(super) torn: bool,
+    /// Only some records of the last batch are valid.
+    pub(super) salvaged: bool,
     pub(super) bad: Vec<Damage>,
 }
 
@@ -86,6 +88,7 @@ impl LoadedSegment {
             from_footer: false,
             footer_torn: false,
             torn: false,
+            salvaged: false,
             bad: Vec::new(),
         }
     }
@@ -205,8 +208,8 @@ async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
 /// An undamaged log segment without an intact footer.
 struct UnsealedSegment {
     segment: ActiveSegment,
-    /// Sealing was interrupted, so the segment must be sealed even if it is the newest.
-    footer_torn: bool,
+    /// Its footer or its last batch is torn, so the segment must be sealed even if it is the newest.
+    must_seal: bool,
 }
 
 /// A page that should hold the header of a log segment, but does not.
@@ -269,7 +272,7 @@ impl Replay<'_> {
             .add_used(id, loaded.tail - PAGE_BYTES as u64);
         self.report.from_footer += usize::from(loaded.from_footer);
         self.report.scanned += usize::from(!loaded.from_footer);
-        self.report.torn_tails += usize::from(loaded.torn);
+        self.report.torn_tails += usize::from(loaded.torn || loaded.salvaged);
         self.report.torn_footers += usize::from(loaded.footer_torn);
         for damage in &loaded.bad {
             self.report.add(damage.clone());
@@ -301,7 +304,7 @@ impl Replay<'_> {
             };
             self.unsealed.push(UnsealedSegment {
                 segment,
-                footer_torn: loaded.footer_torn,
+                must_seal: loaded.footer_torn || loaded.salvaged,
             });
         }
         io::yield_if_needed().await;
@@ -378,16 +381,12 @@ async fn resume(
     newest: u32,
 ) -> Result<Option<ActiveSegment>> {
     let mut active = None;
-    for UnsealedSegment {
-        segment,
-        footer_torn,
-    } in unsealed.into_iter().rev()
-    {
+    for UnsealedSegment { segment, must_seal } in unsealed.into_iter().rev() {
         let id = segment.id;
         let is_next = segment.batch == 0
             && id > newest
             && segment.length == shared.config.sizes.log_segment_bytes;
-        if segment.batch > 0 && id == newest && !footer_torn {
+        if segment.batch > 0 && id == newest && !must_seal {
             crate::reach!("log-continued-at-open");
             shared.state.borrow_mut().logs.set_stage(id, Stage::Active);
             shared
@@ -464,7 +463,9 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         Err(Error::Corrupt(cause)) => Some((cause, None)),
         Err(error) => return Err(error),
     };
-    let mut loaded = scan(file, salt, length).await?;
+    // Records beyond the start of the footer are the rest of a batch that was discarded.
+    let end = footer.and_then(|(_, tail)| tail).unwrap_or(length);
+    let mut loaded = scan(file, salt, end).await?;
     if let Some((cause, tail)) = footer {
         // Batches are durable before their footer is started. The footer is synced only once, after its last write.
         let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail == loaded.tail);
@@ -560,6 +561,17 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
             } => {
                 loaded.entries.extend(entries);
                 loaded.bad.extend(bad);
+                loaded.batch = number;
+                batch_offset = next;
+                loaded.tail = batch_offset;
+            }
+            BatchAction::Salvage {
+                number,
+                entries,
+                next,
+            } => {
+                loaded.entries.extend(entries);
+                loaded.salvaged = true;
                 loaded.batch = number;
                 batch_offset = next;
                 loaded.tail = batch_offset;

@@ -9,22 +9,26 @@
 //! | B1 | a whole batch with a higher number  | –                  | complete        | replay it                                 |
 //! | B2 | no valid header                     | no                 | end of the log  | append from here                          |
 //! | B3 | no valid header                     | yes                | damage          | report, continue at the later batch       |
-//! | B4 | a header, but an invalid record     | no                 | a torn tail     | discard it, append from here              |
-//! | B5 | a header, but an invalid record     | yes                | damage          | replay the valid records, report the rest |
+//! | B4 | a header, but no valid record       | no                 | a torn tail     | discard it, append from here              |
+//! | B5 | a batch with an invalid record      | yes                | damage          | replay the valid records, report the rest |
 //! | B6 | a whole batch with a lower number   | no                 | stale data      | append from here                          |
 //! | B7 | a whole batch with a lower number   | yes                | damage          | report, continue at the later batch       |
 //! | B8 | a record of a later version or kind | –                  | a newer program | refuse to start                           |
+//! | B9 | valid and invalid records           | no                 | torn, or damage | replay the valid records, seal the log    |
 //!
-//! An unacknowledged batch may be intact on disk. Replaying it and discarding it are both correct.
+//! Each record has the number of its batch, so a batch is found even if its first header is lost.
+//!
+//! An unacknowledged record may be intact on disk. Replaying it and discarding it are both correct. But a torn batch looks like an
+//! acknowledged one with a bad sector, so B9 keeps what it can. A batch appended after it would turn it into B5.
 
 use crate::buf::is_zero;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
     EntryKind, HEADER_BYTES, PAGE_BYTES, Publish, RecordHeader, RecordKind, Salt, SegmentEntry,
-    decode_tombstones, record_bytes,
+    UNIT_BYTES, decode_tombstones, record_bytes,
 };
 use crate::ids::DataId;
-use crate::limits::MAX_REPORTED_DAMAGE;
+use crate::limits::{MAX_BATCH_BYTES, MAX_REPORTED_DAMAGE};
 
 /// One damaged location in a segment.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,9 +81,9 @@ pub enum ParsedBatch {
         length: u64,
         entries: Vec<SegmentEntry>,
     },
-    /// There is no valid first header.
+    /// No header of the batch is valid.
     Nothing,
-    /// The first header is valid, but not everything after it.
+    /// Some header is valid, but not all records are.
     Partial {
         number: u32,
         length: u64,
@@ -99,6 +103,12 @@ pub enum BatchAction {
         bad: Vec<Damage>,
         next: u64,
     },
+    /// Replay the entries of a batch that may be torn, and continue at offset `next`. Nothing may be appended to the segment.
+    Salvage {
+        number: u32,
+        entries: Vec<SegmentEntry>,
+        next: u64,
+    },
     /// The batches end here. `torn`: an unacknowledged batch was cut off.
     End { torn: bool },
 }
@@ -113,13 +123,15 @@ pub(super) fn first_header(page: &[u8], salt: Salt) -> Result<Option<RecordHeade
 }
 
 /// Reads the batch at the start of `bytes`, which lie at `offset` in the segment and either hold
-/// [`crate::limits::MAX_BATCH_BYTES`] or end with the segment.
+/// [`MAX_BATCH_BYTES`] or end with the segment.
 pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> {
-    let Some(first) = first_header(bytes, salt)? else {
+    let outline = match first_header(bytes, salt)? {
+        Some(first) => Some((first.batch, u64::from(first.batch_bytes))),
+        None => outline_from_later_records(bytes, salt),
+    };
+    let Some((number, length)) = outline else {
         return Ok(ParsedBatch::Nothing);
     };
-    let number = first.batch;
-    let length = u64::from(first.batch_bytes);
     let mut entries = Vec::new();
     let mut bad = Vec::new();
     let available_bytes = (length as usize).min(bytes.len());
@@ -189,10 +201,37 @@ pub fn read_batch(bytes: &[u8], offset: u64, salt: Salt) -> Result<ParsedBatch> 
     })
 }
 
+/// Returns the number of a batch whose first header is lost, and its length up to the last record that has a valid header.
+fn outline_from_later_records(bytes: &[u8], salt: Salt) -> Option<(u32, u64)> {
+    let bytes = &bytes[..bytes.len().min(MAX_BATCH_BYTES)];
+    if is_zero(bytes) {
+        return None;
+    }
+    let mut headers = headers_after(bytes, 0, salt).peekable();
+    let number = headers.peek().map(|(_, header)| header.batch)?;
+    let (position, last) = headers
+        .take_while(|(_, header)| header.batch == number && header.batch_bytes == 0)
+        .last()?;
+    let end = position + record_bytes(last.body_bytes as usize);
+    Some((number, end.next_multiple_of(PAGE_BYTES) as u64))
+}
+
 fn next_record(batch: &[u8], after: usize, salt: Salt, number: u32) -> Option<usize> {
-    let mut offsets = (after + 8..batch.len().saturating_sub(HEADER_BYTES)).step_by(8);
-    offsets.find(|&position| {
-        RecordHeader::decode(&batch[position..], salt).is_ok_and(|header| header.batch == number)
+    headers_after(batch, after, salt)
+        .find(|(_, header)| header.batch == number)
+        .map(|(position, _)| position)
+}
+
+/// Searches for valid headers beyond the position `after`, and returns them with their positions.
+fn headers_after(
+    bytes: &[u8],
+    after: usize,
+    salt: Salt,
+) -> impl Iterator<Item = (usize, RecordHeader)> {
+    let positions = (after..bytes.len()).step_by(UNIT_BYTES as usize).skip(1);
+    positions.filter_map(move |position| {
+        let header = RecordHeader::decode(&bytes[position..], salt).ok()?;
+        Some((position, header))
     })
 }
 
@@ -252,9 +291,29 @@ pub fn decide(
             crate::reach!("older-batch-at-the-end");
             BatchAction::End { torn: false }
         }
-        (ParsedBatch::Partial { .. }, None) => {
+        // The rest of a torn batch that shorter batches have replaced.
+        (ParsedBatch::Partial { number, .. }, None) if number <= last_number => {
+            BatchAction::End { torn: false }
+        }
+        (
+            ParsedBatch::Partial {
+                number,
+                length,
+                entries,
+                ..
+            },
+            None,
+        ) => {
             crate::reach!("torn-tail-cut-off");
-            BatchAction::End { torn: true }
+            if entries.is_empty() {
+                return BatchAction::End { torn: true };
+            }
+            crate::reach!("last-batch-salvaged");
+            BatchAction::Salvage {
+                number,
+                entries,
+                next: offset + length,
+            }
         }
         (ParsedBatch::Nothing | ParsedBatch::Whole { .. }, Some(next)) => {
             crate::reach!("batch-lost-before-a-later-one");
@@ -274,13 +333,19 @@ pub fn decide(
         (
             ParsedBatch::Partial {
                 number,
+                length,
                 entries,
                 bad,
-                ..
             },
             Some(next),
         ) => {
             crate::reach!("batch-damaged-before-a-later-one");
+            // The next batch may have lost its first header too.
+            let next = if number > last_number {
+                next.min(offset + length)
+            } else {
+                next
+            };
             // A batch with an older number is stale data from an earlier tail: do not replay it.
             let (number, entries) = if number > last_number {
                 (number, entries)

@@ -222,6 +222,7 @@ pub const RARE: &[&str] = &[
     "extent-outside-its-file",
     "log-ends-before-the-store",
     // A crash or an error has to hit one short moment.
+    "last-batch-salvaged",
     "last-log-sealed-at-open",
     "unused-log-retired-at-open",
     "log-segment-not-ready",

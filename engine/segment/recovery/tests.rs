@@ -106,16 +106,38 @@ fn a_missing_header_is_the_end_unless_a_later_batch_follows() {
     assert_eq!((entries.len(), bad[0].offset), (0, 4096));
 }
 
-/// B4: a torn tail. B5: damage.
+/// B4: a torn tail.
 #[test]
-fn a_partial_batch_is_a_torn_tail_unless_a_later_batch_follows() {
+fn a_last_batch_without_a_valid_record_is_discarded() {
+    let mut bytes = batch_of(3, &[1], 3000);
+    bytes[500] ^= 1;
+    let parsed = read_batch(&bytes, 4096, SALT).expect("readable");
+    assert_eq!(
+        decide(parsed, 4096, 4, 2, None),
+        BatchAction::End { torn: true }
+    );
+}
+
+#[test]
+fn the_rest_of_a_batch_that_was_replaced_is_not_replayed() {
+    let bytes = batch_of(3, &[1, 2, 3], 3000);
+    let parsed = read_batch(&bytes[4096..], 8192, SALT).expect("readable");
+    assert_eq!(
+        decide(parsed, 8192, 4, 3, None),
+        BatchAction::End { torn: false }
+    );
+}
+
+/// B9: torn, or damage. B5: damage.
+#[test]
+fn a_partial_batch_keeps_its_valid_records_and_is_damage_if_a_later_batch_follows() {
     let mut bytes = batch_of(3, &[1, 2, 3], 3000);
     bytes[3500] ^= 1;
     let read = || read_batch(&bytes, 4096, SALT).expect("readable");
-    assert_eq!(
-        decide(read(), 4096, 4, 2, None),
-        BatchAction::End { torn: true }
-    );
+    let BatchAction::Salvage { entries, .. } = decide(read(), 4096, 4, 2, None) else {
+        panic!("not salvaged")
+    };
+    assert_eq!(ids(&entries), [id(1), id(3)]);
     let BatchAction::Replay { entries, bad, .. } = decide(read(), 4096, 4, 2, Some(65536)) else {
         panic!("not damage")
     };

@@ -120,6 +120,17 @@ fn scan(bytes: &[u8]) -> (Vec<SegmentEntry>, usize, bool) {
                 damaged += bad.len();
                 entries.extend(more);
             }
+            BatchAction::Salvage {
+                number: there,
+                entries: more,
+                next,
+            } => {
+                assert!(next as usize > at, "recovery makes no progress");
+                number = there;
+                at = next as usize;
+                damaged += 1;
+                entries.extend(more);
+            }
             BatchAction::End { torn } => return (entries, damaged, torn),
         }
     }

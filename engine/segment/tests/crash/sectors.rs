@@ -100,3 +100,62 @@ fn a_damaged_header_revives_no_record_of_an_earlier_use_of_the_file() {
         });
     }
 }
+
+/// Stores the blobs 0 to 9 in two batches of three pages each.
+async fn fill_two_batches(store: &Store) {
+    for batch in [0..5, 5..10] {
+        let mut tasks = Vec::new();
+        for n in batch {
+            let store = store.clone();
+            tasks.push(io::spawn(async move { put(&store, n, 2000).await }));
+        }
+        for task in tasks {
+            task.await;
+        }
+    }
+    assert_eq!(store.stats().batches, 2);
+}
+
+/// Damages a log with two batches, and checks the blobs that the fault has not touched.
+async fn check_fault(data: &Path, fault: Fault, offset: u64, is_sealed: bool) {
+    let store = open(data).await;
+    fill_two_batches(&store).await;
+    let (log, _) = record(&store, 0);
+    let destroyed = fault.range(offset);
+    let is_untouched = |n: &u64| {
+        let (_, start) = record(&store, *n);
+        start >= destroyed.end || start + HEADER_BYTES as u64 + 2000 <= destroyed.start
+    };
+    let untouched: Vec<u64> = (0..10).filter(is_untouched).collect();
+    if is_sealed {
+        // The next start seals a log that was abandoned.
+        store.shared().fail.set(Some(Fail::Write));
+        assert!(store.append_blob(blob(20), &[b"fails"]).await.is_err());
+        fill(&store, 21..22).await;
+    }
+    reopen(store, data).await.shutdown().await;
+    let store = fault.open(data, log, offset).await;
+    for n in &untouched {
+        assert!(store.mark(id(*n)), "{fault:?} at {offset} lost blob {n}");
+    }
+    let damaged = store.report().damaged;
+    fill(&store, 30..31).await;
+    let store = reopen(store, data).await;
+    assert!(store.report().damaged <= damaged, "{fault:?} at {offset}");
+    expect_all(&store, untouched.into_iter().chain(30..31)).await;
+    store.shutdown().await;
+}
+
+/// Regression: a batch was lost with its first header, and the last batch with any of its bytes, even its padding.
+#[test]
+fn a_fault_in_any_page_of_a_log_costs_only_the_records_in_it() {
+    // The header, two pages of each batch, the page after them, and the last page.
+    for page in [0, 1, 2, 4, 6, 7, 63] {
+        for fault in Fault::ALL {
+            for (offset_in_page, is_sealed) in [(17, false), (4000, false), (17, true)] {
+                let offset = page * PAGE_BYTES as u64 + offset_in_page;
+                run(async |data| check_fault(data, fault, offset, is_sealed).await);
+            }
+        }
+    }
+}
