@@ -69,6 +69,18 @@ pub struct FileSystemSize {
     pub device: u64,
 }
 
+/// What can be done with the unused ranges of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpaceReuse {
+    /// They can be overwritten without new space, or punched out.
+    Any,
+    /// They can be overwritten without new space, and all are allocated. A hole would waste its space, because btrfs frees the
+    /// blocks of one allocation only together.
+    OverwriteOnly,
+    /// Overwriting them may take new space, and free none: a file on btrfs that has copy-on-write or holes.
+    PunchOnly,
+}
+
 /// Rounds `bytes` up to the next multiple of [`ALIGNMENT`].
 pub const fn align_up(bytes: u64) -> u64 {
     bytes.next_multiple_of(ALIGNMENT as u64)

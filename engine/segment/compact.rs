@@ -146,6 +146,8 @@ impl SharedStore {
             self.state.borrow_mut().extents.add_sparse(range);
             has_freed = true;
         }
+        let step = self.config.extent_growth_bytes;
+        tails.extend(self.state.borrow_mut().extents.take_tails(keep_bytes, step));
         for range in tails {
             has_freed |= self.truncate_tail(range).await;
         }

@@ -5,6 +5,9 @@
 //! of space. *Sparse* ranges may be holes (they were punched out, or their state is unknown since a restart) and are
 //! allocated before use. Reservations take the best fit among the backed ranges.
 //!
+//! On btrfs, a hole frees nothing until the whole of its allocation is unused. There, free ranges stay backed, and only the ends of
+//! files are cut off. The files that btrfs would not overwrite in place are sealed, so that they empty over time.
+//!
 //! The free ranges of all segments are indexed together, and totals are kept current, so that the cost of an operation does not
 //! grow with the number of segments or extents.
 
@@ -64,7 +67,8 @@ struct Segment {
     file_bytes: u64,
     /// The file is missing or was replaced: nothing is reserved in it.
     missing: bool,
-    /// A data sync of the file failed: nothing more is reserved or published in it until the next start.
+    /// A data sync of the file failed, or it has copy-on-write: nothing more is reserved or published in it
+    /// until the next start.
     sealed: bool,
     /// Recovery may have missed extents of this segment, so no space is reserved in it or punched
     /// out of it.
@@ -87,6 +91,8 @@ pub(super) struct Extents {
     /// The segments whose sparse ranges may still be allocated on disk.
     untrimmed: BTreeSet<u32>,
     sealed: BTreeSet<u32>,
+    /// Whether the segments that are not sealed have no holes, and get none.
+    avoids_holes: bool,
     taken_bytes: u64,
     /// The number of the last reservation.
     last_reservation: u64,
@@ -129,6 +135,15 @@ impl Extents {
         let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "extent segment {id} was added twice");
         self.untrimmed.insert(id);
+    }
+
+    /// Notes that the files are [`crate::io::SpaceReuse::OverwriteOnly`], unless they are sealed.
+    pub(super) fn avoid_holes(&mut self) {
+        self.avoids_holes = true;
+    }
+
+    pub(super) fn avoids_holes(&self) -> bool {
+        self.avoids_holes
     }
 
     fn free_space(&mut self, id: u32) -> &mut FreeSpace {
@@ -296,7 +311,7 @@ impl Extents {
         taken.is_some_and(|taken| taken.state == RangeState::Reserved(reservation.number))
     }
 
-    /// Seals a segment after a failed sync, which may have lost any write since the last successful sync. Published
+    /// Seals a segment, as after a failed sync, which may have lost any write since the last successful sync. Published
     /// extents stay.
     pub(super) fn seal(&mut self, id: u32) {
         crate::reach!("extent-segment-sealed");
@@ -467,20 +482,25 @@ impl Extents {
         }
     }
 
-    /// Ends recovery. Unclaimed ranges become free and count as sparse, because it is unknown whether they are backed.
+    /// Ends recovery. Unclaimed ranges become free and count as sparse, unless their file is known to have no holes.
     /// If `damaged`, publish records may have been missed, so all free space is withheld.
     pub(super) fn finish_recovery(&mut self, damaged: bool) {
         for (&id, segment) in &mut self.segments {
             segment.withheld = damaged;
-            let sparse = if segment.is_usable() {
-                &mut self.usable.sparse
+            let space = if segment.is_usable() {
+                &mut self.usable
             } else {
-                &mut self.unusable.sparse
+                &mut self.unusable
+            };
+            let free = if self.avoids_holes && !segment.sealed {
+                &mut space.backed
+            } else {
+                &mut space.sparse
             };
             let mut gap_start = 0;
             for (offset, taken) in &segment.taken {
                 if *offset > gap_start {
-                    sparse.add(
+                    free.add(
                         id,
                         gap_start,
                         (*offset).min(segment.file_bytes).saturating_sub(gap_start),
@@ -488,7 +508,7 @@ impl Extents {
                 }
                 gap_start = gap_start.max(offset + taken.length);
             }
-            sparse.add(id, gap_start, segment.file_bytes.saturating_sub(gap_start));
+            free.add(id, gap_start, segment.file_bytes.saturating_sub(gap_start));
         }
     }
 
@@ -543,7 +563,7 @@ impl Extents {
         untrimmed: bool,
     ) -> Vec<Reservation> {
         let mut ranges = Vec::new();
-        while self.backed_bytes() > keep_bytes {
+        while !self.avoids_holes && self.backed_bytes() > keep_bytes {
             let excess = self.backed_bytes() - keep_bytes;
             ranges.extend(self.usable.backed.take_last(align_up(excess)));
         }
@@ -562,6 +582,21 @@ impl Extents {
             }
         }
         ranges
+    }
+
+    /// Where holes are avoided, removes the free ends of files from the free list, but leaves `keep_bytes` in it. Each end begins at
+    /// a multiple of `step`. The caller hands them back with [`Extents::shrink`] or [`Extents::add_backed`].
+    pub(super) fn take_tails(&mut self, keep_bytes: u64, step: u64) -> Vec<Reservation> {
+        let mut tails = Vec::new();
+        let backed = &mut self.usable.backed;
+        for (&id, segment) in self.segments.iter().rev() {
+            let excess = backed.bytes().saturating_sub(keep_bytes);
+            if !self.avoids_holes || excess == 0 {
+                break;
+            }
+            tails.extend(backed.take_tail(id, segment.file_bytes, excess, step));
+        }
+        tails
     }
 
     /// Returns the totals over all extent segments.

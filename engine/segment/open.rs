@@ -54,7 +54,7 @@ use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, decode_entries};
 use crate::hash::crc32c;
-use crate::io::{self, File};
+use crate::io::{self, File, SpaceReuse};
 use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
 
 /// Attempts to read a page before it counts as unreadable.
@@ -189,6 +189,15 @@ async fn load_extents(
         let length = file.len().await.map_err(|error| open_error(&error))?;
         crate::reach!("extent-file-not-grown-yet", length == 0);
         extents.add_segment(id, io::align_down(length));
+        match file
+            .space_reuse()
+            .await
+            .map_err(|error| open_error(&error))?
+        {
+            SpaceReuse::Any => {}
+            SpaceReuse::OverwriteOnly => extents.avoid_holes(),
+            SpaceReuse::PunchOnly => extents.seal(id),
+        }
         let key = (config.core, Class::Extent, id);
         config.open_files.insert(key, Arc::new(file));
     }

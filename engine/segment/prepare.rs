@@ -250,12 +250,20 @@ impl SharedStore {
         Ok(Some(file))
     }
 
+    /// Creates a segment's file, whose blocks will be overwritten in place.
+    pub(super) async fn create_empty_file(&self, role: Role, id: u32) -> std::io::Result<File> {
+        let path = self.dir.join(file_name(role, id));
+        let file = self.track(File::create(&path)).await?;
+        if let Err(error) = file.disable_copy_on_write().await {
+            tracing::warn!(path = %path.display(), %error, "cannot turn off copy-on-write; deleted objects may keep their space");
+        }
+        Ok(file)
+    }
+
     /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file
     /// system's journal, but writes every byte twice. That pays only if batches are small.
     async fn create_file(&self, file_id: u32) -> std::io::Result<File> {
-        let file = self
-            .track(File::create(&self.dir.join(file_name(Role::New, file_id))))
-            .await?;
+        let file = self.create_empty_file(Role::New, file_id).await?;
         let length = self.config.sizes.log_segment_bytes;
         if self.pool.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
             crate::reach!("log-segment-only-allocated");

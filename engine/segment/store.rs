@@ -11,7 +11,7 @@ use super::batch::{NewRecord, PendingEntry};
 use super::extent::Reservation;
 use super::index::IndexSlot;
 use super::log::{SharedStore, prepare_in_background, run};
-use super::names::{Role, file_name};
+use super::names::Role;
 use super::recovery::Report;
 use super::state::{blob_slot, slot_offset};
 use super::stats::Stats;
@@ -23,7 +23,7 @@ use crate::format::{
     encode_tombstones,
 };
 use crate::ids::DataId;
-use crate::io::{self, File};
+use crate::io::{self, File, SpaceReuse};
 use crate::limits::{
     EXTENT_BYTES, FILE_CHECK_INTERVAL, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES,
 };
@@ -218,18 +218,34 @@ impl Store {
     }
 
     async fn allocate_range(&self, file: &File, offset: u64, length: u64) -> Result<()> {
-        let allocated = self.shared.track(file.allocate(offset, length)).await;
-        allocated.map_err(|error| Error::io("extend an extent segment", &error))
+        let shared = &self.shared;
+        let end = offset + length;
+        let mut start = offset;
+        while start < end {
+            // No allocation may cross a place at which the file can be cut.
+            let stop = if shared.state.borrow().extents.avoids_holes() {
+                end.min((start + 1).next_multiple_of(shared.config.extent_growth_bytes))
+            } else {
+                end
+            };
+            let allocated = shared.track(file.allocate(start, stop - start)).await;
+            allocated.map_err(|error| Error::io("extend an extent segment", &error))?;
+            start = stop;
+        }
+        Ok(())
     }
 
     /// Creates and registers an empty extent segment.
     async fn create_extent_segment(&self, id: u32) -> Result<Arc<File>> {
         let shared = &self.shared;
-        let path = shared.dir.join(file_name(Role::Extent, id));
+        let failed = |error| Error::io("create an extent segment", &error);
         let file = shared
-            .track(File::create(&path))
+            .create_empty_file(Role::Extent, id)
             .await
-            .map_err(|error| Error::io("create an extent segment", &error))?;
+            .map_err(failed)?;
+        if file.space_reuse().await.map_err(failed)? == SpaceReuse::OverwriteOnly {
+            shared.state.borrow_mut().extents.avoid_holes();
+        }
         io::sync_dir(&shared.dir)
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;

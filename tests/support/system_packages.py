@@ -30,6 +30,7 @@ FULL = {
     "javac": "default-jdk-headless",
     "jq": "jq",
     "lintian": "lintian",
+    "mkfs.btrfs": "btrfs-progs",
     "mvn": "maven",
     "node": "nodejs",
     "npm": "npm",

@@ -12,14 +12,14 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::fs::{FallocateFlags, IFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::descriptor::Descriptor;
 use super::isolation::{Workers, workers_of};
 use super::thread_pool::ThreadPool;
 use crate::buf::Buf;
-use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore, spawn};
+use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore, SpaceReuse, spawn};
 
 /// What files need from an executor.
 pub trait Backend: 'static {
@@ -100,6 +100,10 @@ fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         }
         opened => opened,
     }
+}
+
+fn is_on_btrfs(file: &OwnedFd) -> rustix::io::Result<bool> {
+    Ok(rustix::fs::fstatfs(file)?.f_type as u32 == libc::BTRFS_SUPER_MAGIC as u32)
 }
 
 /// Makes a system call on one of the threads of `pool`, and repeats it if it was interrupted.
@@ -299,6 +303,39 @@ impl<B: Backend> File<B> {
         self.fallocate(mode, pos, len, Fallback::NoHolePunching)
             .await
             .map(drop)
+    }
+
+    /// Makes btrfs overwrite this file in place, as `chattr +C` does. The file must be empty. Other file systems are left alone.
+    pub async fn disable_copy_on_write(&self) -> io::Result<()> {
+        self.call(&self.workers().changes, |file| {
+            let file = file.writable()?;
+            if is_on_btrfs(file)? {
+                // btrfs refuses the flag while the file has a compression flag from its directory.
+                rustix::fs::ioctl_setflags(file, IFlags::empty())?;
+                rustix::fs::ioctl_setflags(file, IFlags::NOCOW)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns what can be done with the file's unused ranges.
+    pub async fn space_reuse(&self) -> io::Result<SpaceReuse> {
+        self.call(&self.workers().reads, |file| {
+            let file = file.get();
+            if !is_on_btrfs(file)? {
+                return Ok(SpaceReuse::Any);
+            }
+            let stat = rustix::fs::fstat(file)?;
+            let has_holes = i128::from(stat.st_blocks) * 512 < i128::from(stat.st_size);
+            let is_in_place = rustix::fs::ioctl_getflags(file)?.contains(IFlags::NOCOW);
+            Ok(if is_in_place && !has_holes {
+                SpaceReuse::OverwriteOnly
+            } else {
+                SpaceReuse::PunchOnly
+            })
+        })
+        .await
     }
 
     /// Truncates or extends the file to `len` bytes.

@@ -11,7 +11,7 @@ use super::disk::{Completion, Disk, FileId, OpenMode};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current_process, try_with, with};
 use crate::buf::Buf;
-use crate::io::{ALIGNMENT, FileSystemSize, oneshot};
+use crate::io::{ALIGNMENT, FileSystemSize, SpaceReuse, oneshot};
 
 /// Latency range of a normal operation.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(200)];
@@ -268,6 +268,16 @@ impl File {
             Ok(())
         })
         .await
+    }
+
+    /// Does nothing, because a simulated disk overwrites in place.
+    pub async fn disable_copy_on_write(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns what can be done with the file's unused ranges.
+    pub async fn space_reuse(&self) -> io::Result<SpaceReuse> {
+        Ok(SpaceReuse::Any)
     }
 
     /// Truncates or extends the file to `len` bytes.

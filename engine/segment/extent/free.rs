@@ -78,6 +78,30 @@ impl FreeRanges {
         })
     }
 
+    /// Takes at most `max_length` bytes that begin at a multiple of `step` and end at `end`, the end of the segment.
+    pub(super) fn take_tail(
+        &mut self,
+        segment: u32,
+        end: u64,
+        max_length: u64,
+        step: u64,
+    ) -> Option<Reservation> {
+        let mut ranges = self.by_address.range((segment, 0)..(segment, end));
+        let (&(_, start), &length) = ranges.next_back()?;
+        let offset = (end - length.min(max_length)).next_multiple_of(step);
+        if start + length != end || offset >= end {
+            return None;
+        }
+        self.remove(segment, start);
+        self.add(segment, start, offset - start);
+        Some(Reservation {
+            segment,
+            offset,
+            length: end - offset,
+            number: 0,
+        })
+    }
+
     /// Takes all ranges of a segment.
     pub(super) fn take_segment(&mut self, segment: u32) -> Vec<Reservation> {
         let ranges = self.by_address.range((segment, 0)..=(segment, u64::MAX));

@@ -21,6 +21,22 @@ fn grown(pages: u64) -> Extents {
 }
 
 #[test]
+fn without_holes_free_space_stays_backed_and_only_whole_steps_are_cut_off() {
+    let mut extents = Extents::default();
+    extents.add_segment(1, 16 * PAGE);
+    extents.avoid_holes();
+    extents.replay(1, 5 * PAGE, PAGE, key(1), 9);
+    extents.finish_recovery(false);
+    assert!(extents.take_for_punching(0, true).is_empty());
+    assert!(extents.take_tails(12 * PAGE, 4 * PAGE).is_empty());
+    let tails = extents.take_tails(0, 4 * PAGE);
+    assert_eq!((tails[0].offset, tails[0].length), (8 * PAGE, 8 * PAGE));
+    extents.shrink(tails[0]);
+    assert!(extents.take_tails(0, 4 * PAGE).is_empty());
+    assert_eq!(extents.backed_bytes(), 7 * PAGE);
+}
+
+#[test]
 fn free_ranges_join() {
     let mut extents = grown(10);
     let places: Vec<_> = (0..5)

@@ -34,17 +34,18 @@ def enter_mount_namespace():
     subprocess.run(["mount", "--make-rslave", "/"], check=True)
 
 
-def mounted(mib, on=None):
-    """Mounts a new ext4 file system of `mib` MiB and returns its mount point. The cleanup unmounts it.
+def mounted(mib, on=None, kind="ext4"):
+    """Mounts a new file system of `mib` MiB and returns its mount point. The cleanup unmounts it.
 
     Its image lies in the directory `on`, if that is given."""
-    require("mkfs.ext4", "mount", root=True)
+    require(f"mkfs.{kind}", "mount", root=True)
     folder = temp_dir("loop")
     image, point = (on or folder) / "image", folder / "mnt"
     point.mkdir()
     with open(image, "wb") as out:
         out.truncate(mib * MIB)
-    for command in (["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], ["mount", "-o", "loop", str(image), str(point)]):
+    options = ["-F", "-m", "0"] if kind == "ext4" else []
+    for command in ([f"mkfs.{kind}", "-q", *options, str(image)], ["mount", "-o", "loop", str(image), str(point)]):
         done = quiet(*command)
         if done.returncode != 0:
             pytest.skip(f"{command[0]} is not possible here: {done.stderr.strip()}")
