@@ -131,6 +131,9 @@ pub const METADATA_MISSING: &str = "the log and the metadata store are missing";
 /// rest.
 pub const RESTORE_ADVICE: &str = "run `hamster join --readmit` with a join token, or `hamster \
     recover` if the other members no longer form a quorum";
+/// The operator's next step for a stale member whose current directory is lost.
+pub const STALE_ADVICE: &str = "run `hamster join --readmit` to keep this directory and its \
+    shards. To replace the node instead, start it on an empty directory with --token and --replaces";
 
 impl Error {
     /// Returns the error for a thread that cannot be started.
@@ -144,9 +147,7 @@ impl Error {
     /// Returns the error for a data directory that lacks state this node once had, or contradicts the cluster.
     pub(crate) fn stale(cause: impl fmt::Display) -> Error {
         Error::Refused(format!(
-            "{STALE_DIRECTORY}: {cause}. Put this node's current directory back, or run \
-             `hamster join --readmit` to keep this directory and its shards. To replace the node \
-             instead, start it on an empty directory with --token and --replaces"
+            "{STALE_DIRECTORY}: {cause}. Put this node's current directory back, or {STALE_ADVICE}"
         ))
     }
 

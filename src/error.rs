@@ -11,6 +11,9 @@ pub enum Error {
     Usage(String),
     /// The machine, a file or another process prevents the start, or a node cannot be asked: exit code 3.
     Refused(String),
+    /// A stored file is lost, corrupt or unreadable: exit code 3. The message has no next step yet,
+    /// because that depends on the file and on the cluster.
+    Damaged(String),
     /// An operation failed at run time: exit code 1.
     Failed(String),
     /// The command ran and has printed a negative result, as `can-stop` may: exit code 1.
@@ -31,6 +34,11 @@ impl Error {
         Self::Refused(one_line(message.into()))
     }
 
+    /// Creates an error for a damaged file.
+    pub fn damaged(message: impl Into<String>) -> Self {
+        Self::Damaged(one_line(message.into()))
+    }
+
     /// Creates an error for a failure at run time.
     pub fn failed(message: impl Into<String>) -> Self {
         Self::Failed(one_line(message.into()))
@@ -41,7 +49,7 @@ impl Error {
         match self {
             Self::Failed(_) | Self::No => 1,
             Self::Usage(_) => 2,
-            Self::Refused(_) => 3,
+            Self::Refused(_) | Self::Damaged(_) => 3,
         }
     }
 }
@@ -49,9 +57,10 @@ impl Error {
 impl fmt::Display for Error {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::Refused(message) | Self::Failed(message) => {
-                out.write_str(message)
-            }
+            Self::Usage(message)
+            | Self::Refused(message)
+            | Self::Damaged(message)
+            | Self::Failed(message) => out.write_str(message),
             Self::No => Ok(()),
         }
     }

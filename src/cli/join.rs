@@ -208,7 +208,7 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
 /// Returns the record of the member that is readmitted: from its identity, or else from its drives
 /// and `new_record`.
 fn readmitted_record(flags: &Flags, new_record: NodeRecord) -> Result<NodeRecord> {
-    if !identity::exists(&flags.data_dir) {
+    let Some(identity) = identity::salvage(&flags.data_dir)? else {
         let node = drives::owner(&flags.drive)?.ok_or_else(|| {
             Error::refused(format!(
                 "{} holds no identity: pass the node's surviving drives with --drive. If the node \
@@ -218,8 +218,8 @@ fn readmitted_record(flags: &Flags, new_record: NodeRecord) -> Result<NodeRecord
             ))
         })?;
         return Ok(NodeRecord { node, ..new_record });
-    }
-    let old_record = identity::load(&flags.data_dir)?.record;
+    };
+    let old_record = identity.record;
     let listen = flags
         .listen
         .or(data_dir::addresses(&flags.data_dir)?.map(|addresses| addresses.listen));

@@ -1,6 +1,6 @@
 //! `hamster recover`: restarts the cluster from a surviving node, and confirms such a recovery.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use raft::state::command::CommandKind;
 
@@ -8,7 +8,7 @@ use super::remote::Connection;
 use super::{Out, how_to_start, print_line};
 use crate::admin::api::{ConfirmRecovery, ConfirmRequest};
 use crate::cluster::position::Position;
-use crate::data_dir::{DataDir, user};
+use crate::data_dir::{DataDir, holds_data, user};
 use crate::error::{Error, Result};
 use crate::identity;
 use crate::node::recovery::{BackupFile, Recovery, RecoveryOptions, Source, Summary};
@@ -49,7 +49,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             "a recovery runs on the survivor's machine: --endpoint works only with --confirm",
         ));
     }
-    if flags.from.is_none() && flags.drive.is_empty() {
+    if flags.from.is_none() && flags.drive.is_empty() && !holds_node(&flags.connection.data_dir)? {
         // Taking the lock would create the directory.
         identity::load(&flags.connection.data_dir)?;
     }
@@ -94,6 +94,10 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
   4. check `hamster damaged`, and then run `hamster recover --confirm`"
         ),
     )
+}
+
+fn holds_node(path: &Path) -> Result<bool> {
+    Ok(identity::exists(path) || holds_data(path)?)
 }
 
 fn describe_contents(summary: &Summary) -> String {

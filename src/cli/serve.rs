@@ -340,7 +340,7 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
 /// share an environment.
 fn labels_match_node(labels: &Labels, data_dir: &Path) -> bool {
     *labels == Labels::default()
-        || identity::load(data_dir).is_ok_and(|identity| labels.matches(&identity.record))
+        || matches!(identity::salvage(data_dir), Ok(Some(identity)) if labels.matches(&identity.record))
 }
 
 /// Returns the token and the record with which a new node joins; `None` if the data directory

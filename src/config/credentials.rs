@@ -145,7 +145,7 @@ pub fn quickstart(data_dir: &Path) -> Result<Credentials> {
         let secret = quickstart_value(&path, &text, SECRET_ACCESS_KEY)?;
         return Credentials::new(&id, secret).map_err(|error| {
             Error::refused(format!(
-                "{} is invalid ({error}): restore it, or remove it to make a new credential",
+                "{} is invalid ({error}): remove it to make a new credential",
                 path.display()
             ))
         });
@@ -168,7 +168,7 @@ fn quickstart_value(path: &Path, text: &str, name: &str) -> Result<Zeroizing<Str
     match value {
         Some(value) => Ok(Zeroizing::new(value.trim().to_owned())),
         None => Err(Error::refused(format!(
-            "{} has no line {name}=…: restore it, or remove it to make a new credential",
+            "{} has no line {name}=…: remove it to make a new credential",
             path.display()
         ))),
     }

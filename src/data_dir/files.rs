@@ -7,6 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
+use rustix::io::Errno;
 use zeroize::Zeroizing;
 
 use crate::error::{Error, Result};
@@ -52,10 +53,8 @@ fn restrict_mode(path: &Path) -> std::io::Result<()> {
 
 /// Reads a whole small file. Rejects a [`Secrecy::Secret`] file that other users can access.
 pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
-    let mut file = File::open(path).map_err(|error| cannot("read", path, &error))?;
-    let meta = file
-        .metadata()
-        .map_err(|error| cannot("read", path, &error))?;
+    let mut file = File::open(path).map_err(|error| cannot_read(path, &error))?;
+    let meta = file.metadata().map_err(|error| cannot_read(path, &error))?;
     if secrecy == Secrecy::Secret && meta.mode() & 0o077 != 0 {
         return Err(Error::refused(format!(
             "{} is accessible to other users (mode {:03o}): run `chmod 600 {0}`",
@@ -77,8 +76,29 @@ pub fn read(path: &Path, secrecy: Secrecy) -> Result<Vec<u8>> {
     (&mut file)
         .take(FILE_BYTES_MAX)
         .read_to_end(&mut bytes)
-        .map_err(|error| cannot("read", path, &error))?;
+        .map_err(|error| cannot_read(path, &error))?;
     Ok(bytes)
+}
+
+/// Like [`read`], but returns `None` if the file does not exist.
+pub fn read_optional(path: &Path, secrecy: Secrecy) -> Result<Option<Vec<u8>>> {
+    // A file in a directory that this user may not search is not missing.
+    match path.try_exists() {
+        Ok(true) => read(path, secrecy).map(Some),
+        Ok(false) => Ok(None),
+        Err(error) => Err(cannot_read(path, &error)),
+    }
+}
+
+/// Returns [`Error::Damaged`] if the disk or the file system has lost the file's contents.
+fn cannot_read(path: &Path, error: &std::io::Error) -> Error {
+    let refusal = cannot("read", path, error);
+    match Errno::from_io_error(error) {
+        Some(Errno::IO | Errno::BADMSG | Errno::UCLEAN | Errno::NODATA) => {
+            Error::damaged(refusal.to_string())
+        }
+        _ => refusal,
+    }
 }
 
 /// Like [`read`], but returns text that is wiped on drop.
@@ -90,7 +110,7 @@ pub fn read_secret_text(path: &Path, secrecy: Secrecy) -> Result<Zeroizing<Strin
 
 fn not_text(path: &Path) -> Error {
     Error::refused(format!(
-        "{} is not UTF-8 text: restore it from a backup",
+        "{} is not UTF-8 text: check that it is the right file",
         path.display()
     ))
 }

@@ -4,7 +4,7 @@
 //! |------------------|---------------------------------------------------------|--------------------------------|
 //! | `identity/`      | the node's identity                                     | `src/identity`                 |
 //! | `lock`           | locked while a process uses the directory               | here                           |
-//! | `drives`         | the drives that this node has                           | [`drives`]                     |
+//! | `drives`         | the drives that this node has; [`mirrored`]             | [`drives`]                     |
 //! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
 //! | a marker         | the directory's phase, unless it is the normal one      | [`phase`]                      |
@@ -21,22 +21,25 @@
 //! |-----|---------------------------------------------------|--------------------------------------|-------------------------------------------------------|
 //! | D1  | `lock`, empty or with the id of a dead process    | a killed process                     | lock it again                                         |
 //! | D2  | no `drives` and no data                           | never started                        | record the drives                                     |
-//! | D3  | no `drives`, but core directories or a log        | the file was lost                    | refuse: restore it, or replace the node               |
-//! | D4  | `drives`, empty, truncated or altered             | corruption                           | refuse: restore it                                    |
+//! | D3  | no `drives`, but core directories or a log        | the file was lost                    | use its copy; without one, refuse with the [`remedy`] |
+//! | D4  | `drives`, truncated, altered or unreadable        | corruption                           | as for D3                                             |
 //! | D5  | `drives.new`                                      | a crash while it was written         | ignore it; only `drives` counts                       |
 //! | D6  | `cores`                                           | written by an earlier version        | refuse: copy the objects to a new node                |
 //! | D7  | `addresses`, empty, truncated or altered          | corruption                           | `serve` rewrites it; `status` reports it              |
 //! | D8  | `addresses.new`                                   | a crash while it was written         | replace it                                            |
 //! | D9  | no `quickstart.env`                               | the first `quickstart`, or file lost | generate a new credential                             |
 //! | D10 | `quickstart.env.new`                              | a crash while it was written         | replace it                                            |
-//! | D11 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: restore it, or remove it for a new credential |
+//! | D11 | `quickstart.env`, empty, truncated or altered     | corruption                           | refuse: remove it for a new credential                |
 //! | D12 | `generation` above that of this binary            | a later version has used it          | refuse, before anything is changed                    |
 //! | D13 | `generation` below 8                              | the upgrade to 0.3 is not complete   | refuse, before anything is changed                    |
+//! | D14 | `generation`, truncated, altered or unreadable    | corruption                           | log it, and record the generation of the metadata     |
 
 pub mod drives;
 pub(crate) mod files;
+pub mod mirrored;
 pub mod phase;
 pub mod record;
+pub mod remedy;
 pub mod replaced;
 pub mod user;
 
@@ -145,20 +148,21 @@ impl DataDir {
                 self.path.display()
             )));
         }
-        let path = self.path.join(DRIVES_FILE);
-        if !path.exists() && (self.has_log()? || !core_dirs(&self.path)?.is_empty()) {
-            return Err(Error::refused(format!(
-                "{} is missing: restore it from a backup, or {}",
-                path.display(),
-                raft::RESTORE_ADVICE
-            )));
-        }
-        Ok(())
+        let damage = match self.read_drives() {
+            Ok(None) if self.has_log()? || !core_dirs(&self.path)?.is_empty() => {
+                format!("{} is missing", self.path.join(DRIVES_FILE).display())
+            }
+            Err(Error::Damaged(damage)) => damage,
+            other => return other.map(drop),
+        };
+        Err(Error::damaged(format!(
+            "{damage}, so the following command needs a --drive for each separate drive"
+        )))
     }
 
-    /// Whether a node has started on this directory.
+    /// Whether a node has started on this directory, and still has its list of drives.
     pub fn has_started(&self) -> bool {
-        self.path.join(DRIVES_FILE).exists()
+        matches!(self.read_drives(), Ok(Some(_)))
     }
 
     fn has_log(&self) -> Result<bool> {
@@ -199,17 +203,15 @@ fn recorded_generation(data_dir: &Path) -> Result<u32> {
     if !path.exists() {
         return Ok(0);
     }
-    record::decode(
-        GENERATION_RECORD,
-        &files::read(&path, Secrecy::Public)?,
-        &path,
-    )
-    .map_err(|_| {
-        Error::refused(format!(
-            "{} is damaged: remove it, and start the version that ran last",
-            path.display()
-        ))
-    })
+    let recorded = files::read(&path, Secrecy::Public)
+        .and_then(|bytes| record::decode(GENERATION_RECORD, &bytes, &path));
+    match recorded {
+        Err(Error::Damaged(damage)) => {
+            tracing::warn!("{damage}, so the generation is taken from the metadata");
+            Ok(0)
+        }
+        other => other,
+    }
 }
 
 /// Durably records that a binary must support this generation to use a data directory, unless a later one is on record.

@@ -14,7 +14,7 @@ use std::path::Path;
 use engine::io::{self, file_identity};
 
 use super::files::{self, Secrecy};
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
@@ -59,10 +59,10 @@ impl Phase {
         }
         let request = data_dir.join(RESYNC_REQUESTED);
         if request.exists() {
-            let history = if files::read(&request, Secrecy::Public)? == KEEPS_HISTORY {
-                StartHistory::Keep
-            } else {
-                StartHistory::Discard
+            // Damage must not pass for an operator's consent.
+            let history = match read_marker(&request)? {
+                Some(contents) if contents.is_empty() => StartHistory::Discard,
+                _ => StartHistory::Keep,
             };
             return Ok(Phase::ResyncRequested(history));
         }
@@ -131,10 +131,23 @@ fn write_own_identity(path: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// Returns false if the file is missing, or is a copy.
+/// Returns the contents of a marker; `None` if the disk has lost them.
+fn read_marker(path: &Path) -> Result<Option<Vec<u8>>> {
+    match files::read(path, Secrecy::Public) {
+        Err(Error::Damaged(damage)) => {
+            tracing::warn!("{damage}");
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}
+
+/// Returns false if the file is missing, damaged or a copy.
 fn holds_own_identity(path: &Path) -> Result<bool> {
     match file_identity(path) {
-        Ok(identity) => Ok(files::read(path, Secrecy::Public)? == identity.to_be_bytes()),
+        Ok(identity) => {
+            Ok(read_marker(path)?.is_some_and(|contents| contents == identity.to_be_bytes()))
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
         Err(error) => Err(files::cannot("read", path, &error)),
     }
@@ -180,6 +193,11 @@ mod tests {
             (
                 "resync.begin",
                 b"keep the history\n",
+                Phase::ResyncRequested(StartHistory::Keep),
+            ),
+            (
+                "resync.begin",
+                b"keep the hist\0\0",
                 Phase::ResyncRequested(StartHistory::Keep),
             ),
             ("recovering", b"", Phase::Recovering),

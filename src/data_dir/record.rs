@@ -84,10 +84,7 @@ pub fn decode<M: prost::Message + Default>(
 }
 
 fn unreadable(path: &Path, problem: &str) -> Error {
-    Error::refused(format!(
-        "{} {problem}: restore it from a backup",
-        path.display()
-    ))
+    Error::damaged(format!("{} {problem}", path.display()))
 }
 
 /// The CRC-32C of a header followed by a body.

@@ -75,23 +75,33 @@ fn the_drives_are_never_guessed_if_there_is_data() {
     let two = fs::read(first.path().join("drives")).unwrap();
     let mut changed = two.clone();
     *changed.last_mut().unwrap() ^= 1;
-    let restore: &[&str] = &["drives", "restore it from a backup"];
+    let lost: &[&str] = &["drives", "needs a --drive"];
     let cases: &[(&str, &[Entry<'_>], Stores)] = &[
         ("D2: no `drives` and no data", &[], Ok(3)),
         ("and an empty log", &[("raft/", b"")], Ok(3)),
         (
             "D3: no `drives`, but core directories",
             &[("core-01/", b"")],
-            Err(restore),
+            Err(lost),
         ),
         (
             "and only the log left",
             &[("raft/", b""), ("raft/0000000000000001.wal", b"x")],
-            Err(restore),
+            Err(lost),
         ),
-        ("D4: `drives`, empty", &[("drives", b"")], Err(restore)),
-        ("cut", &[("drives", &two[..two.len() - 1])], Err(restore)),
-        ("changed", &[("drives", &changed)], Err(restore)),
+        ("D4: `drives`, empty", &[("drives", b"")], Err(lost)),
+        (
+            "with its copy",
+            &[("drives", b""), ("drives.copy", &two)],
+            Ok(2),
+        ),
+        (
+            "only its copy",
+            &[("core-01/", b""), ("drives.copy", &two)],
+            Ok(2),
+        ),
+        ("cut", &[("drives", &two[..two.len() - 1])], Err(lost)),
+        ("changed", &[("drives", &changed)], Err(lost)),
         (
             "D5: `drives.new` alone",
             &[("drives.new", &two[..5])],
@@ -230,6 +240,15 @@ fn a_directory_of_an_earlier_generation_is_refused_untouched() {
     assert_eq!(names(dir.path()).unwrap(), [GENERATION_FILE]);
     record_generation(dir.path(), 8).unwrap();
     DataDir::lock(dir.path()).unwrap();
+}
+
+/// D14: the metadata has the generation too.
+#[test]
+fn a_damaged_generation_is_recorded_again() {
+    let dir = directory(&[(GENERATION_FILE, b"rubbish")]);
+    DataDir::lock(dir.path()).unwrap();
+    record_generation(dir.path(), GENERATION).unwrap();
+    assert_eq!(recorded_generation(dir.path()), Ok(GENERATION));
 }
 
 /// Creates a log and a store that each hold one file of this name.

@@ -42,12 +42,13 @@ impl<'a> Applicant<'a> {
         Applicant::resume(data, complete_record(record), IdChoice::ReuseEarlier)
     }
 
-    /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost.
+    /// Prepares the member that `record` names to be readmitted: with its key, or with a new one if its identity is lost
+    /// or damaged.
     pub fn returning(data: &'a DataDir, record: NodeRecord) -> Result<Applicant<'a>> {
-        if !super::exists(data.path()) {
+        let Some(identity) = super::salvage(data.path())? else {
             return Applicant::resume(data, record, IdChoice::KeepGiven);
-        }
-        let key = super::load(data.path())?.node_key;
+        };
+        let key = identity.node_key;
         Ok(Applicant { data, key, record })
     }
 
@@ -98,6 +99,7 @@ impl<'a> Applicant<'a> {
         certificates::check(&identity).map_err(|_| invalid_response())?;
         if super::exists(self.data.path()) {
             super::save(self.data.path(), &identity)?;
+            discard(&joining_dir(self.data.path()))?;
             return Ok(identity.record);
         }
         let joining = joining_dir(self.data.path());

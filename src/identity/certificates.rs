@@ -202,6 +202,13 @@ pub fn requested_key(request: &[u8]) -> Option<PublicKey> {
 pub fn check(identity: &Identity) -> Result<()> {
     let ca = CertificateDer::from_pem_slice(identity.ca_certificate.as_bytes())
         .map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
+    // During a rotation, a second certificate follows.
+    for trusted in CertificateDer::pem_slice_iter(identity.ca_certificate.as_bytes()) {
+        let trusted = trusted.map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
+        RootCertStore::empty()
+            .add(trusted)
+            .map_err(|error| invalid_file(CA_CERTIFICATE, &error))?;
+    }
     let node = check_pair(
         (NODE_CERTIFICATE, &identity.node_certificate),
         (NODE_KEY, &identity.node_key),

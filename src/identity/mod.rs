@@ -10,6 +10,7 @@
 //! | `node.pem`    | this node's certificate                                                               |
 //! | `node.key`    | this node's private key                                                               |
 //! | `node`        | the node record ([`NodeRecord`])                                                      |
+//! | `node.copy`   | the same record; see [`data_dir::mirrored`]                                           |
 //! | `update`      | the new contents of all these files, while they are replaced                          |
 //!
 //! The directory is written and synced as `identity.new` and then renamed, so it appears atomically. A joining node
@@ -22,17 +23,19 @@
 //! | I2  | `identity.new`, incomplete                | `init` or `join` was interrupted       | the next attempt discards it and starts over     |
 //! | I3  | `identity/`, complete                     | created, even if `init` then crashed   | load it; `init` and `join` refuse                |
 //! | I4  | `identity/` and `identity.new`            | a stray copy                           | load `identity/`                                 |
-//! | I5  | no `identity/`, but a node's data         | the identity was lost                  | `init`, `serve`, `quickstart` refuse: restore it |
-//! | I6  | `identity/` with another file missing     | that file was lost                     | refuse and name the file: restore it             |
-//! | I7  | a file empty, truncated or altered        | corruption                             | as for I6                                        |
-//! | I8  | keys, certificates or record of two nodes | a copy of another node's file          | as for I6                                        |
+//! | I5  | no `identity/`, but a node's data         | the identity was lost                  | `init`, `serve` and `quickstart` refuse          |
+//! | I6  | no `node.key`, `node.pem` or `ca.pem`     | that file was lost                     | refuse with the [`Remedy`], which makes new keys |
+//! | I7  | one of them altered or unreadable         | corruption                             | as for I6                                        |
+//! | I8  | one of them from another identity         | an older copy, or another node's file  | as for I6                                        |
 //! | I9  | a secret that other users can read        | a copy that lost its mode              | refuse with the `chmod` to run                   |
 //! | I10 | `identity` is not a directory             | an accident                            | refuse: move it away                             |
 //! | I11 | `identity.join`                           | the cluster may have admitted the node | `join` into that cluster reuses the id and key   |
 //! | I12 | the same for another cluster, or corrupt  | an abandoned join, or corruption       | the next `join` or `init` discards it            |
-//! | I13 | `identity/` without `ca.key`              | that file was lost                     | load it; `token` refuses until `rotate-ca`       |
+//! | I13 | no intact `ca.key`                        | that file was lost or damaged          | load it; `token` refuses until `rotate-ca`       |
 //! | I14 | `identity/node.new`                       | a crash while that file was written    | load `identity/node`                             |
 //! | I15 | `identity/update`                         | a crash while the files were replaced  | load its contents instead of the other files     |
+//! | I16 | no intact `node`                          | that file was lost or damaged          | load `node.copy`; without it, as for I5          |
+//! | I17 | `identity/update`, altered or unreadable  | corruption after such a crash          | load the other files                             |
 
 mod applicant;
 mod certificates;
@@ -51,13 +54,14 @@ pub use certificates::{Ca, WITHIN_VALIDITY, fingerprint, public_key, requested_k
 use engine::ids::{ClusterId, IdGenerator, NodeId};
 use engine::io::{random_u128, unix_ms};
 use raft::state::record::{Member, MemberRecord};
-pub use stored::{load, save};
+pub use stored::{load, load_and_mend, salvage, save};
 pub use token::Token;
 use zeroize::Zeroizing;
 
 use crate::data_dir::files;
 use crate::data_dir::phase::Phase;
 use crate::data_dir::record::RecordType;
+use crate::data_dir::remedy::Remedy;
 use crate::data_dir::{self, DataDir};
 use crate::error::{Error, Result};
 
@@ -71,6 +75,7 @@ const NEXT_CA_KEY: &str = "next-ca.key";
 const NODE_CERTIFICATE: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 const NODE: &str = "node";
+const NODE_COPY: &str = "node.copy";
 /// The maximum length of a name or label.
 pub const LABEL_BYTES_MAX: usize = 64;
 
@@ -171,11 +176,22 @@ impl NodeRecord {
 
     /// Whether another member has a copy of the metadata.
     pub fn has_peers(&self) -> bool {
-        let mut others = self
+        self.peer_count() > 0
+    }
+
+    /// The way back for this node if its data directory is damaged.
+    pub fn remedy(&self) -> Remedy {
+        Remedy::with_peers(self.peer_count())
+    }
+
+    fn peer_count(&self) -> usize {
+        let others = self
             .members
             .iter()
             .filter(|(number, _)| **number != u32::from(self.number()));
-        others.any(|(_, member)| member.is_counted() && !member.is_detached)
+        others
+            .filter(|(_, member)| member.is_counted() && !member.is_detached)
+            .count()
     }
 
     /// Whether the ids and addresses are well-formed.
@@ -198,8 +214,8 @@ impl NodeRecord {
         if self.is_valid() {
             return Ok(());
         }
-        Err(Error::refused(format!(
-            "{} has an invalid id or address: restore it from a backup",
+        Err(Error::damaged(format!(
+            "{} has an invalid id or address",
             path.display()
         )))
     }
@@ -265,9 +281,14 @@ pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     create(data, record)
 }
 
-/// Creates the identity of the node that `record` describes, with a new key and a new CA.
+/// Creates the identity of the node that `record` describes, with a new key and a new CA. It replaces
+/// what is left of a damaged one.
 pub fn create(data: &DataDir, record: NodeRecord) -> Result<NodeRecord> {
     let identity = certificates::mint(record)?;
+    if exists(data.path()) {
+        save(data.path(), &identity)?;
+        return Ok(identity.record);
+    }
     let contents = stored::Contents::of(&identity);
     let files: Vec<_> = contents
         .files()
@@ -315,16 +336,17 @@ fn refuse_orphaned_data(data_dir: &Path) -> Result<()> {
         return Ok(());
     }
     Err(Error::refused(format!(
-        "{} holds a node's data, but its identity directory is missing: restore it from a backup, \
-         run `hamster join --readmit` or `hamster recover`, or give another --data-dir",
-        data_dir.display()
+        "{} holds a node's data, but its identity directory is missing: give another \
+         --data-dir, or {}",
+        data_dir.display(),
+        raft::RESTORE_ADVICE
     )))
 }
 
 /// Returns the error for an invalid identity file.
 pub fn invalid_file(file: &str, error: &dyn fmt::Display) -> Error {
-    Error::refused(format!(
-        "identity/{file} in the data directory is invalid ({error}): restore it from a backup"
+    Error::damaged(format!(
+        "identity/{file} in the data directory is invalid ({error})"
     ))
 }
 

@@ -1,16 +1,18 @@
 //! Reads the files of an identity, and replaces them together.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{
-    CA_CERTIFICATE, CA_KEY, Ca, Identity, NEXT_CA_KEY, NODE, NODE_CERTIFICATE, NODE_KEY,
-    NODE_RECORD, NodeRecord, certificates, identity_dir, refuse_orphaned_data,
+    CA_CERTIFICATE, CA_KEY, Ca, Identity, NEXT_CA_KEY, NODE, NODE_CERTIFICATE, NODE_COPY, NODE_KEY,
+    NODE_RECORD, NodeRecord, certificates, identity_dir, is_absent, refuse_orphaned_data,
 };
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::record::{self, RecordType};
+use crate::data_dir::remedy::Remedy;
+use crate::data_dir::{DataDir, mirrored};
 use crate::error::{Error, Result};
 
 const UPDATE: &str = "update";
@@ -56,9 +58,10 @@ impl Contents {
         }
     }
 
-    pub(super) fn files(&self) -> [(&'static str, &[u8]); 6] {
+    pub(super) fn files(&self) -> [(&'static str, &[u8]); 7] {
         [
             (NODE, &self.node),
+            (NODE_COPY, &self.node),
             (CA_CERTIFICATE, self.ca_certificate.as_bytes()),
             (CA_KEY, self.ca_key.as_bytes()),
             (NEXT_CA_KEY, self.next_ca_key.as_bytes()),
@@ -90,7 +93,48 @@ pub fn save(data_dir: &Path, identity: &Identity) -> Result<()> {
 }
 
 /// Loads the identity of a data directory, checking every file.
+///
+/// # Errors
+/// The directory holds no usable identity. The error names the command that gives it one.
 pub fn load(data_dir: &Path) -> Result<Identity> {
+    // The running node may replace the files while a command reads them.
+    let attempt = || StoredFiles::open(data_dir)?.load();
+    attempt().or_else(|_| attempt())
+}
+
+/// Like [`load`], for a node that starts. Logs the damage that the node can run with, and mends the
+/// node record.
+pub fn load_and_mend(data: &DataDir) -> Result<Identity> {
+    let mut stored = StoredFiles::open(data.path())?;
+    let identity = stored.load()?;
+    for warning in &stored.warnings {
+        tracing::warn!("{warning}");
+    }
+    if stored.updated.is_none() {
+        mirrored::mend(NODE_RECORD, &stored.directory.join(NODE), &identity.record);
+    }
+    Ok(identity)
+}
+
+/// Like [`load`], for `recover` and `join --readmit`. If a key or a certificate is damaged, returns
+/// the same node with a new key and a new CA, which are not stored yet. Returns `None` if not even
+/// the node record is left.
+pub fn salvage(data_dir: &Path) -> Result<Option<Identity>> {
+    if is_absent(data_dir) {
+        return Ok(None);
+    }
+    let mut stored = StoredFiles::open(data_dir)?;
+    match stored.identity() {
+        Err(Error::Damaged(_)) => match stored.record() {
+            Err(Error::Damaged(_)) => Ok(None),
+            record => certificates::mint(record?).map(Some),
+        },
+        identity => identity.map(Some),
+    }
+}
+
+/// Returns the identity directory, which must exist.
+fn existing_directory(data_dir: &Path) -> Result<PathBuf> {
     let directory = identity_dir(data_dir);
     match std::fs::metadata(&directory) {
         Ok(meta) if meta.is_dir() => {}
@@ -99,8 +143,7 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
         }
         Ok(_) => {
             return Err(Error::refused(format!(
-                "{} is not a directory: move it away, and restore the node's identity from a \
-                 backup",
+                "{} is not a directory: move it away",
                 directory.display()
             )));
         }
@@ -115,54 +158,105 @@ pub fn load(data_dir: &Path) -> Result<Identity> {
             )));
         }
     }
-    // The running node may replace the files while a command reads them.
-    read(&directory).or_else(|_| read(&directory))
-}
-
-fn read(directory: &Path) -> Result<Identity> {
-    let update = directory.join(UPDATE);
-    let updated = if update.exists() {
-        let bytes = Zeroizing::new(files::read(&update, Secrecy::Secret)?);
-        Some(record::decode(UPDATE_RECORD, &bytes, &update)?)
-    } else {
-        None
-    };
-    let stored = StoredFiles { directory, updated };
-    let path = directory.join(NODE);
-    let record: NodeRecord = record::decode(
-        NODE_RECORD,
-        &stored.read_required(NODE, Secrecy::Secret)?,
-        &path,
-    )?;
-    record.check(&path)?;
-    let ca_certificate = text(stored.read_required(CA_CERTIFICATE, Secrecy::Public)?).to_string();
-    let identity = Identity {
-        // Anyone who can read the CA key can sign certificates of this cluster.
-        ca: stored
-            .read_optional(CA_KEY, Secrecy::Secret)?
-            .map(|key| Ca::new(&ca_certificate, &text(key)))
-            .transpose()?,
-        next_ca_key: stored
-            .read_optional(NEXT_CA_KEY, Secrecy::Secret)?
-            .map(text),
-        node_certificate: text(stored.read_required(NODE_CERTIFICATE, Secrecy::Public)?)
-            .to_string(),
-        node_key: text(stored.read_required(NODE_KEY, Secrecy::Secret)?),
-        ca_certificate,
-        record,
-    };
-    certificates::check(&identity)?;
-    Ok(identity)
+    Ok(directory)
 }
 
 /// The files of an identity.
-struct StoredFiles<'a> {
-    directory: &'a Path,
+struct StoredFiles {
+    directory: PathBuf,
     /// The contents of an unfinished update, which take precedence over the files.
     updated: Option<Contents>,
+    /// The damage to files that the node can do without.
+    warnings: Vec<String>,
 }
 
-impl StoredFiles<'_> {
+impl StoredFiles {
+    fn open(data_dir: &Path) -> Result<StoredFiles> {
+        let mut stored = StoredFiles {
+            directory: existing_directory(data_dir)?,
+            updated: None,
+            warnings: Vec::new(),
+        };
+        let update = stored.update();
+        stored.updated = stored.tolerate(update, "so it is ignored")?;
+        Ok(stored)
+    }
+
+    fn update(&self) -> Result<Option<Contents>> {
+        let path = self.directory.join(UPDATE);
+        let bytes = self.read_optional(UPDATE, Secrecy::Secret)?;
+        bytes
+            .map(|bytes| record::decode(UPDATE_RECORD, &bytes, &path))
+            .transpose()
+    }
+
+    /// Like [`StoredFiles::identity`], but an error names the remedy.
+    fn load(&mut self) -> Result<Identity> {
+        self.identity().map_err(|error| {
+            let remedy = self
+                .record()
+                .map_or(Remedy::Unknown, |record| record.remedy());
+            remedy.advise(error)
+        })
+    }
+
+    fn identity(&mut self) -> Result<Identity> {
+        let record = self.record()?;
+        let ca_certificate = text(self.read_required(CA_CERTIFICATE, Secrecy::Public)?).to_string();
+        let ca = self.ca(&ca_certificate);
+        let next_ca_key = self.read_optional(NEXT_CA_KEY, Secrecy::Secret);
+        let mut identity = Identity {
+            ca: self.tolerate(ca, "so no node can join here: run `hamster rotate-ca`")?,
+            next_ca_key: self.tolerate(next_ca_key, "so it is ignored")?.map(text),
+            node_certificate: text(self.read_required(NODE_CERTIFICATE, Secrecy::Public)?)
+                .to_string(),
+            node_key: text(self.read_required(NODE_KEY, Secrecy::Secret)?),
+            ca_certificate,
+            record,
+        };
+        if let Err(mismatch) = certificates::check(&identity) {
+            // The record may be that of another node.
+            identity.record = self.record_in(NODE_COPY).map_err(|_| mismatch)?;
+            certificates::check(&identity)?;
+        }
+        Ok(identity)
+    }
+
+    fn ca(&self, certificate: &str) -> Result<Option<Ca>> {
+        // Anyone who can read the CA key can sign certificates of this cluster.
+        let key = self.read_optional(CA_KEY, Secrecy::Secret)?;
+        key.map(|key| Ca::new(certificate, &text(key))).transpose()
+    }
+
+    fn record(&self) -> Result<NodeRecord> {
+        match self.record_in(NODE) {
+            Err(damage @ Error::Damaged(_)) => match self.record_in(NODE_COPY) {
+                Err(Error::Damaged(_)) => Err(damage),
+                copy => copy,
+            },
+            original => original,
+        }
+    }
+
+    fn record_in(&self, name: &str) -> Result<NodeRecord> {
+        let path = self.directory.join(name);
+        let bytes = self.read_required(name, Secrecy::Secret)?;
+        let record: NodeRecord = record::decode(NODE_RECORD, &bytes, &path)?;
+        record.check(&path)?;
+        Ok(record)
+    }
+
+    /// Treats a damaged file as an absent one, and notes the consequence.
+    fn tolerate<T>(&mut self, read: Result<Option<T>>, consequence: &str) -> Result<Option<T>> {
+        match read {
+            Err(Error::Damaged(damage)) => {
+                self.warnings.push(format!("{damage}, {consequence}"));
+                Ok(None)
+            }
+            other => other,
+        }
+    }
+
     /// Reads a file; `None` if it is absent.
     fn read_optional(&self, name: &str, secrecy: Secrecy) -> Result<Option<Zeroizing<Vec<u8>>>> {
         if let Some(contents) = &self.updated {
@@ -173,23 +267,13 @@ impl StoredFiles<'_> {
             return Ok(entry.map(|(_, bytes)| Zeroizing::new(bytes.to_vec())));
         }
         let path = self.directory.join(name);
-        // A file in a directory that this user may not search is not missing.
-        let exists = path
-            .try_exists()
-            .map_err(|error| files::cannot("read", &path, &error))?;
-        if !exists {
-            return Ok(None);
-        }
-        Ok(Some(Zeroizing::new(files::read(&path, secrecy)?)))
+        Ok(files::read_optional(&path, secrecy)?.map(Zeroizing::new))
     }
 
     fn read_required(&self, name: &str, secrecy: Secrecy) -> Result<Zeroizing<Vec<u8>>> {
         self.read_optional(name, secrecy)?.ok_or_else(|| {
             let path = self.directory.join(name);
-            Error::refused(format!(
-                "{} is missing: restore it from a backup",
-                path.display()
-            ))
+            Error::damaged(format!("{} is missing", path.display()))
         })
     }
 }

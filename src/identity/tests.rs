@@ -125,7 +125,7 @@ fn a_lost_identity_is_not_replaced_over_its_data() {
         refused(
             &row,
             load(dir.path()),
-            &["identity directory is missing", "restore it"],
+            &["identity directory is missing", "hamster recover"],
         );
         refused(
             &row,
@@ -137,9 +137,19 @@ fn a_lost_identity_is_not_replaced_over_its_data() {
 }
 
 #[test]
-fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
+fn a_damaged_identity_is_loaded_or_can_be_salvaged() {
     type Change = fn(&Path);
-    let changes: [(&str, Change); 4] = [
+    let changes: [(&str, Change); 6] = [
+        ("I8: of another node", |path| {
+            let other = changed(|_| {});
+            let name = path.file_name().unwrap();
+            fs::copy(identity_dir(other.path()).join(name), path).unwrap();
+        }),
+        ("unreadable", |path| {
+            fs::remove_file(path).unwrap();
+            // Reading the first page of this file fails with EIO.
+            std::os::unix::fs::symlink("/proc/self/mem", path).unwrap();
+        }),
         ("I6: missing", |path| fs::remove_file(path).unwrap()),
         ("I7: empty", |path| fs::write(path, "").unwrap()),
         ("cut", |path| {
@@ -155,38 +165,52 @@ fn a_damaged_identity_is_refused_by_the_name_of_its_file() {
         }),
     ];
     for name in FILES {
-        // A node without the CA key still serves, and `rotate-ca` gives it a new one.
-        for (row, change) in changes.into_iter().skip(usize::from(name == CA_KEY)) {
-            let dir = changed(|directory| change(&directory.join(name)));
-            let word = if row == "changed" { "identity/" } else { name };
-            refused(
-                &format!("{row}: {name}"),
-                load(dir.path()),
-                &[word, "restore it from a backup"],
-            );
-            refused(
-                &format!("{row}: {name}"),
-                init_in(dir.path()),
-                &["already holds a node"],
-            );
+        for (row, change) in changes {
+            let row = format!("{row}: {name}");
+            let dir = changed(|_| {});
+            let record = load(dir.path()).unwrap().record;
+            change(&identity_dir(dir.path()).join(name));
+            refused(&row, init_in(dir.path()), &["already holds a node"]);
+            if ![CA_KEY, NODE].contains(&name) {
+                refused(
+                    &row,
+                    load(dir.path()),
+                    &["identity/", "run `hamster recover --force`"],
+                );
+                let salvaged = salvage(dir.path()).unwrap().unwrap();
+                save(dir.path(), &salvaged).unwrap();
+            }
+            let loaded = load(dir.path()).unwrap();
+            assert_eq!(loaded.record, record, "{row}");
+            assert_eq!(loaded.ca.is_none(), name == CA_KEY, "{row}");
         }
     }
 }
 
+/// I16: each of the two files mends the other.
 #[test]
-fn files_of_two_nodes_are_refused() {
-    for name in FILES {
-        let row = format!("{}{name}", if name == NODE { "I8: " } else { "" });
-        let other = changed(|_| {});
-        let dir = changed(|mine| {
-            fs::copy(identity_dir(other.path()).join(name), mine.join(name)).unwrap();
-        });
-        refused(
-            &row,
-            load(dir.path()),
-            &["identity/", "restore it from a backup"],
-        );
+fn the_node_record_is_lost_only_together_with_its_copy() {
+    let dir = changed(|_| {});
+    let data = DataDir::lock(dir.path()).unwrap();
+    let record = load(dir.path()).unwrap().record;
+    let damage = |name| fs::write(identity_dir(dir.path()).join(name), "").unwrap();
+    for name in [NODE, NODE_COPY, NODE] {
+        damage(name);
+        assert_eq!(load_and_mend(&data).unwrap().record, record);
     }
+    damage(NODE);
+    damage(NODE_COPY);
+    refused("both", load(dir.path()), &[raft::RESTORE_ADVICE]);
+    assert!(salvage(dir.path()).unwrap().is_none());
+    create(&data, record.clone()).unwrap();
+    assert_eq!(load(dir.path()).unwrap().record, record);
+}
+
+/// I17: the update had not been reported as complete.
+#[test]
+fn a_damaged_update_is_ignored() {
+    let dir = changed(|directory| files::create_secret(&directory.join("update"), b"x").unwrap());
+    load(dir.path()).unwrap();
 }
 
 #[test]

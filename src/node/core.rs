@@ -87,9 +87,10 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if let Some((init, opener)) = parts.group {
         match start_raft(init, &shared, &context, &peer_pool).await {
             Ok(node) => group = Some(node),
-            Err(error) => fatal::exit(&Error::refused(format!(
-                "cannot open the metadata: {error}"
-            ))),
+            Err(error) => {
+                let error = Error::refused(format!("cannot open the metadata: {error}"));
+                fatal::exit(&shared.plan.identity.record.remedy().advise(error))
+            }
         }
         drop(opener);
     }

@@ -351,6 +351,11 @@ fn exit_after_delay(drives: &NodeDrives) {
 
 /// Runs a node until it has shut down.
 pub fn run(startup: Startup) -> Result<()> {
+    let remedy = startup.plan.identity.record.remedy();
+    open_and_serve(startup).map_err(|error| remedy.advise(error))
+}
+
+fn open_and_serve(startup: Startup) -> Result<()> {
     let Startup {
         data,
         port_claims: _port_claims,

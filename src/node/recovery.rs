@@ -202,11 +202,7 @@ impl<'a> Recovery<'a> {
     pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
-        let identity = if identity::exists(data.path()) {
-            Some(identity::load(data.path())?)
-        } else {
-            None
-        };
+        let identity = identity::salvage(data.path())?;
         let mut recovery = Recovery {
             data,
             drives: options.drives,

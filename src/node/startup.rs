@@ -60,10 +60,9 @@ pub fn prepare(
     mut credentials: Vec<Credentials>,
     launch: Launch,
 ) -> Result<Startup> {
-    let identity = identity::load(data.path())?;
+    let identity = check_directory(&data)?;
     let record = identity.record.clone();
     let open_files = checks::open_files()?;
-    data.check_format()?;
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
     let cores = config
         .cores
@@ -152,6 +151,14 @@ pub fn prepare(
         admin_tls,
         plan,
     })
+}
+
+/// Checks the small files of the data directory, and returns the node's identity.
+fn check_directory(data: &DataDir) -> Result<Identity> {
+    let identity = identity::load_and_mend(data)?;
+    let remedy = identity.record.remedy();
+    data.check_format().map_err(|error| remedy.advise(error))?;
+    Ok(identity)
 }
 
 /// Returns the node's record with the address of `--advertise`, and saves it if that is new.

@@ -89,7 +89,14 @@ impl DataDir {
     /// call: the paths in the record may lead to the drives of a node that is intact, while this directory only tests a backup.
     pub fn adopt_drives(&self, member: &MemberRecord, given: &[PathBuf]) -> Result<()> {
         files::remove(&self.path.join(engine::drives::PROBE_FILE))?;
-        let mut list = match self.read_drives()? {
+        let stored = match self.read_drives() {
+            Err(Error::Damaged(damage)) => {
+                note(format_args!("{damage}, so it is rebuilt from the metadata"));
+                None
+            }
+            other => other?,
+        };
+        let mut list = match stored {
             Some(list) => list,
             None if member.drives.is_empty() => return Ok(()),
             None => rebuild(&member.drives),

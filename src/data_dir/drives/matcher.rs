@@ -10,7 +10,7 @@
 //! | V3  | a drive on record, at any path                        | mounted as before, or elsewhere  | use it                                             |
 //! | V4  | an empty or absent directory where a drive was        | unmounted, wiped or replaced     | the drive is missing; nothing is written           |
 //! | V5  | as V4, with `--replaces-drive`                        | a new disk                       | add it; retire the old drive                       |
-//! | V6  | other files, a corrupt `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
+//! | V6  | other files, no intact `drive`, another node's drive  | swapped or overwritten           | skip it; a drive that was there is missing         |
 //! | V7  | a drive that was removed                              | its flag was left in             | skip it                                            |
 //! | V8  | a drive of this node that is newer than `drives`      | a crash while it was added       | add it                                             |
 //! | V9  | a drive that another process has locked, or a copy    | two nodes, or a cloned disk      | skip it                                            |

@@ -30,8 +30,8 @@ use probe::{Marker, Opened};
 pub use source::{DriveNotes, DriveSource, FileSystem, FoundDrive};
 
 use super::files::{self, Secrecy};
-use super::record::{self, RecordType};
-use super::{DRIVES_FILE, DataDir};
+use super::record::RecordType;
+use super::{DRIVES_FILE, DataDir, mirrored};
 use crate::error::{Error, Result};
 
 const DRIVES_RECORD: RecordType = RecordType {
@@ -43,7 +43,7 @@ pub const DRIVES_MAX: usize = 256;
 
 /// The contents of the file `drives`. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-struct DrivesRecord {
+pub(super) struct DrivesRecord {
     #[prost(message, repeated, tag = "1")]
     drives: Vec<DriveEntry>,
     /// The highest number that a drive has had.
@@ -247,7 +247,11 @@ impl DataDir {
     /// The flags contradict each other or leave no drive, the data directory is older than a drive, or the file `drives`
     /// cannot be read or written.
     pub fn open_drives(&self, options: DriveOptions<'_>) -> Result<Drives> {
-        let old_record = self.read_drives()?.unwrap_or_default();
+        let stored = self.read_drives()?;
+        if let Some(record) = &stored {
+            mirrored::mend(DRIVES_RECORD, &self.path.join(DRIVES_FILE), record);
+        }
+        let old_record = stored.unwrap_or_default();
         let (given, names_data_dir) = self.given_paths(options.paths)?;
         let replaces: Vec<u32> = options.replaces.iter().copied().map(u32::from).collect();
         let removed = options.removed;
@@ -411,6 +415,7 @@ impl DataDir {
 
     /// Returns the probe count from which a start goes on, and records it for the drives that are missing.
     fn initial_probe_count(&self, matching: &mut Matching, examined: &ExaminedDirs) -> Result<u64> {
+        probe::remove_unreadable_probe(&self.path);
         let data_dir_count = probe::read_probe_count(&self.path);
         if data_dir_count.is_none() {
             // `recover` removes the probe file, so that newer drives are accepted.
@@ -553,20 +558,13 @@ impl DataDir {
         Ok(())
     }
 
-    /// Reads the file `drives`; `None` if it does not exist.
-    fn read_drives(&self) -> Result<Option<DrivesRecord>> {
-        let file = self.path.join(DRIVES_FILE);
-        if !file.exists() {
-            return Ok(None);
-        }
-        record::decode(DRIVES_RECORD, &files::read(&file, Secrecy::Secret)?, &file).map(Some)
+    /// Reads the file `drives` or its copy; `None` if neither exists.
+    pub(super) fn read_drives(&self) -> Result<Option<DrivesRecord>> {
+        mirrored::read(DRIVES_RECORD, &self.path.join(DRIVES_FILE), Secrecy::Secret)
     }
 
     fn write_drives(&self, list: &DrivesRecord) -> Result<()> {
-        files::replace_secret(
-            &self.path.join(DRIVES_FILE),
-            &record::encode(DRIVES_RECORD, list),
-        )
+        mirrored::write(DRIVES_RECORD, &self.path.join(DRIVES_FILE), list)
     }
 
     /// Raises the probe count on all drives, so that even the shortest run outdates a copy of the data directory. Returns

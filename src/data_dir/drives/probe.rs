@@ -11,9 +11,11 @@ use std::time::Duration;
 use engine::drives::PROBE_FILE;
 
 use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
+use crate::error::Error;
 
-/// The file that identifies a drive.
+/// The file that identifies a drive. It is [`mirrored`].
 pub const MARKER_FILE: &str = "drive";
 const MARKER_RECORD: RecordType = RecordType {
     tag: *b"driv",
@@ -155,26 +157,32 @@ pub fn examine(
         return Err("it holds a drive of another node".to_owned());
     }
     check(marker.number)?;
-    Ok(Found::Own(marker, open(path)?))
+    let opened = open(path)?;
+    mirrored::mend(MARKER_RECORD, &path.join(MARKER_FILE), &marker);
+    Ok(Found::Own(marker, opened))
 }
 
-/// Reads a directory's [`MARKER_FILE`]; `None` if it has none.
+/// Reads a directory's [`MARKER_FILE`] or its copy; `None` if it has neither.
 pub fn read_marker(path: &Path) -> Result<Option<Marker>, String> {
     let file = path.join(MARKER_FILE);
-    if !file
-        .try_exists()
-        .map_err(|error| format!("it cannot be listed: {error}"))?
-    {
-        return Ok(None);
+    mirrored::read(MARKER_RECORD, &file, Secrecy::Public).map_err(|error| match error {
+        Error::Damaged(damage) => format!(
+            "its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing \
+             ({damage})"
+        ),
+        other => other.to_string(),
+    })
+}
+
+/// Removes a probe file that has a bad sector, because a partial write would have to read it first.
+pub fn remove_unreadable_probe(path: &Path) {
+    let file = path.join(PROBE_FILE);
+    if let Err(Error::Damaged(damage)) = files::read(&file, Secrecy::Public) {
+        tracing::warn!("{damage}, so it is written again; check the disk");
+        if let Err(error) = files::remove(&file) {
+            tracing::warn!("{error}");
+        }
     }
-    let bytes = files::read(&file, Secrecy::Public).map_err(|error| error.to_string())?;
-    record::decode(MARKER_RECORD, &bytes, &file)
-        .map(Some)
-        .map_err(|_| {
-            format!(
-                "its file `{MARKER_FILE}` is corrupt, so the drive was overwritten or is failing"
-            )
-        })
 }
 
 /// Locks a directory, and checks that it responds.
@@ -184,6 +192,7 @@ fn open(path: &Path) -> Result<Opened, String> {
         TryLockError::WouldBlock => "another process uses it, or it was given twice".to_owned(),
         TryLockError::Error(error) => format!("it cannot be locked: {error}"),
     })?;
+    remove_unreadable_probe(path);
     // A full or read-only drive is still read, and the monitor finds out when it can be written.
     let probe = std::fs::OpenOptions::new()
         .write(true)
@@ -239,7 +248,7 @@ pub fn format(path: &Path, marker: &Marker) -> Result<Opened, String> {
     if claim.try_lock().is_err() || path.join(MARKER_FILE).exists() {
         return Err("another process uses it, or it was given twice".to_owned());
     }
-    files::replace_secret(&path.join(MARKER_FILE), &marker.to_file())
+    mirrored::write(MARKER_RECORD, &path.join(MARKER_FILE), marker)
         .map_err(|error| error.to_string())?;
     drop(claim);
     open(path)

@@ -172,6 +172,12 @@ impl Machine {
         fs::read_dir(self.path(name)).unwrap().count()
     }
 
+    fn lose_list(&self) {
+        for name in ["data/drives", "data/drives.copy"] {
+            fs::remove_file(self.path(name)).unwrap();
+        }
+    }
+
     /// Runs `start`, and then puts the earlier file `drives` back.
     fn forgetting(&self, start: impl FnOnce()) {
         let before = fs::read(self.path("data/drives")).unwrap();
@@ -687,7 +693,7 @@ fn surviving_drives_are_adopted_by_a_new_data_directory() {
     (0..5).for_each(|store| {
         fs::create_dir(machine.path("c").join(format!("core-{store:02}"))).unwrap()
     });
-    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.lose_list();
     machine.remount("b", "moved");
     machine.remount("c", "shelf");
     assert_eq!(
@@ -707,7 +713,7 @@ fn surviving_drives_are_adopted_by_a_new_data_directory() {
 fn a_start_of_a_restored_data_directory_claims_no_drive() {
     let machine = Machine::with("a");
     let count = probe::read_probe_count(&machine.path("a"));
-    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.lose_list();
     machine.adopt("a", "");
     assert_eq!([machine.start(""), machine.start("a")], ["1a?"; 2]);
     assert!(machine.causes("a").contains("`hamster recover`"));
@@ -722,7 +728,7 @@ fn a_drive_that_is_newer_than_the_backup_is_used_only_once_it_is_claimed() {
     let machine = Machine::with("a newer");
     let count = probe::read_probe_count(&machine.path("newer"));
     fs::create_dir(machine.path("newer/core-00")).unwrap();
-    fs::remove_file(machine.path("data").join(DRIVES_FILE)).unwrap();
+    machine.lose_list();
     machine.adopt("a", "a");
     assert_eq!(machine.start("a newer"), "1a !");
     assert!(machine.causes("a newer").contains("`hamster recover`"));
@@ -735,7 +741,7 @@ fn a_drive_that_is_newer_than_the_backup_is_used_only_once_it_is_claimed() {
 fn a_restored_data_directory_keeps_a_drive_that_it_was_adding_when_it_crashed() {
     let machine = Machine::with("a");
     let file = machine.path("data").join(DRIVES_FILE);
-    fs::remove_file(&file).unwrap();
+    machine.lose_list();
     machine.adopt("a", "a");
     let before = fs::read(&file).unwrap();
     machine.start("a b");

@@ -132,6 +132,14 @@ def rot(path, offsets):
         os.fsync(file.fileno())
 
 
+def flip_bit(path, offset=None):
+    """Flips one bit of a file, by default in its middle."""
+    offset = path.stat().st_size // 2 if offset is None else offset
+    with open(path, "r+b") as file:
+        (byte,) = os.pread(file.fileno(), 1, offset)
+        os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
+
+
 def overwrite(paths):
     """Overwrites files in place with random bytes."""
     noise = os.urandom(MIB)

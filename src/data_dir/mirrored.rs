@@ -1,0 +1,76 @@
+//! Records that are stored twice, as `NAME` and `NAME.copy`, because nothing else could say what they
+//! said: which node this is, and which drives are its own.
+//!
+//! The copy is read only if the original is lost or damaged. After a crash between the two writes it
+//! holds the previous state, as both would after a slightly earlier crash. Each start calls
+//! [`mend`], which also catches up with earlier versions that wrote only the original.
+
+use std::path::{Path, PathBuf};
+
+use super::files::{self, Secrecy};
+use super::record::{self, RecordType};
+use crate::error::{Error, Result};
+
+/// Reads a record or its copy; `None` if neither exists.
+///
+/// # Errors
+/// [`Error::Damaged`] if neither is intact.
+pub fn read<M: prost::Message + Default>(
+    kind: RecordType,
+    path: &Path,
+    secrecy: Secrecy,
+) -> Result<Option<M>> {
+    match read_one(kind, path, secrecy) {
+        Ok(None) => read_one(kind, &copy_of(path), secrecy),
+        Err(damage @ Error::Damaged(_)) => match read_one(kind, &copy_of(path), secrecy) {
+            Ok(None) | Err(Error::Damaged(_)) => Err(damage),
+            copy => copy,
+        },
+        original => original,
+    }
+}
+
+/// Durably replaces a record and its copy.
+pub fn write<M: prost::Message>(kind: RecordType, path: &Path, message: &M) -> Result<()> {
+    let bytes = record::encode(kind, message);
+    files::replace_secret(path, &bytes)?;
+    files::replace_secret(&copy_of(path), &bytes)
+}
+
+/// Rewrites each of the two files that does not hold `message`. A failure is only logged, because
+/// the other file serves meanwhile.
+pub fn mend<M: prost::Message + Default + PartialEq>(kind: RecordType, path: &Path, message: &M) {
+    for file in [path, &copy_of(path)] {
+        match read_one::<M>(kind, file, Secrecy::Public) {
+            Ok(Some(stored)) if stored == *message => continue,
+            // This is expected after an upgrade or a crash.
+            Ok(_) if file != path => {}
+            Ok(_) => tracing::warn!(
+                "{} is lost, and is written again from its copy; check the disk",
+                file.display()
+            ),
+            Err(error) => {
+                tracing::warn!("{error}, so it is written again from its copy; check the disk")
+            }
+        }
+        if let Err(error) = files::replace_secret(file, &record::encode(kind, message)) {
+            tracing::warn!("{error}");
+        }
+    }
+}
+
+/// Returns the path of a record's copy.
+pub fn copy_of(path: &Path) -> PathBuf {
+    path.with_extension("copy")
+}
+
+fn read_one<M: prost::Message + Default>(
+    kind: RecordType,
+    path: &Path,
+    secrecy: Secrecy,
+) -> Result<Option<M>> {
+    let bytes = files::read_optional(path, secrecy)?;
+    bytes
+        .map(|bytes| record::decode(kind, &bytes, path))
+        .transpose()
+}

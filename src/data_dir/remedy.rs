@@ -1,0 +1,85 @@
+//! Names the command that brings back a node whose data directory is damaged or stale.
+//!
+//! The code that finds the damage does not know the size of the cluster. It returns
+//! [`Error::Damaged`], or ends its message with the general advice of the `raft` crate.
+
+use raft::error::{RESTORE_ADVICE, STALE_ADVICE};
+
+use crate::error::Error;
+
+/// The way back for a node that cannot start on its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remedy {
+    /// The node is the only member.
+    Recover,
+    /// The only other member has no quorum, so it cannot readmit this node.
+    RecoverOneOfTwo,
+    /// The other members can form a quorum.
+    Readmit,
+    /// The list of members is lost too.
+    Unknown,
+}
+
+impl Remedy {
+    /// Returns the remedy for a node with this many other members.
+    pub fn with_peers(count: usize) -> Remedy {
+        match count {
+            0 => Remedy::Recover,
+            1 => Remedy::RecoverOneOfTwo,
+            _ => Remedy::Readmit,
+        }
+    }
+
+    /// Makes an error about damage end with this remedy. Other errors are returned unchanged.
+    pub fn advise(self, error: Error) -> Error {
+        match error {
+            Error::Damaged(damage) => Error::refused(format!("{damage}: {}", self.command())),
+            // The log may lack entries, so a node with peers may not be the one to recover from.
+            Error::Refused(message) if self == Remedy::Recover => {
+                let problem = message
+                    .strip_suffix(RESTORE_ADVICE)
+                    .or(message.strip_suffix(STALE_ADVICE));
+                match problem {
+                    // An older copy of the directory does not know of the members that joined later.
+                    Some(problem) => Error::refused(format!(
+                        "{problem}{} if this is the cluster's only node",
+                        self.command()
+                    )),
+                    None => Error::Refused(message),
+                }
+            }
+            other => other,
+        }
+    }
+
+    fn command(self) -> &'static str {
+        match self {
+            Remedy::Recover => "run `hamster recover --force`",
+            Remedy::RecoverOneOfTwo => {
+                "stop the other member, which has no quorum alone, and run `hamster recover --force`"
+            }
+            Remedy::Readmit => "run `hamster join --readmit` with a join token of another member",
+            Remedy::Unknown => RESTORE_ADVICE,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_node_is_never_told_to_join() {
+        for error in [
+            Error::damaged("lost"),
+            Error::refused(format!("lost: {RESTORE_ADVICE}")),
+            Error::refused(format!("lost: {STALE_ADVICE}")),
+        ] {
+            let advised = Remedy::with_peers(0).advise(error).to_string();
+            assert!(
+                advised.starts_with("lost: run `hamster recover --force`"),
+                "{advised}"
+            );
+        }
+    }
+}
