@@ -304,6 +304,23 @@ impl NodeDrives {
         self.keeps_headroom.store(keeps_headroom, Ordering::Relaxed);
     }
 
+    /// Sets the room that new objects leave for a checkpoint on the disk of the data directory, in
+    /// addition to [`METADATA_RESERVE_BYTES`](crate::limits::METADATA_RESERVE_BYTES).
+    pub fn set_checkpoint_bytes(&self, bytes: u64) {
+        self.system.checkpoint.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the most bytes of new objects that a drive can take without crowding out the metadata.
+    pub(crate) fn room_beside_metadata(&self, drive: &NodeDrive) -> u64 {
+        match self.system.bytes_above_metadata_reserve() {
+            0 => 0,
+            spare if Arc::ptr_eq(&drive.disk, &self.system) => {
+                spare.saturating_add(drive.disk.usage().reusable_bytes)
+            }
+            _ => u64::MAX,
+        }
+    }
+
     /// Returns the status of one of the drives.
     pub fn status(&self, drive: &NodeDrive) -> DriveStatus {
         let disk = &drive.disk;
@@ -313,7 +330,10 @@ impl NodeDrives {
         } else {
             0
         };
-        let room = disk.room_bytes().saturating_sub(headroom);
+        let room = disk
+            .room_bytes()
+            .saturating_sub(headroom)
+            .min(self.room_beside_metadata(drive));
         DriveStatus {
             fault: disk.fault().or(self.system.fault()),
             is_full: room < LEAST_ROOM_BYTES,

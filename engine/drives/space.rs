@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::DiskHealth;
 use crate::io::{FileSystemSize, Isolation, isolate, measure_file_system};
-use crate::limits::RESERVE_BYTES;
+use crate::limits::{METADATA_RESERVE_BYTES, RESERVE_BYTES};
 
 /// The space inside the files of stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -32,6 +32,8 @@ pub struct DiskSpace {
     /// The free bytes at the last measurement; `u64::MAX` before the first, and if it failed.
     free: AtomicU64,
     total: AtomicU64,
+    /// The bytes that new objects must leave for a checkpoint of the metadata.
+    pub(super) checkpoint: AtomicU64,
     /// The sums of [`StoreUsage`].
     live: AtomicU64,
     reusable: AtomicU64,
@@ -63,6 +65,7 @@ impl DiskSpace {
             claimed: AtomicU64::new(0),
             free: AtomicU64::new(u64::MAX),
             total: AtomicU64::new(0),
+            checkpoint: AtomicU64::new(0),
             live: AtomicU64::new(0),
             reusable: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
@@ -164,6 +167,19 @@ impl DiskSpace {
             .saturating_add(self.reusable.load(Ordering::Relaxed))
     }
 
+    /// For the disk of the data directory: returns the free bytes beyond those that the log, the store
+    /// and a checkpoint need to go on with deletes.
+    pub(super) fn bytes_above_metadata_reserve(&self) -> u64 {
+        let free = self.free.load(Ordering::Relaxed);
+        free.saturating_sub(METADATA_RESERVE_BYTES)
+            .saturating_sub(self.checkpoint.load(Ordering::Relaxed))
+    }
+
+    /// For the disk of the data directory: whether it is too full for the metadata of new objects.
+    pub fn lacks_metadata_space(&self) -> bool {
+        self.bytes_above_metadata_reserve() == 0
+    }
+
     /// Records that the disk may hold an orphan: a shard that no record will ever reference.
     pub fn note_orphans(&self) {
         self.orphan_events.fetch_add(1, Ordering::AcqRel);
@@ -219,6 +235,35 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
+    use crate::drives::{DriveConfig, NodeDrives};
+
+    #[test]
+    fn new_objects_leave_room_for_the_metadata_and_a_checkpoint() {
+        const GIB: u64 = 1 << 30;
+        let system = DiskSpace::new("data");
+        system
+            .free
+            .store(METADATA_RESERVE_BYTES + 3 * GIB, Ordering::Relaxed);
+        let other = DiskSpace::new("drive");
+        other.free.store(RESERVE_BYTES + 9 * GIB, Ordering::Relaxed);
+        let configs = (0..)
+            .zip([system.clone(), other])
+            .map(|(number, disk)| DriveConfig {
+                number,
+                disk,
+                stores: 1,
+            });
+        let drives = NodeDrives::new(1, 1, system, configs.collect());
+        for (checkpoint, rooms) in [(2 * GIB, [GIB, 9 * GIB]), (3 * GIB, [0, 0])] {
+            drives.set_checkpoint_bytes(checkpoint);
+            for (drive, room) in drives.all().zip(rooms) {
+                let status = drives.status(drive);
+                assert_eq!(status.room_bytes, Some(room));
+                assert_eq!(status.is_full, room == 0);
+                assert!(status.has_repair_room);
+            }
+        }
+    }
 
     #[test]
     fn claims_of_all_cores_together_leave_the_reserve() {

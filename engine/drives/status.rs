@@ -21,7 +21,7 @@ use crate::io::ALIGNMENT;
 pub struct DriveStatus {
     /// Why the drive accepts no writes. It includes a fault of the disk that holds the node's metadata.
     pub fault: Option<DiskFault>,
-    /// Whether the drive has no room for the data of clients.
+    /// Whether the drive has no room for the data of clients, or its node has none for their metadata.
     pub is_full: bool,
     /// Whether the drive has room for repair and drains, even if it is full.
     pub has_repair_room: bool,

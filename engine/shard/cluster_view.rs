@@ -208,6 +208,13 @@ impl ClusterView {
         // There is no other drive to choose, so let the write itself find out whether this one has room.
         if let Some(only_drive) = only_drive {
             only_drive.check_disk()?;
+            // The write would not notice that the metadata has no room. An empty object needs some too.
+            let room = only_drive
+                .node_drives()
+                .room_beside_metadata(only_drive.shared());
+            if room <= size.unwrap_or(0) {
+                return Err(Error::Full);
+            }
             return Ok(Placement::local(&only_drive));
         }
         let target_profile = layout.profile().for_size(size.unwrap_or(u64::MAX));

@@ -11,9 +11,10 @@
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
 //! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`]                   |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
+//! | `reserve`        | space that a start frees on a full disk                 | [`reserve`]                    |
 //! | `quickstart.env` | the credential that `quickstart` generated              | [`crate::config::credentials`] |
 //!
-//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, the founding marker and
+//! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the founding marker and
 //! `probe`, files are written under a temporary name and then renamed. Recovery after a crash or an accident (for
 //! `identity/` see `src/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/reconcile.rs`):
 //!
@@ -41,6 +42,7 @@ pub mod phase;
 pub mod record;
 pub mod remedy;
 pub mod replaced;
+pub mod reserve;
 pub mod user;
 
 use std::fs::{File, OpenOptions, TryLockError};
@@ -123,6 +125,7 @@ impl DataDir {
                 return Err(files::cannot("lock", &lock_path, &error));
             }
         }
+        reserve::draw(path);
         // The process id is only for the error message of a second process.
         let written = lock
             .set_len(0)

@@ -218,7 +218,8 @@ impl NodeMonitor {
         if !differing.is_empty() {
             warnings.push(Warning::CredentialDiffers(differing));
         }
-        if self.setup.system_disk.room_bytes() < LEAST_ROOM_BYTES {
+        let disk = &self.setup.system_disk;
+        if disk.room_bytes() < LEAST_ROOM_BYTES || disk.lacks_metadata_space() {
             warnings.push(Warning::DataDirFull);
         }
         for flag in self.setup.drive_source.notes().skipped {

@@ -14,7 +14,7 @@ use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;
 use crate::config::memory::{self, MemoryPlan};
 use crate::config::{Config, cpus, master_keys};
-use crate::data_dir::{Addresses, DataDir, LOG_DIR};
+use crate::data_dir::{Addresses, DataDir, LOG_DIR, reserve};
 use crate::error::Result;
 use crate::identity::{self, Identity, NodeRecord};
 use crate::net::tls::FileTls;
@@ -94,6 +94,7 @@ pub fn prepare(
     let record = advertise(&config, record, &cluster_tls)?;
     data.create_private_dirs()?;
     data.write_addresses(&addresses)?;
+    reserve::refill(data.path());
     let shutdown = signals::watch()?;
     for tls in s3_tls.iter().chain(&website_tls).chain(&admin_tls) {
         FileTls::watch(tls)?;

@@ -190,7 +190,6 @@ fn build(
             ..member(admin, stored_member, drives)
         });
     }
-    let unclaimed_bytes = admin.drives().system.unclaimed_bytes();
     let io = if Fallback::Epoll.is_enabled() {
         IoBackend::Epoll
     } else {
@@ -203,7 +202,7 @@ fn build(
         number: record.number().into(),
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: health.waits_for(),
-        lacks_metadata_space: unclaimed_bytes < engine::limits::RESERVE_BYTES / 2,
+        lacks_metadata_space: admin.drives().system.lacks_metadata_space(),
         drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
         suspect_shards: admin.drives().suspects_waiting() as u64,
         io: io.into(),

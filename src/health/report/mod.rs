@@ -151,8 +151,8 @@ pub struct Status {
     #[prost(message, repeated, tag = "29")]
     #[serde(skip)]
     pub warning_checks: Vec<Check>,
-    /// Whether the disk of its data directory has used up most of its reserve, so that the node may
-    /// soon have to stop.
+    /// Whether the disk of its data directory has used up most of its reserve, so that the node's
+    /// drives take no new objects.
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
     // Tag 21 is reserved: it listed the warnings about slower ways of doing I/O.

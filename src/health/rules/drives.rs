@@ -82,6 +82,16 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
     } else if drive.slow {
         let message = format!("{name} is slow: requests prefer other drives");
         findings.add(CheckKind::DriveSlow, message, inspect);
+    } else if drive.full
+        && status
+            .of(member)
+            .is_some_and(|report| report.lacks_metadata_space)
+    {
+        findings.add(
+            CheckKind::DriveFull,
+            format!("{name} takes no new objects, because the disk of the data directory is full"),
+            "free some space on that disk, or enlarge it",
+        );
     } else if drive.full {
         findings.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
     } else if let Some(free_bytes) = drive.free_bytes

@@ -1,0 +1,71 @@
+//! The file `reserve`, which holds back the space that a start needs for its small files, so that a
+//! node starts even if another program has filled the disk.
+//!
+//! A start on a full disk frees half of the file, because that program may take the freed space too.
+//! A start with enough room fills it up again. Its contents mean nothing. The node works without it,
+//! so failures are only logged.
+
+use std::fs::OpenOptions;
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use engine::io::{fill_random, free_bytes};
+use engine::limits::METADATA_RESERVE_BYTES;
+
+use super::files;
+
+const RESERVE_FILE: &str = "reserve";
+/// The full size of the file.
+const FILE_BYTES: u64 = 4 << 20;
+/// A start on a disk with less free space than this draws on the file.
+const START_BYTES: u64 = 1 << 20;
+
+/// Frees a part of the reserve if the disk is full.
+pub(super) fn draw(data_dir: &Path) {
+    match try_draw(data_dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => warn("shrink", data_dir, &error),
+        _ => {}
+    }
+}
+
+/// Creates the reserve or fills it up, if the disk has room.
+pub fn refill(data_dir: &Path) {
+    if let Err(error) = try_refill(data_dir) {
+        warn("write", data_dir, &error);
+    }
+}
+
+fn try_draw(data_dir: &Path) -> io::Result<()> {
+    if free_bytes(data_dir)? >= START_BYTES {
+        return Ok(());
+    }
+    let path = data_dir.join(RESERVE_FILE);
+    let file = OpenOptions::new().write(true).open(&path)?;
+    file.set_len(file.metadata()?.len() / 2)?;
+    tracing::warn!("the disk is full, so half of {} was freed", path.display());
+    // A journalling file system reuses the blocks only after a commit.
+    file.sync_all()
+}
+
+fn try_refill(data_dir: &Path) -> io::Result<()> {
+    if free_bytes(data_dir)? < METADATA_RESERVE_BYTES {
+        return Ok(());
+    }
+    let mut file = OpenOptions::new()
+        .append(true)
+        .create(true)
+        .mode(0o600)
+        .open(data_dir.join(RESERVE_FILE))?;
+    let missing_bytes = FILE_BYTES.saturating_sub(file.metadata()?.len());
+    // Zeros would take no space on a file system that compresses.
+    let mut noise = vec![0; missing_bytes as usize];
+    fill_random(&mut noise);
+    file.write_all(&noise)?;
+    file.sync_all()
+}
+
+fn warn(operation: &str, data_dir: &Path, error: &io::Error) {
+    let path = data_dir.join(RESERVE_FILE);
+    tracing::warn!("{}", files::cannot(operation, &path, error));
+}

@@ -1,0 +1,83 @@
+"""A full disk under the data directory stops new objects, but not reads, deletes or restarts."""
+
+import errno
+import os
+
+import pytest
+from botocore.exceptions import ClientError
+
+from support.faults import disk
+from support.nodes.lab import BUCKET, KIB, MIB, until
+
+pytestmark = pytest.mark.root
+
+
+def add_on_own_disk(lab, **settings):
+    point = disk.mounted(1200)
+    node = lab.node(data_dir=point / "data", **settings)
+    node.log_path = point.parent / "node.log"
+    node.start()
+    return node, point
+
+
+def take_last_bytes(point):
+    """Leaves no block free, which `disk.fill` cannot promise."""
+    os.sync()
+    with open(point / "ballast", "ab") as file, pytest.raises(OSError) as caught:
+        while True:
+            size = os.fstat(file.fileno()).st_size
+            os.posix_fallocate(file.fileno(), size, max(4 * KIB, disk.free_bytes(point) // 2))
+    assert caught.value.errno == errno.ENOSPC
+
+
+def assert_refuses_new_objects(node):
+    node.shows(lambda status: not status["data"]["accepts_writes"], 20)
+    assert "writes_impossible" in node.checks()
+    for size in (0, 1, 300_000):
+        with pytest.raises(ClientError, match="InsufficientStorage"):
+            node.s3().put_object(Bucket=BUCKET, Key="refused", Body=bytes(size))
+
+
+def assert_reads_and_deletes(node, objects):
+    node.check(objects)
+    key, _ = objects.popitem()
+    node.s3(6).delete_object(Bucket=BUCKET, Key=key)
+
+
+@pytest.mark.parametrize("drives", [0, 1, 2])
+def test_a_single_node_refuses_new_objects_and_restarts_without_a_free_byte(lab, drives):
+    node, point = add_on_own_disk(lab, drives=drives)
+    node.set_up()
+    objects = node.fill("k", 10, 5000)
+    ballast = disk.fill(point, 100 * MIB)
+    assert_refuses_new_objects(node)
+    assert_reads_and_deletes(node, objects)
+    for end in (node.stop, node.kill):
+        end()
+        take_last_bytes(point)
+        node.start()
+        assert_refuses_new_objects(node)
+        assert_reads_and_deletes(node, objects)
+    ballast.unlink()
+    node.shows(lambda status: status["data"]["accepts_writes"])
+    node.check(objects | node.fill("later", 3, 300_000))
+
+
+def test_a_cluster_writes_round_one_full_member_and_refuses_when_most_are_full(lab):
+    first = lab.add()
+    second, second_point = add_on_own_disk(lab)
+    third, third_point = add_on_own_disk(lab)
+    lab.settle()
+    objects = first.fill("k", 10, 300_000)
+    disk.fill(third_point, 100 * MIB)
+    until(lambda: "disk of the data directory is full" in first.checks().get("drive_full", ""))
+    assert third.status()["data"]["accepts_writes"]
+    objects |= third.fill("round", 3, 300_000)
+    disk.fill(second_point, 100 * MIB)
+    third.kill()
+    take_last_bytes(third_point)
+    third.start()
+    lab.settle()
+    for node in lab.nodes:
+        assert_refuses_new_objects(node)
+        assert_reads_and_deletes(node, objects)
