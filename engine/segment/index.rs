@@ -420,6 +420,17 @@ impl Index {
         ids
     }
 
+    /// Returns the framed length of the [unmarked](Index::unmarked) blobs in table number `table`, bytes.
+    pub fn unmarked_bytes(&self, table: usize) -> u64 {
+        let table = &self.tables[table];
+        table
+            .slots
+            .iter()
+            .filter(|entry| entry.used() && !table.has_marked_entry(&entry.id))
+            .map(|entry| u64::from(entry.length))
+            .sum()
+    }
+
     /// Number of tables, so that long scans can yield between them.
     pub fn tables(&self) -> usize {
         self.tables.len()

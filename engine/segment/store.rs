@@ -27,6 +27,7 @@ use crate::io::{self, File, SpaceReuse};
 use crate::limits::{
     EXTENT_BYTES, FILE_CHECK_INTERVAL, MAX_DELETES_PER_RECORD, MAX_PUBLISH, MAX_RECORD_BODY_BYTES,
 };
+use crate::placement::group::BlobCount;
 
 /// How often reclaiming checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
@@ -547,6 +548,18 @@ impl Store {
             io::yield_if_needed().await;
         }
         ids
+    }
+
+    /// Counts the blobs that are not marked, and their bytes in this store.
+    pub async fn count_unmarked(&self) -> BlobCount {
+        let mut count = BlobCount::default();
+        let tables = self.shared.state.borrow().index.tables();
+        for table in 0..tables {
+            count.blobs += self.shared.state.borrow().index.unmarked(table).len() as u64;
+            count.bytes += self.shared.state.borrow().index.unmarked_bytes(table);
+            io::yield_if_needed().await;
+        }
+        count
     }
 
     /// Deletes orphans (blobs that no metadata references) in batches, and counts them.

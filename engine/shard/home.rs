@@ -188,6 +188,7 @@ impl Home {
             StoreRequest::CheckFiles => store.check_files().await.map(|()| StoreReply::Done),
             StoreRequest::TryWrite => store.try_write().await.map(|()| StoreReply::Done),
             StoreRequest::Unmarked => Ok(StoreReply::Blobs(store.unmarked().await)),
+            StoreRequest::CountUnmarked => Ok(StoreReply::Count(store.count_unmarked().await)),
             StoreRequest::Withhold { is_needed } => {
                 if !is_needed {
                     store.end_withholding();

@@ -15,6 +15,7 @@ use crate::drives::{DiskSpace, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{sleep, spawn};
+use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 
@@ -257,6 +258,18 @@ impl LocalDrive {
             shards.extend(data_ids.into_iter().map(|id| (store, id)));
         }
         Ok(shards)
+    }
+
+    /// Counts the shards that are not marked, and their bytes.
+    pub async fn count_unmarked(&self) -> Result<BlobCount> {
+        let mut total = BlobCount::default();
+        for store in self.stores() {
+            match self.call(store, StoreRequest::CountUnmarked).await? {
+                StoreReply::Count(count) => total += count,
+                other => return unexpected(&other),
+            }
+        }
+        Ok(total)
     }
 
     /// Deletes shards that no record references or ever will, and counts them.

@@ -70,6 +70,7 @@ use crate::limits::{
     BLOCK_BYTES, COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
     SMALL_COPY_CONCURRENCY,
 };
+use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition, Profile};
 use crate::segment::{Config, Location};
 pub use crate::transport::mesh::Lane;
@@ -223,6 +224,8 @@ pub enum StoreRequest {
     Mark(Vec<DataId>),
     /// Finds the shards that are not marked.
     Unmarked,
+    /// Counts the shards that are not marked.
+    CountUnmarked,
     /// Keeps or releases the space that recovery withheld from reuse.
     Withhold {
         /// Whether the space must still be withheld.
@@ -251,6 +254,8 @@ pub enum StoreReply {
     Reserved(ReservedSpace),
     /// The shards that were found.
     Blobs(Vec<DataId>),
+    /// The number of shards, and their bytes.
+    Count(BlobCount),
     /// Whether the store withholds space.
     Withholds(bool),
     /// The location of the shard.

@@ -13,7 +13,7 @@ use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use super::backup::{BackupChunk, BackupRequest, ConfirmRequest, Confirmed};
+pub use super::backup::{BackupChunk, BackupRequest};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
 pub use super::drives::{AddDriveRequest, AddedDrive};
@@ -27,6 +27,7 @@ pub use super::level::{Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
+pub use super::recovery::{ConfirmRequest, Confirmed, Deletion, DeletionRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
 pub use super::targets::rules::{
@@ -43,7 +44,7 @@ pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
     Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress,
-    quota, settings, status, targets, token, topology, trace,
+    quota, recovery, settings, status, targets, token, topology, trace,
 };
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::{Encryption, Status};
@@ -257,7 +258,7 @@ operations! {
     ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
     /// Confirms the last recovery, which resumes orphan collection.
     // Orphan collection deletes the shards that a better copy of the metadata would still need.
-    ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, backup::confirm_recovery, Local;
+    ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, recovery::confirm, Local;
     /// Creates an access key or a role, or imports a pair.
     CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
     /// Changes a key's permissions, expiry or trust.
@@ -316,6 +317,8 @@ operations! {
         targets::rules::list_failed, Observe;
     /// Returns a bucket's changes after a cursor, and has its changes logged for a day.
     ReadChanges = 93: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
+    /// Counts the shards that the confirmation of a recovery would delete. Changes nothing.
+    PreviewConfirmation = 95: DeletionRequest => Deletion, TIMEOUT, recovery::preview, Local;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {

@@ -1,4 +1,4 @@
-//! Hands out backups of the metadata, and confirms a recovery.
+//! Hands out backups of the metadata.
 //!
 //! A backup is exported to a temporary file in the background, and the caller then fetches it in
 //! chunks.
@@ -9,14 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
-use raft::state::command::ChangeSettings;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Admin, needs_consent};
+use super::Admin;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::jobs::backup::describe;
-use crate::jobs::repair::is_awaited;
 
 /// The size of a chunk, bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -51,26 +49,6 @@ pub struct BackupChunk {
     /// The backup ends with these bytes, and the node has discarded its copy.
     #[prost(bool, tag = "3")]
     pub is_last: bool,
-}
-
-/// The request of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
-#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields)]
-pub struct ConfirmRequest {
-    /// The operator has agreed to go on although some members were neither readmitted nor removed.
-    #[prost(bool, tag = "1")]
-    pub confirmed: bool,
-}
-
-/// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
-pub struct Confirmed {
-    /// Whether a recovery was waiting for the confirmation.
-    #[prost(bool, tag = "1")]
-    pub was_recovering: bool,
-    /// The names of the members that were neither readmitted nor removed.
-    #[prost(string, repeated, tag = "2")]
-    pub detached: Vec<String>,
 }
 
 /// The backups that are being exported or fetched, by id.
@@ -162,38 +140,4 @@ pub(super) async fn read(
         admin.backups.by_id.borrow_mut().remove(&id);
     }
     Ok(BackupChunk { id, bytes, is_last })
-}
-
-pub(super) async fn confirm_recovery(
-    admin: &Admin,
-    request: ConfirmRequest,
-) -> RpcResult<Confirmed> {
-    admin.wait_for_start().await?;
-    admin.metadata.read_barrier().await?;
-    let was_recovering = admin.metadata.settings().is_recovering;
-    let members = admin.metadata.members();
-    let detached: Vec<String> = members
-        .iter()
-        .filter(|member| is_awaited(member))
-        .map(|member| member.record.name.clone())
-        .collect();
-    if was_recovering && !detached.is_empty() && !request.confirmed {
-        return Err(needs_consent(&format!(
-            "first readmit or remove {}: a node that is left out may know of later writes, whose \
-             shards the confirmation deletes",
-            detached.join(", ")
-        )));
-    }
-    if was_recovering {
-        admin
-            .change_settings(ChangeSettings {
-                end_recovery: true,
-                ..ChangeSettings::default()
-            })
-            .await?;
-    }
-    Ok(Confirmed {
-        was_recovering,
-        detached,
-    })
 }

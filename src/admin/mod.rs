@@ -24,6 +24,7 @@ mod parts;
 mod peers;
 mod progress;
 mod quota;
+mod recovery;
 mod settings;
 mod status;
 mod targets;

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use raft::state::command::CommandKind;
 
-use super::remote::Connection;
+use super::remote::{Connection, ask};
 use super::{Out, how_to_start, print_line};
-use crate::admin::api::{ConfirmRecovery, ConfirmRequest};
+use crate::admin::api::{ConfirmRecovery, ConfirmRequest, DeletionRequest, PreviewConfirmation};
 use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, holds_data, user};
 use crate::error::{Error, Result};
@@ -34,7 +34,7 @@ pub struct Flags {
     /// At a running node: accept the result, and let the cluster delete shards again
     #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
     confirm: bool,
-    /// Confirm although some members were neither readmitted nor removed
+    /// Confirm without asking, even if shards are deleted or members are left out
     #[arg(long, requires = "confirm")]
     yes: bool,
 }
@@ -283,8 +283,19 @@ fn join_paths(paths: &[PathBuf]) -> String {
 }
 
 fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
+    let deletion = flags
+        .connection
+        .call::<PreviewConfirmation>(&DeletionRequest::default())?;
+    if deletion.needs_consent() {
+        for line in deletion.consequences() {
+            print_line(out, format_args!("{line}"))?;
+        }
+        if !flags.yes {
+            ask("Confirm the recovery?")?;
+        }
+    }
     let request = ConfirmRequest {
-        confirmed: flags.yes,
+        confirmed: flags.yes || deletion.needs_consent(),
     };
     let confirmed = flags.connection.call::<ConfirmRecovery>(&request)?;
     let result = if confirmed.was_recovering {

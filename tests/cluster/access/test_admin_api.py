@@ -141,6 +141,7 @@ LOCAL = [
     ("create-token", {}),
     ("create-token", {"ttl_ms": 60000}),
     ("read-backup", {}),
+    ("preview-confirmation", {}),
     ("confirm-recovery", {}),
     ("change-encryption", {}),
     ("tune", {"node": "node3", "zone": "a"}),

@@ -75,7 +75,7 @@ def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_re
     first.readmit(second, "--force")
     lab.settle()
     lab.healed()
-    assert "confirmed" in first.does("recover", "--confirm")
+    assert "confirmed" in first.does("recover", "--confirm", "--yes")
     first.shows(lambda status: status["health"]["status"] == "OK")
     first.check(objects)
 
@@ -108,7 +108,7 @@ def test_three_of_five_nodes_are_lost(lab):
     warnings = [other.does("remove", "--node", node.name, "--force", "--yes") for node in lost]
     assert re.search(f"saved if drives of ({lost[1].name}|{lost[2].name})", warnings[0]), warnings
     assert damaged(other) == dict.fromkeys(unreadable, "lost")
-    other.does("recover", "--confirm")
+    other.does("recover", "--confirm", "--yes")
     for key in unreadable:
         other.s3(6).delete_object(Bucket=BUCKET, Key=key)
         del objects[key]
@@ -266,7 +266,7 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
     node.restart()
     lab.healed()
     assert orphans_deleted(node) == 0
-    node.does("recover", "--confirm")
+    node.does("recover", "--confirm", "--yes")
     node.wait_for_metric("hamster_orphans_deleted_total", 9)
     node.check(objects)
 
@@ -297,7 +297,7 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
         scratch, "--from", file
     )
     assert scratch.s3(6).list_objects_v2(Bucket=BUCKET)["KeyCount"] == 10
-    scratch.does("recover", "--confirm")
+    scratch.does("recover", "--confirm", "--yes")
     assert [scratch.drive(path, real)["fault"] for path in real.drives] == ["missing"] * 2
     scratch.stop()
     assert contents(real.drives) == before
@@ -339,7 +339,7 @@ def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
     lab.settle()
     until(lambda: damaged(nodes[0]) == dict.fromkeys(deleted, "lost"))
     nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
-    nodes[0].does("recover", "--confirm")
+    nodes[0].does("recover", "--confirm", "--yes")
     lab.healed()
     with lab.without(nodes[2]) as survivor:
         kept.finish(survivor)

@@ -1,0 +1,172 @@
+//! Confirms a recovery, and says beforehand what that deletes.
+//!
+//! Each drive's inventory marks the shards that the recovered metadata names, and keeps the others
+//! until the confirmation. Counting those takes no I/O.
+
+use engine::placement::group::BlobCount;
+use engine::shard::LocalDrive;
+use raft::state::command::ChangeSettings;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::api::PreviewConfirmation;
+use super::peers::ask_peers;
+use super::{Admin, needs_consent};
+use crate::cluster::RpcResult;
+use crate::jobs::repair::is_awaited;
+use crate::text::{bytes, counted};
+
+/// The request of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConfirmRequest {
+    /// The operator has agreed to what `preview-confirmation` reports.
+    #[prost(bool, tag = "1")]
+    pub confirmed: bool,
+}
+
+/// The response of [`super::api::ConfirmRecovery`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Confirmed {
+    /// Whether a recovery was waiting for the confirmation.
+    #[prost(bool, tag = "1")]
+    pub was_recovering: bool,
+    /// The names of the members that were neither readmitted nor removed.
+    #[prost(string, repeated, tag = "2")]
+    pub detached: Vec<String>,
+}
+
+/// The request of [`PreviewConfirmation`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DeletionRequest {
+    /// Count only on the drives of the node that is asked.
+    #[prost(bool, tag = "1")]
+    pub is_local: bool,
+}
+
+/// What the confirmation of a recovery would delete. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Deletion {
+    /// The number of shards that the recovered metadata does not name.
+    #[prost(uint64, tag = "1")]
+    pub shards: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The nodes and drives that may hold more, each with the reason why it was not counted.
+    #[prost(string, repeated, tag = "3")]
+    pub uncounted: Vec<String>,
+    /// The names of the members that were neither readmitted nor removed.
+    #[prost(string, repeated, tag = "4")]
+    pub detached: Vec<String>,
+}
+
+impl Deletion {
+    /// Whether the confirmation may delete anything.
+    pub fn needs_consent(&self) -> bool {
+        *self != Deletion::default()
+    }
+
+    /// Returns the statements that the operator must agree to.
+    pub fn consequences(&self) -> Vec<String> {
+        let mut lines = vec![format!(
+            "the confirmation deletes {} ({}) that the recovered metadata does not name",
+            counted(self.shards, "shard"),
+            bytes(self.bytes)
+        )];
+        for place in &self.uncounted {
+            lines.push(format!("it may delete more on {place}"));
+        }
+        if !self.detached.is_empty() {
+            lines.push(format!(
+                "first readmit or remove {}: a node that is left out may know of later writes, \
+                 whose shards the confirmation deletes",
+                self.detached.join(", ")
+            ));
+        }
+        lines
+    }
+}
+
+pub(super) async fn preview(admin: &Admin, request: DeletionRequest) -> RpcResult<Deletion> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    let mut deletion = Deletion::default();
+    if !admin.metadata.settings().is_recovering {
+        return Ok(deletion);
+    }
+    let drives: Vec<LocalDrive> = admin.peers.cluster.local().drives().collect();
+    for drive in drives {
+        match count_orphans(&drive).await {
+            Ok(count) => {
+                deletion.shards += count.blobs;
+                deletion.bytes += count.bytes;
+            }
+            Err(reason) => deletion.uncounted.push(format!(
+                "drive {} of {}: {reason}",
+                drive.id().number(),
+                admin.record.node_name
+            )),
+        }
+    }
+    if request.is_local {
+        return Ok(deletion);
+    }
+    let peers = ask_peers::<PreviewConfirmation>(admin, &DeletionRequest { is_local: true }).await;
+    for peer in peers.responses {
+        deletion.shards = deletion.shards.saturating_add(peer.shards);
+        deletion.bytes = deletion.bytes.saturating_add(peer.bytes);
+        deletion.uncounted.extend(peer.uncounted);
+    }
+    deletion.uncounted.extend(peers.missing);
+    deletion.detached = detached(admin);
+    Ok(deletion)
+}
+
+pub(super) async fn confirm(admin: &Admin, request: ConfirmRequest) -> RpcResult<Confirmed> {
+    if !request.confirmed {
+        let deletion = preview(admin, DeletionRequest::default()).await?;
+        if deletion.needs_consent() {
+            return Err(needs_consent(&deletion.consequences().join("; ")));
+        }
+    }
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    let was_recovering = admin.metadata.settings().is_recovering;
+    if was_recovering {
+        admin
+            .change_settings(ChangeSettings {
+                end_recovery: true,
+                ..ChangeSettings::default()
+            })
+            .await?;
+    }
+    Ok(Confirmed {
+        was_recovering,
+        detached: detached(admin),
+    })
+}
+
+/// Counts the shards on a drive that the metadata does not name, or says why that is not possible.
+async fn count_orphans(drive: &LocalDrive) -> Result<BlobCount, String> {
+    if drive.disk().fault().is_some() {
+        return Err("it is missing or faulty".to_owned());
+    }
+    if drive.shared().needs_inventory() {
+        return Err("it has not been verified yet".to_owned());
+    }
+    drive
+        .count_unmarked()
+        .await
+        .map_err(|error| error.to_string())
+}
+
+fn detached(admin: &Admin) -> Vec<String> {
+    let members = admin.metadata.members();
+    members
+        .iter()
+        .filter(|member| is_awaited(member))
+        .map(|member| member.record.name.clone())
+        .collect()
+}
