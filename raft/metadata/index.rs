@@ -9,7 +9,6 @@ use engine::placement::group::Group;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 
 use super::Metadata;
-use crate::Result;
 use crate::consensus::reader_pool::{Snapshot, View};
 use crate::limits::JOB_BATCH;
 use crate::state::cluster::census::SharedCensus;
@@ -18,6 +17,11 @@ use crate::state::key::{self, RowKey, TAG_UPLOAD, TAG_VERSION, TAG_VERSION_PART}
 use crate::state::kv::{Reader, ScanBudget};
 use crate::state::read;
 use crate::state::record::{BlobRecord, PartRecord, Record, ScrubRecord, VersionRecord};
+use crate::{Error, Result};
+
+/// An entry of the index with its blob's record, or with an [`Error::Corrupt`] if that record is
+/// missing or invalid. Such an entry says nothing about the others.
+type ResolvedEntry = (IndexEntry, Result<ReferencedBlob>);
 
 /// A position in a scan of a node's shards in the placement index.
 pub struct IndexCursor {
@@ -111,7 +115,7 @@ impl Metadata {
         &self,
         group: &Group,
         start: Option<Vec<u8>>,
-    ) -> Result<(Vec<(IndexEntry, ReferencedBlob)>, Option<Vec<u8>>)> {
+    ) -> Result<(Vec<ResolvedEntry>, Option<Vec<u8>>)> {
         let prefix = key::index_of_group(group);
         let chunk = move |view: &View<'_>| {
             let end = key::prefix_end(&prefix);
@@ -122,8 +126,10 @@ impl Metadata {
                 index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
             let mut blobs = Vec::new();
             for entry in entries {
-                let blob = entry.resolve(view)?;
-                blobs.push((entry, blob));
+                match entry.resolve(view) {
+                    blob @ (Ok(_) | Err(Error::Corrupt { .. })) => blobs.push((entry, blob)),
+                    Err(error) => return Err(error),
+                }
             }
             Ok((blobs, next))
         };
@@ -133,7 +139,7 @@ impl Metadata {
     /// Finds the record of a blob; `None` if no version or part references it.
     ///
     /// # Errors
-    /// The store can't be read.
+    /// The store can't be read. [`Error::Corrupt`] if the index has the blob, but its record is missing.
     pub async fn find_blob(
         &self,
         partition: Partition,

@@ -162,14 +162,19 @@ pub(super) async fn list(
         {
             let (blobs, next_key) = admin.metadata.blobs_of(&group, Some(start)).await?;
             next_cursor = next_key;
-            for (entry, (_, blob)) in blobs {
+            for (entry, resolved) in blobs {
                 if now() >= deadline {
                     next_cursor = Some(key::index(&group, entry.data_id));
                     break;
                 }
                 let mut damage = damage;
-                if group.damaged != 0 {
-                    match examine(admin, &topology, &blob).await {
+                if let Err(error) = &resolved {
+                    tracing::warn!(%error, "cannot examine a damaged blob");
+                }
+                if let Ok((_, blob)) = &resolved
+                    && group.damaged != 0
+                {
+                    match examine(admin, &topology, blob).await {
                         None => continue,
                         Some(Damage::Unavailable) => damage = Damage::Unavailable,
                         Some(Damage::Lost) => {}

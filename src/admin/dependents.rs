@@ -147,8 +147,8 @@ pub async fn find(
             }
             if dependents.examples.len() < MAX_EXAMPLES {
                 let (blobs, _) = admin.metadata.blobs_of(group, None).await?;
-                if let Some((_, (row, _))) = blobs.first() {
-                    dependents.add_example(row);
+                if let Some((entry, _)) = blobs.first() {
+                    dependents.add_example(&entry.record.owner);
                 }
             }
             continue;
@@ -158,7 +158,9 @@ pub async fn find(
         while unvisited.blobs > 0 && now() < deadline {
             let (blobs, next) = admin.metadata.blobs_of(group, start).await?;
             // Blobs may have joined the group since it was counted.
-            for (_, (row, blob)) in blobs.iter().take(unvisited.blobs as usize) {
+            for (_, resolved) in blobs.iter().take(unvisited.blobs as usize) {
+                // A blob without a record stays unvisited, and so is reported as unexamined.
+                let Ok((row, blob)) = resolved else { continue };
                 let size = BlobCount::one(blob.size.min(unvisited.bytes));
                 unvisited -= size;
                 // A blob needs the drives if it is readable with them, but not without them.

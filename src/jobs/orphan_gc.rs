@@ -108,10 +108,19 @@ impl Job for OrphanGc {
             if !ended.contains(&shard.data_id) {
                 continue;
             }
-            let referenced_blob = context
+            let found = context
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
-                .await?;
+                .await;
+            if let Err(error @ raft::Error::Corrupt { .. }) = &found {
+                progress.fail(&format_args!(
+                    "cannot tell whether blob {} is an orphan, so it is kept: {error}",
+                    shard.data_id
+                ));
+                arrivals.remove(shard.drive, shard.data_id);
+                continue;
+            }
+            let referenced_blob = found?;
             let is_referenced = referenced_blob.is_some_and(|(_, blob)| {
                 blob.shards().any(|address| {
                     address.drive == shard.drive && address.stored_as == shard.data_id

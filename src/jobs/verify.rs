@@ -55,11 +55,19 @@ impl Context {
     ) -> Result<bool, JobError> {
         let keeps_stalling = method == Method::AssumeDamaged;
         for _ in 0..ATTEMPTS {
-            let Some((row, old)) = self
+            let found = self
                 .metadata
                 .find_blob(shard.partition, shard.data_id)
-                .await?
-            else {
+                .await;
+            // Another attempt would fail too, and would hold up the scrub and the inventory for ever.
+            if let Err(error @ raft::Error::Corrupt { .. }) = &found {
+                self.registry.job(Verify::NAME).fail(&format_args!(
+                    "cannot verify a shard of blob {}: {error}",
+                    shard.data_id
+                ));
+                return Ok(false);
+            }
+            let Some((row, old)) = found? else {
                 return Ok(false);
             };
             let indexed_address = (0..)

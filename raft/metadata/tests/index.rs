@@ -8,6 +8,9 @@ use engine::placement::group::BlobCount;
 use super::*;
 use crate::limits::ROWS_PER_TURN;
 use crate::state::command::ChangeBlob;
+use crate::state::key;
+use crate::state::kv::{Batch, Kv};
+use crate::state::record::{IndexRecord, Record};
 
 /// More blobs in partition 7 than one read returns.
 const BLOBS: u64 = ROWS_PER_TURN as u64 + 500;
@@ -132,5 +135,60 @@ async fn scan_while_blobs_move(metadata: &Metadata) {
     assert_eq!(
         metadata.find_blob(8, DataId(id(1).to_bytes())).await,
         Ok(None)
+    );
+}
+
+/// Regression test: one row of the index whose record was lost failed the read of its whole group,
+/// and so stopped all repair.
+#[test]
+fn a_dangling_entry_does_not_hide_the_other_blobs_of_its_group() {
+    let directory = temporary();
+    let kv = Arc::new(MemoryKv::new());
+    let at = Arc::new(AtomicUsize::new(0));
+    on_a_node(directory.path(), kv.clone(), move |_, node, metadata| {
+        let kv = kv.clone();
+        let at = at.clone();
+        async move {
+            if node.is_some() {
+                read_past_a_dangling_entry(&metadata, &kv).await;
+            }
+            barrier(&at, 2).await;
+        }
+    });
+}
+
+async fn read_past_a_dangling_entry(metadata: &Metadata, kv: &MemoryKv) {
+    let blob = BlobRecord {
+        data_id: id(2),
+        size: 5,
+        partition: 7,
+        k: 1,
+        drives: vec![1],
+        ..BlobRecord::default()
+    };
+    let group = blob.group().expect("is valid");
+    let dangling = IndexRecord {
+        owner: key::Name::new("b", "lost")
+            .expect("is valid")
+            .version(id(1)),
+        size: 5,
+        ..IndexRecord::default()
+    };
+    let mut batch = Batch::default();
+    batch.put(key::index(&group, id(1)), dangling.to_row());
+    kv.write(batch).expect("writes");
+    metadata.commit(create_bucket()).await.expect("commits");
+    let CommandKind::PutVersion(mut put) = put("k", 2) else {
+        unreachable!()
+    };
+    put.version.blobs = vec![blob];
+    metadata
+        .commit(CommandKind::PutVersion(put))
+        .await
+        .expect("commits");
+    let (blobs, _) = metadata.blobs_of(&group, None).await.expect("reads");
+    assert!(
+        matches!(blobs[..], [(_, Err(Error::Corrupt { .. })), (_, Ok(_))]),
+        "{blobs:?}"
     );
 }

@@ -210,7 +210,14 @@ impl Repair {
         let mut topology_checked_at = now();
         loop {
             let (blobs, next) = metadata.blobs_of(&planned.group, start).await?;
-            for (entry, (row, blob)) in blobs {
+            for (entry, resolved) in blobs {
+                let (row, blob) = match resolved {
+                    Ok(referenced_blob) => referenced_blob,
+                    Err(error) => {
+                        repairer.fail(&planned.group, &planned.step, &entry.record.owner, &error);
+                        continue;
+                    }
+                };
                 if in_flight.borrow().contains(&entry.data_id) {
                     continue;
                 }
@@ -375,18 +382,24 @@ impl Repairer {
                 Ok(_) => "its record or the drives changed meanwhile".to_owned(),
                 Err(error) => error.to_string(),
             };
-            progress.fail(&format_args!(
-                "cannot rebuild or move a shard of {}: {cause}",
-                object_of(&row)
-            ));
-            let mut failed = self.failed.borrow_mut();
-            let (rounds, retry_at) = failed.entry(group.clone()).or_default();
-            if *retry_at <= now() {
-                *rounds += 1;
-                *retry_at = now() + backoff(*rounds, REPAIR_BACKOFF_MAX);
-            }
+            self.fail(group, step, &row, &cause);
         }
         self.in_flight.borrow_mut().remove(&id);
+    }
+
+    /// Logs and counts the failure of the blob in `row`, and delays its group's next round.
+    fn fail(&self, group: &Group, step: &Step, row: &[u8], cause: &dyn std::fmt::Display) {
+        let progress = self.context.registry.job(step.reason.name());
+        progress.fail(&format_args!(
+            "cannot rebuild or move a shard of {}: {cause}",
+            object_of(row)
+        ));
+        let mut failed = self.failed.borrow_mut();
+        let (rounds, retry_at) = failed.entry(group.clone()).or_default();
+        if *retry_at <= now() {
+            *rounds += 1;
+            *retry_at = now() + backoff(*rounds, REPAIR_BACKOFF_MAX);
+        }
     }
 
     /// Whether a blob is known to have left its group, so that a failed step no longer matters.
