@@ -55,7 +55,7 @@ impl State {
 /// How many further failures of each kind leave every blob readable, whichever they hit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tolerance {
-    /// Drives. Drives that share a file system count as one.
+    /// Drives. Drives that share a disk count as one.
     pub drives: u32,
     /// Nodes.
     pub nodes: u32,

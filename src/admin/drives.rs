@@ -108,7 +108,7 @@ fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
     }
 }
 
-/// Adds the record of a drive on a file system of its own, and drains the drive with the number
+/// Adds the record of a drive on a disk of its own, and drains the drive with the number
 /// `leaving`.
 fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
     if let Some(old) = leaving {
@@ -164,7 +164,7 @@ async fn confirmation_question(
     let mut facts = match sharer {
         Some(sharer) => {
             format!(
-                "{path} is on the file system of {sharer}, so its disk may not be mounted. One \
+                "{path} is on the disk of {sharer}, so its own disk may not be mounted. One \
                  disk failure would destroy both. "
             )
         }

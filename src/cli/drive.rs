@@ -15,7 +15,7 @@ pub struct Flags {
     remote: Remote,
     #[command(subcommand)]
     action: Action,
-    /// Do not ask for confirmation, even if the directory is small or shares a file system, objects
+    /// Do not ask for confirmation, even if the directory is small or shares a disk, objects
     /// will take more space, or shards will move out of the data directory
     #[arg(long, global = true)]
     yes: bool,

@@ -107,7 +107,7 @@ pub enum CheckKind {
     DriveHadCorruption,
     /// A node uses a slower way of doing I/O.
     Fallback,
-    /// Several drives are on one file system.
+    /// Several drives are on one disk.
     SharedFileSystem,
     /// The nodes run different versions.
     Upgrade,

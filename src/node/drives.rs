@@ -13,7 +13,7 @@ use raft::state::record::{DriveRecord, DriveState};
 use super::Plan;
 use crate::data_dir::drives::{
     DRIVES_MAX, Drive, DriveNotes, DriveOptions, DriveSource, Drives, FileSystem, FoundDrive,
-    MARKER_FILE, Origin, device, device_and_free_bytes, with_deadline,
+    MARKER_FILE, Origin, device, volume_and_free_bytes, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -98,10 +98,10 @@ pub(super) fn open(
         configs.push(configure(drive, disk));
     }
     let notes = DriveNotes {
-        shared_file_systems: drives.notes(),
+        shared_disks: drives.notes(),
         skipped: drives.skipped.clone(),
     };
-    for note in &notes.shared_file_systems {
+    for note in &notes.shared_disks {
         tracing::warn!("{note}");
     }
     let shared = NodeDrives::new(record.number(), cores.into(), system, configs);
@@ -131,8 +131,8 @@ fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
         disk.expect_marker(MARKER_FILE, marker.clone());
         disk.expect_stores(store_paths(&drive.path, drive.stores).collect());
     }
-    if let Some(device) = drive.device {
-        disk.set_device(device::describe(device));
+    if let Some(volume) = &drive.volume {
+        disk.set_device(device::describe(volume.device));
     }
     DriveConfig {
         number: drive.number,
@@ -148,9 +148,9 @@ fn records(drives: &Drives) -> Vec<DriveRecord> {
         .map(|drive| DriveRecord {
             number: drive.number.into(),
             path: drive.path.display().to_string(),
-            capacity_bytes: drive.size.clone().unwrap_or(0),
+            capacity_bytes: drives.recorded_capacity(drive),
             is_retired: drive.is_retired,
-            file_system: drives.file_system_of(drive),
+            file_system: drives.disk_group_of(drive),
             ..DriveRecord::default()
         })
         .collect()
@@ -216,7 +216,7 @@ impl HostDrives {
 
     fn update_notes(&self, drives: &Drives) {
         *lock(&self.notes) = DriveNotes {
-            shared_file_systems: drives.notes(),
+            shared_disks: drives.notes(),
             skipped: drives.skipped.clone(),
         };
     }
@@ -259,19 +259,26 @@ impl DriveSource for HostDrives {
     }
 
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
-        let (device, free_bytes) = device_and_free_bytes(path)
+        let (volume, free_bytes) = volume_and_free_bytes(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
         let mut sharer = lock(&self.drives)
             .all
             .iter()
-            .find(|drive| drive.device == Some(device) && drive.marker.is_some())
+            .filter(|drive| drive.marker.is_some())
+            .find(|drive| {
+                drive
+                    .volume
+                    .as_ref()
+                    .is_some_and(|other| other.shares_disk_with(&volume))
+            })
             .map(|drive| format!("drive {}", drive.number));
         for (path, name) in [
             (self.data.path(), "the data directory"),
             (Path::new("/"), "the root directory"),
         ] {
             if sharer.is_none()
-                && device_and_free_bytes(path).is_ok_and(|(other, _)| other == device)
+                && volume_and_free_bytes(path)
+                    .is_ok_and(|(other, _)| other.shares_disk_with(&volume))
             {
                 sharer = Some(name.to_owned());
             }
@@ -303,7 +310,7 @@ impl DriveSource for HostDrives {
         let drive = &mut drives.all[index];
         drive.lock = None;
         // Another disk may get the same device number.
-        drive.device = None;
+        drive.volume = None;
         drive.size = Err("it is closed".to_owned());
         if is_removed {
             let removed = drives.all.remove(index);

@@ -203,7 +203,7 @@ fn build(
         uptime_ms: stats.uptime().as_millis() as u64,
         waits_for: health.waits_for(),
         lacks_metadata_space: admin.drives().system.lacks_metadata_space(),
-        drive_notes: admin.drive_keeper.source.notes().shared_file_systems,
+        drive_notes: admin.drive_keeper.source.notes().shared_disks,
         suspect_shards: admin.drives().suspects_waiting() as u64,
         io: io.into(),
         data: Data {
@@ -394,7 +394,11 @@ fn drives(
             slow: status.is_slow || owner_report.slow,
             unstable: status.is_unstable || owner_report.unstable,
             corrupting: status.is_corrupting || owner_report.corrupting,
-            capacity_bytes: record.capacity_bytes,
+            capacity_bytes: match owner_report.capacity_bytes {
+                0 => member.record.share_of(record),
+                measured => measured,
+            },
+            disk_group: record.file_system,
             // The drive's own figure is up to a second old.
             used_bytes: stored_shards.bytes.max(owner_report.used_bytes),
             shards: stored_shards.blobs,
@@ -423,6 +427,12 @@ fn own_drive(disk: &engine::drives::DiskSpace, status: DriveStatus) -> Drive {
             0
         } else {
             disk.usage().live_bytes
+        },
+        // The path of a missing drive may lead to another file system.
+        capacity_bytes: if disk.missing_cause().is_some() {
+            0
+        } else {
+            disk.total_bytes()
         },
         free_bytes,
         room_bytes: free_bytes.and(status.room_bytes),

@@ -15,6 +15,14 @@ pub struct Space {
     pub usable_bytes: u64,
 }
 
+/// What the shards of a blob are spread over.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Domain {
+    Node(u32),
+    SharedDisk(u32),
+    FileSystem(u64),
+}
+
 /// Sums the space of the active drives whose nodes have reported it.
 pub fn of(members: &[Member], profile: Profile) -> Space {
     fn active_drives(member: &Member) -> impl Iterator<Item = &Drive> {
@@ -40,25 +48,22 @@ pub fn of(members: &[Member], profile: Profile) -> Space {
                 .copied()
                 .unwrap_or(1)
     };
-    // A single node spreads the shards over its file systems as a cluster does over its nodes.
+    // A single node spreads the shards over its disks as a cluster does over its nodes.
     let is_single_node = members
         .iter()
         .filter(|member| active_drives(member).next().is_some())
         .count()
         == 1;
-    let mut domains: BTreeMap<(u32, u64), Vec<u64>> = BTreeMap::new();
+    let mut domains: BTreeMap<Domain, Vec<u64>> = BTreeMap::new();
     for member in members {
         for drive in active_drives(member).filter(|drive| !drive.corrupting) {
-            let file_system = if is_single_node {
-                drive.file_system_id
-            } else {
-                0
+            let domain = match drive.disk_group {
+                _ if !is_single_node => Domain::Node(member.number),
+                0 => Domain::FileSystem(drive.file_system_id),
+                group => Domain::SharedDisk(group),
             };
             let room = share(drive, drive.room_bytes.or(drive.free_bytes));
-            domains
-                .entry((member.number, file_system))
-                .or_default()
-                .push(room);
+            domains.entry(domain).or_default().push(room);
         }
     }
     let nodes: Vec<Vec<u64>> = domains.into_values().collect();

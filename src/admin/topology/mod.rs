@@ -619,7 +619,7 @@ pub(super) fn refused(refusal: TopologyRefusal, name: &str) -> RpcError {
         TopologyRefusal::ProfileDoesNotFit => format!(
             "the profile {name} does not fit: it needs K+M drives that are not draining. With \
              several nodes, M must be at least 1, and each node may hold at most M shards. On a \
-             single node with several file systems, each may hold at most M shards"
+             single node with several disks, each may hold at most M shards"
         ),
     })
 }

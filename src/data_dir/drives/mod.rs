@@ -11,9 +11,11 @@ mod ignored;
 mod matcher;
 mod probe;
 mod source;
+mod volume;
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub(super) use adopt::marker_owners;
@@ -25,9 +27,10 @@ use matcher::{
     Decision, Finding, MatchOptions, Matching, Presence, match_drives, paths_to_examine,
     removed_cause,
 };
-pub use probe::{MARKER_FILE, device_and_free_bytes, with_deadline};
+pub use probe::{MARKER_FILE, volume_and_free_bytes, with_deadline};
 use probe::{Marker, Opened};
 pub use source::{DriveNotes, DriveSource, FileSystem, FoundDrive};
+pub use volume::Volume;
 
 use super::files::{self, Secrecy};
 use super::record::RecordType;
@@ -147,8 +150,8 @@ pub struct Drive {
     pub marker: Option<Vec<u8>>,
     /// The size of its file system in bytes, or why it is missing.
     pub size: std::result::Result<u64, String>,
-    /// The device of its file system; `None` if it is missing.
-    pub device: Option<u64>,
+    /// Its file system and disks; `None` if it is missing.
+    pub volume: Option<Volume>,
     /// Keeps other processes from using it. The data directory has a lock of its own.
     pub lock: Option<File>,
 }
@@ -515,7 +518,7 @@ impl DataDir {
             Presence::Present => match examined.opened.remove(&entry.path) {
                 Some(opened) => {
                     lock = Some(opened.lock);
-                    Ok((opened.size, opened.device))
+                    Ok((opened.size, opened.volume))
                 }
                 None => Err("it is in use already".to_owned()),
             },
@@ -530,7 +533,7 @@ impl DataDir {
             stores: entry.stores.clamp(1, super::CORES_MAX.into()) as u16,
             is_retired: entry.is_retired,
             marker: (!entry.path.is_empty()).then(|| marker.to_file()),
-            device: measured.as_ref().ok().map(|(_, device)| *device),
+            volume: measured.as_ref().ok().map(|(_, volume)| volume.clone()),
             size: measured.map(|(size, _)| size),
             path,
             lock,
@@ -626,13 +629,14 @@ impl DataDir {
 }
 
 impl Drives {
-    /// Returns a sentence for each file system that several drives share.
+    /// Returns a sentence for each disk that several drives share.
     pub fn notes(&self) -> Vec<String> {
-        let mut sharing: BTreeMap<u64, Vec<String>> = BTreeMap::new();
+        let mut sharing: BTreeMap<u32, Vec<String>> = BTreeMap::new();
         for drive in self.all.iter().filter(|drive| !drive.is_retired) {
-            if let Some(device) = drive.device {
+            let group = self.disk_group_of(drive);
+            if group != 0 {
                 sharing
-                    .entry(device)
+                    .entry(group)
                     .or_default()
                     .push(drive.number.to_string());
             }
@@ -642,25 +646,53 @@ impl Drives {
             .filter(|numbers| numbers.len() > 1)
             .map(|numbers| {
                 format!(
-                    "the drives {} share a file system, so they would fail together",
+                    "the drives {} share a disk, so they would fail together",
                     numbers.join(", ")
                 )
             })
             .collect()
     }
 
-    /// Returns a number that is equal for the drives on one file system; 0 for a drive that shares none.
-    pub fn file_system_of(&self, drive: &Drive) -> u32 {
-        let sharing: Vec<u16> = self
-            .all
-            .iter()
-            .filter(|other| other.device.is_some() && other.device == drive.device)
-            .map(|other| other.number)
-            .collect();
-        match sharing.iter().min() {
-            Some(lowest) if sharing.len() > 1 => u32::from(*lowest) + 1,
+    /// Returns a number that is equal for the drives on one disk; 0 for a drive that shares none.
+    pub fn disk_group_of(&self, drive: &Drive) -> u32 {
+        let group = self.disk_sharers(drive);
+        match group.keys().next() {
+            Some(lowest) if group.len() > 1 => u32::from(*lowest) + 1,
             _ => 0,
         }
+    }
+
+    /// Returns the capacity for a drive's record, bytes; 0 if the drive is missing. The metadata divides it by the number of drives
+    /// on the disk, but only those on one file system share their space. So the size of a partition is scaled up.
+    pub fn recorded_capacity(&self, drive: &Drive) -> u64 {
+        let (Ok(size), Some(volume)) = (&drive.size, &drive.volume) else {
+            return 0;
+        };
+        let group = self.disk_sharers(drive);
+        let space_sharers = group
+            .values()
+            .filter(|other| other.device == volume.device)
+            .count();
+        let capacity = u128::from(*size) * group.len() as u128 / space_sharers.max(1) as u128;
+        u64::try_from(capacity).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the volumes of a drive and of all that share a disk with it, also by way of a third drive, by their drives' numbers.
+    fn disk_sharers<'a>(&'a self, drive: &'a Drive) -> BTreeMap<u16, &'a Volume> {
+        let mut group = BTreeMap::new();
+        let mut unvisited = Vec::from_iter(&drive.volume);
+        while let Some(visited) = unvisited.pop() {
+            for other in &self.all {
+                if let Some(volume) = &other.volume
+                    && !group.contains_key(&other.number)
+                    && volume.shares_disk_with(visited)
+                {
+                    group.insert(other.number, volume);
+                    unvisited.push(volume);
+                }
+            }
+        }
+        group
     }
 }
 
@@ -675,7 +707,7 @@ fn normalise(path: &Path) -> std::io::Result<PathBuf> {
 }
 
 fn device_of(path: &Path) -> Option<u64> {
-    probe::measure(path).ok().map(|(_, device)| device)
+    std::fs::metadata(path).ok().map(|metadata| metadata.dev())
 }
 
 fn unclaimed_cause(path: &Path) -> String {

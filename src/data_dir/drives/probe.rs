@@ -3,13 +3,13 @@
 
 use std::fs::{File, TryLockError};
 use std::io::{ErrorKind, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::Duration;
 
 use engine::drives::PROBE_FILE;
 
+use super::Volume;
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
@@ -54,8 +54,8 @@ pub struct Opened {
     pub lock: File,
     /// The size of its file system, bytes.
     pub size: u64,
-    /// The device of its file system.
-    pub device: u64,
+    /// Its file system and disks.
+    pub volume: Volume,
     /// See [`engine::drives::probe_count`].
     pub probe_count: Option<u64>,
 }
@@ -108,8 +108,8 @@ pub fn with_deadline<T: Send + 'static>(
     for_each(vec![path.to_owned()], work).remove(0)
 }
 
-/// Returns the device and the free bytes of a directory's file system.
-pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
+/// Returns the volume and the free bytes of a directory's file system.
+pub fn volume_and_free_bytes(path: &Path) -> Result<(Volume, u64), String> {
     with_deadline(path, |path| {
         query_file_system(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
@@ -120,12 +120,9 @@ pub fn device_and_free_bytes(path: &Path) -> Result<(u64, u64), String> {
     })
 }
 
-fn query_file_system(path: &Path) -> std::io::Result<(u64, u64)> {
+fn query_file_system(path: &Path) -> std::io::Result<(Volume, u64)> {
     let stat = rustix::fs::statvfs(path)?;
-    Ok((
-        std::fs::metadata(path)?.dev(),
-        stat.f_bavail * stat.f_frsize,
-    ))
+    Ok((Volume::of(path)?, stat.f_bavail * stat.f_frsize))
 }
 
 /// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the
@@ -214,11 +211,11 @@ fn open(path: &Path) -> Result<Opened, String> {
         }
         _ => {}
     }
-    let (size, device) = measure(path)?;
+    let (size, volume) = measure(path)?;
     Ok(Opened {
         lock,
         size,
-        device,
+        volume,
         probe_count: read_probe_count(path),
     })
 }
@@ -229,11 +226,11 @@ pub fn read_probe_count(path: &Path) -> Option<u64> {
     engine::drives::probe_count(&std::fs::read(path.join(PROBE_FILE)).ok()?)
 }
 
-/// Returns the size in bytes and the device of a directory's file system.
-pub fn measure(path: &Path) -> Result<(u64, u64), String> {
+/// Returns the size in bytes and the volume of a directory's file system.
+pub fn measure(path: &Path) -> Result<(u64, Volume), String> {
     let stat = rustix::fs::statvfs(path).map_err(|error| cannot_query(error.into()))?;
-    let metadata = std::fs::metadata(path).map_err(cannot_query)?;
-    Ok((stat.f_blocks * stat.f_frsize, metadata.dev()))
+    let volume = Volume::of(path).map_err(cannot_query)?;
+    Ok((stat.f_blocks * stat.f_frsize, volume))
 }
 
 fn cannot_query(error: std::io::Error) -> String {

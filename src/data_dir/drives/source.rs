@@ -18,7 +18,7 @@ pub struct FoundDrive {
 
 /// The file system of a directory that may become a drive.
 pub struct FileSystem {
-    /// What else is on this file system, if anything: a drive, the data directory or the root
+    /// What else is on its disk, if anything: a drive, the data directory or the root
     /// directory.
     pub sharer: Option<String>,
     /// Its free bytes.
@@ -30,8 +30,8 @@ pub struct FileSystem {
 /// The remarks on a node's drives that `status` shows.
 #[derive(Clone, Default)]
 pub struct DriveNotes {
-    /// A sentence for each file system that several drives share.
-    pub shared_file_systems: Vec<String>,
+    /// A sentence for each disk that several drives share.
+    pub shared_disks: Vec<String>,
     /// The flags that are ignored. Missing drives are reported separately.
     pub skipped: Vec<IgnoredFlag>,
 }

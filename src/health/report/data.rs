@@ -43,7 +43,7 @@ impl fmt::Display for Count {
 /// How many further failures of one kind leave every object readable, in the worst case.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives. Drives that share a file system count as one. This counts object data only: a node
+    /// Drives. Drives that share a disk count as one. This counts object data only: a node
     /// also needs the disk of its data directory.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
@@ -337,6 +337,10 @@ pub struct Drive {
     /// The drive's faults and its latency; absent unless its node has reported them.
     #[prost(message, optional, tag = "19")]
     pub counts: Option<DriveCounts>,
+    /// Equal for the drives of a node that share a disk; 0 for a drive that shares none.
+    #[prost(uint32, tag = "20")]
+    #[serde(skip)]
+    pub disk_group: u32,
 }
 
 /// The faults of a drive over its whole life, and its recent latency.

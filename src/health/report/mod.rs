@@ -156,7 +156,7 @@ pub struct Status {
     #[prost(bool, tag = "28")]
     pub lacks_metadata_space: bool,
     // Tag 21 is reserved: it listed the warnings about slower ways of doing I/O.
-    /// A sentence for each file system that several of this node's drives share.
+    /// A sentence for each disk that several of this node's drives share.
     #[prost(string, repeated, tag = "24")]
     #[serde(skip)]
     pub drive_notes: Vec<String>,

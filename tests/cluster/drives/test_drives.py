@@ -324,7 +324,7 @@ def test_an_older_copy_of_the_data_directory_is_refused(lab):
 def test_a_drive_whose_stores_are_deleted_gets_no_more_writes(lab):
     node = lab.add(drives=3)
     objects, emptied = mixed(node, "before"), node.drives[0]
-    assert "share a file system" in node.screen()
+    assert "share a disk" in node.screen()
     for store in emptied.glob("core-*"):
         shutil.rmtree(store)
     wait_named(node, emptied, "missing")
@@ -495,9 +495,7 @@ def test_a_running_node_grows_from_its_data_directory_to_three_drives(lab):
     objects, paths = mixed(node, "k"), [new_directory(node) for _ in range(3)]
     question = node.refuses("drive", "add", paths[0])
     assert (
-        "file system of the data directory" in question
-        and "will move to the new" in question
-        and not list(paths[0].iterdir())
+        "disk of the data directory" in question and "will move to the new" in question and not list(paths[0].iterdir())
     )
     with Load(lab).running(objects):
         assert "drive 0 is being drained" in node.does("drive", "add", paths[0], "--yes")

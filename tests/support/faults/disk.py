@@ -53,6 +53,27 @@ def mounted(mib, on=None, kind="ext4"):
     return point
 
 
+def partitions(count, mib):
+    """Mounts an ext4 file system on each of `count` partitions of a new disk, and returns the mount points."""
+    require("mkfs.ext4", "mount", "losetup", "addpart", root=True)
+    folder = temp_dir("partitions")
+    with open(folder / "image", "wb") as out:
+        out.truncate((count * mib + 1) * MIB)
+    device = subprocess.check_output(["losetup", "--find", "--show", "--partscan", folder / "image"], text=True).strip()
+    points = [folder / str(number) for number in range(1, count + 1)]
+    try:
+        for index, point in enumerate(points):
+            sectors = [str(size * MIB // 512) for size in (1 + index * mib, mib)]
+            subprocess.run(["addpart", device, point.name, *sectors], check=True)
+            subprocess.run(["mkfs.ext4", "-q", "-m", "0", f"{device}p{point.name}"], check=True)
+            subprocess.run(["mount", "--mkdir", f"{device}p{point.name}", point], check=True)
+            add_cleanup(quiet, "umount", "-l", str(point))
+    finally:
+        # This takes effect with the last unmount.
+        subprocess.run(["losetup", "--detach", device], check=True)
+    return points
+
+
 def release(point):
     """Unmounts a file system of `mounted` now, and frees its space."""
     quiet("umount", "-l", str(point))
