@@ -337,3 +337,36 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: "A target has missed changes", runbook_url: docs/reference/alerts.md#hamsterchangesmissed}
+  - interval: 1m
+    input_series:
+      - {series: 'hamster_metadata_inconsistent{instance="a"}', values: '1x20'}
+      - {series: 'hamster_metadata_inconsistent{instance="b"}', values: '0x18 1x2'}
+      - {series: 'hamster_metadata_copies{instance="a"}', values: '1x20'}
+      - {series: 'hamster_metadata_copies{instance="b"}', values: '2x20'}
+      - {series: 'hamster_metadata_copies_wanted{instance="a"}', values: '2x20'}
+      - {series: 'hamster_metadata_copies_wanted{instance="b"}', values: '2x20'}
+      - {series: 'hamster_metadata_check_age_seconds{instance="a"}', values: '300000+60x20'}
+      - {series: 'hamster_metadata_check_age_seconds{instance="b"}', values: '86400+60x20'}
+      - {series: 'hamster_metadata_rebuilds_total{instance="a"}', values: '0x10 1x10'}
+      - {series: 'hamster_metadata_rebuilds_total{instance="b"}', values: '1x20'}
+    alert_rule_test:
+      - alertname: HamsterMetadataInconsistent
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: a}
+            exp_annotations: {summary: "The metadata of a has failed its check", runbook_url: docs/reference/alerts.md#hamstermetadatainconsistent}
+      - alertname: HamsterMetadataCopiesMissing
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "a has too few copies of its metadata", runbook_url: docs/reference/alerts.md#hamstermetadatacopiesmissing}
+      - alertname: HamsterMetadataCheckOverdue
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "The metadata of a has not passed a check for three days", runbook_url: docs/reference/alerts.md#hamstermetadatacheckoverdue}
+      - alertname: HamsterMetadataRebuilt
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations: {summary: "a has rebuilt its damaged metadata store", runbook_url: docs/reference/alerts.md#hamstermetadatarebuilt}

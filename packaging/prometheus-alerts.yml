@@ -233,13 +233,34 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} unapplied Raft log entries"
           runbook_url: docs/reference/alerts.md#hamsterapplylag
-      - alert: HamsterSnapshotOverdue
-        expr: hamster_raft_applied_index - hamster_raft_snapshot_index > 500000
+      - alert: HamsterMetadataInconsistent
+        expr: hamster_metadata_inconsistent == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The metadata of {{ $labels.instance }} has failed its check"
+          runbook_url: docs/reference/alerts.md#hamstermetadatainconsistent
+      - alert: HamsterMetadataCopiesMissing
+        expr: hamster_metadata_copies < hamster_metadata_copies_wanted
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "The last snapshot of {{ $labels.instance }} is {{ $value }} entries old"
-          runbook_url: docs/reference/alerts.md#hamstersnapshotoverdue
+          summary: "{{ $labels.instance }} has too few copies of its metadata"
+          runbook_url: docs/reference/alerts.md#hamstermetadatacopiesmissing
+      - alert: HamsterMetadataCheckOverdue
+        expr: hamster_metadata_check_age_seconds > 3 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The metadata of {{ $labels.instance }} has not passed a check for three days"
+          runbook_url: docs/reference/alerts.md#hamstermetadatacheckoverdue
+      - alert: HamsterMetadataRebuilt
+        expr: increase(hamster_metadata_rebuilds_total[1h]) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has rebuilt its damaged metadata store"
+          runbook_url: docs/reference/alerts.md#hamstermetadatarebuilt
       - alert: HamsterMetadataStoreStalls
         expr: rate(hamster_metadata_store_stalls_total[10m]) > 1
         for: 15m

@@ -189,7 +189,7 @@ def raft(args):
                 f"{idle:.1%} of a CPU",
                 f"{report['requests'] / report['seconds']:,.0f}"
                 + (f", failed: {report['errors']}" if report["errors"] else ""),
-                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "fjall")),
+                *(f"{used[role] / report['requests'] * 1e6:.1f} µs" for role in ("core-0", "apply", "store")),
             )
 
 

@@ -47,10 +47,14 @@ pub enum Error {
     },
     /// The command needs this generation, which some member does not support yet. It had no effect.
     UpgradeIncomplete(u32),
-    /// The files of the metadata store are corrupt.
+    /// The files of the metadata store cannot be read or written. A rebuild cures that.
     StoreDamaged(String),
-    /// An earlier [`Error::Store`] poisoned the store.
-    Poisoned,
+    /// The disk of the metadata store has no room for more files.
+    StoreFull,
+    /// The rows can be read, but contradict each other or those of the other members.
+    Inconsistent(String),
+    /// The log and the checkpoints of this data directory do not suffice to rebuild the store.
+    Lost(String),
     /// Stored or received bytes are corrupt, or were written by a later version.
     Corrupt {
         /// The item that was being read.
@@ -107,10 +111,11 @@ impl fmt::Display for Error {
                  finish the upgrade (see `hamster status`)"
             ),
             Self::StoreDamaged(why) => write!(f, "the metadata store is damaged ({why})"),
-            Self::Poisoned => write!(
-                f,
-                "the metadata store failed earlier: check the disk, then restart"
-            ),
+            Self::StoreFull => {
+                f.write_str("the disk of the data directory is full: free some space")
+            }
+            Self::Inconsistent(why) => write!(f, "the metadata is inconsistent ({why})"),
+            Self::Lost(why) => write!(f, "{why}: {RESTORE_ADVICE}"),
             Self::Corrupt { what, why } => write!(f, "corrupt {what}: {why}"),
         }
     }
@@ -120,6 +125,8 @@ impl std::error::Error for Error {}
 
 /// The reason for [`Error::Unavailable`] during a shutdown.
 pub const STOPPING: &str = "the node is stopping";
+/// The reason for [`Error::Unavailable`] while a damaged store is rebuilt.
+pub const REBUILDING: &str = "the metadata store is being rebuilt";
 /// The beginning of each error about a data directory that must not take part in Raft.
 pub const STALE_DIRECTORY: &str = "this data directory is stale";
 /// The beginning of each error about a binary that is too old. The cluster's generation follows.

@@ -12,8 +12,9 @@ pub mod metadata;
 pub mod state;
 
 #[cfg(sim)]
-pub use consensus::applier::replay;
+pub use consensus::applier::Replayer;
 pub use consensus::applier::{AppliedState, GenerationGuard, OnFatal};
+pub use consensus::durability::{DurabilityStats, Provenance};
 pub use consensus::group::{LastSeen, Peers, PendingResponse, RpcHandler, Unavailable};
 pub use consensus::lifetime::CancellationToken;
 pub use consensus::node::{GroupConfig, Node, NodeInit};

@@ -12,6 +12,13 @@ pub const STAGED_BYTES: usize = 4 << 20;
 pub const PREFETCH_ENTRIES: usize = if cfg!(sim) { 6 } else { 256 };
 /// The number of rows that one thread prefetches at a time. A larger entry is shared among the threads.
 pub const PREFETCH_CHUNK_ROWS: usize = if cfg!(sim) { 2 } else { 64 };
+/// Interval at which a node looks for a damaged store and for a check that is due, and at which trailing copies of its log
+/// catch up.
+pub const DURABILITY_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause before a new node's first check of its metadata, and the shortest pause after a failed one.
+pub const CHECK_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 60 });
+/// A copy of the metadata that holds up a write or a delete for this long is left out of the roster.
+pub const COPY_STALL_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 500 } else { 2000 });
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
 /// The default time in which the continuous scrub reads every shard once.
@@ -76,7 +83,7 @@ pub const ROWS_PER_TURN: usize = if cfg!(sim) { 11 } else { 4096 };
 /// Whether some committed proposals are sent again, as after a lost response. Only the simulator does so.
 pub const REPEATS_PROPOSALS: bool = cfg!(sim);
 /// The latest [generation](crate::state::generation) that this binary supports.
-pub const GENERATION: u32 = 8;
+pub const GENERATION: u32 = 9;
 /// How long the leader waits for progress from a snapshot transfer, or from a member that is
 /// catching up after one, before it gives up.
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });

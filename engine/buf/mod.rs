@@ -209,9 +209,11 @@ impl std::fmt::Debug for Buf {
     }
 }
 
-/// Whether all bytes are zero. Checks a chunk at a time, so that the compiler can vectorise it, unlike a plain `all`.
+/// Whether all bytes are zero.
 pub fn is_zero(bytes: &[u8]) -> bool {
+    // Comparing slices calls memcmp, which is fast in an unoptimised build too.
+    static ZEROS: [u8; 4096] = [0; 4096];
     bytes
-        .chunks(512)
-        .all(|chunk| chunk.iter().fold(0, |any, byte| any | byte) == 0)
+        .chunks(ZEROS.len())
+        .all(|chunk| chunk == &ZEROS[..chunk.len()])
 }

@@ -80,6 +80,14 @@ impl DiskSpace {
         &self.path
     }
 
+    /// Whether the failure of one disk is known to harm both file systems.
+    pub fn shares_disk_with(&self, other: &DiskSpace) -> bool {
+        let (Some(own), Some(other)) = (self.device(), other.device()) else {
+            return false;
+        };
+        own.disks.iter().any(|disk| other.disks.contains(disk))
+    }
+
     /// Claims `bytes`, if that leaves `reserve` bytes free.
     pub async fn claim(self: &Arc<DiskSpace>, bytes: u64, reserve: u64) -> Option<Claim> {
         let needed_bytes = |already_claimed: u64| {

@@ -4,7 +4,9 @@
 //! visible to readers. Only then are the changes sent to the cores' change feeds, in log order, and only after that is the
 //! batch reported as applied. A second thread writes the staged batches to the store ([`WriteBehind`]).
 //!
-//! Any failure is fatal: a store that is ahead of or behind the change feeds could not be trusted.
+//! A failure of the store closes it until it is rebuilt up to the last applied entry. Any other failure is fatal.
+
+mod replayer;
 
 use std::io;
 use std::sync::Arc;
@@ -14,11 +16,15 @@ use engine::drives::{IoSource, NodeDrives};
 use engine::ids::Origin;
 use engine::io::{Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
 use engine::placement::home_core;
+pub use replayer::Replayer;
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
+use super::durability::rebuild::Store;
+use super::durability::{Trust, on_thread};
 use super::prefetch::{PrefetchedRows, Prefetcher, RecentWrites};
 use super::proposal::Commands;
+use super::reader_pool::Snapshot;
 use super::reconcile::StoreContents;
 use super::snapshot;
 use super::types::{Entry, LogId, Payload, StoredMembership};
@@ -173,49 +179,80 @@ type Reply<T> = oneshot::Sender<crate::Result<T>>;
 enum ApplyJob {
     Apply(Vec<Entry>, Reply<()>),
     Persist(Reply<AppliedState>),
-    Export(snapshot::Target, Option<BackupRecord>, Reply<AppliedState>),
     Install(snapshot::Source, AppliedState, Reply<AppliedState>),
-    Clear(Reply<()>),
-    Flush(Reply<()>),
+    Applied(Reply<AppliedState>),
+    Rows(Reply<Snapshot>),
+    Close(crate::Error, Reply<AppliedState>),
+    Reopen(Reply<AppliedState>),
+}
+
+/// A [`WriteBehind`], whatever the type of its store.
+trait AnyRows: Send + Sync {
+    fn damage(&self) -> Option<crate::Error>;
+    fn store(&self) -> Arc<dyn Store>;
+}
+
+impl<K: Kv> AnyRows for WriteBehind<K> {
+    fn damage(&self) -> Option<crate::Error> {
+        self.damage()
+    }
+
+    fn store(&self) -> Arc<dyn Store> {
+        self.store().clone()
+    }
 }
 
 /// The Raft core's handle to the apply thread.
 #[derive(Clone)]
 pub struct ApplierHandle {
     jobs: Sender<ApplyJob>,
+    rows: Arc<dyn AnyRows>,
+    progress: Arc<Progress>,
     prefetcher: Prefetcher,
     stats: Arc<ApplierStats>,
 }
 
 impl ApplierHandle {
-    async fn call<T>(&self, job: impl FnOnce(Reply<T>) -> ApplyJob) -> io::Result<T> {
+    async fn call<T>(&self, job: impl FnOnce(Reply<T>) -> ApplyJob) -> crate::Result<T> {
         let (reply, response) = oneshot::channel();
         self.jobs
             .send(job(reply))
             .await
             .map_err(|_| thread_ended())?;
-        let result = response.await.map_err(|_| thread_ended())?;
-        result.map_err(io::Error::other)
+        response.await.map_err(|_| thread_ended())?
     }
 
     /// Applies entries; returns once they are visible to readers and in the cores' change feeds.
-    pub async fn apply(&self, entries: Vec<Entry>) -> io::Result<()> {
+    pub async fn apply(&self, entries: Vec<Entry>) -> crate::Result<()> {
         self.call(|reply| ApplyJob::Apply(entries, reply)).await
     }
 
     /// Makes the store durable, and returns the applied state that is now durable.
-    pub async fn persist(&self) -> io::Result<AppliedState> {
+    pub async fn persist(&self) -> crate::Result<AppliedState> {
         self.call(ApplyJob::Persist).await
     }
 
-    /// Writes a point-in-time copy of all rows to `target`, without blocking apply.
+    /// Writes a point-in-time copy of all rows to `target`, without blocking apply. It fails if the rows are
+    /// inconsistent.
     pub async fn export(
         &self,
         target: snapshot::Target,
         backup: Option<BackupRecord>,
     ) -> io::Result<AppliedState> {
-        self.call(|reply| ApplyJob::Export(target, backup, reply))
-            .await
+        let rows = self.rows().await.map_err(io::Error::other)?;
+        let progress = self.progress.clone();
+        let exported = on_thread("export", async move || {
+            let exported = snapshot::export_and_recount(&rows, backup.as_ref(), target)?;
+            let mut shared = progress.durability.lock();
+            shared.wants_check |= exported.hash.is_err();
+            match &shared.trust {
+                Trust::Suspect(why) | Trust::Inconsistent(why) => {
+                    Err(crate::Error::Inconsistent(why.clone()))
+                }
+                Trust::Unchecked | Trust::Sound => exported.hash.map(|_| exported.applied),
+            }
+        });
+        exported.await.map_err(io::Error::other)
     }
 
     /// Replaces all rows with the rows of a snapshot that was taken at `state`.
@@ -223,19 +260,39 @@ impl ApplierHandle {
         &self,
         source: snapshot::Source,
         state: AppliedState,
-    ) -> io::Result<AppliedState> {
+    ) -> crate::Result<AppliedState> {
         self.call(|reply| ApplyJob::Install(source, state, reply))
             .await
     }
 
-    /// Deletes all rows.
-    pub async fn clear(&self) -> io::Result<()> {
-        self.call(ApplyJob::Clear).await
+    /// Returns how far the log is applied.
+    pub async fn applied(&self) -> crate::Result<AppliedState> {
+        self.call(ApplyJob::Applied).await
     }
 
-    /// Waits until all applied entries are written to the store, though not synced.
-    pub async fn flush(&self) -> io::Result<()> {
-        self.call(ApplyJob::Flush).await
+    /// Returns the rows as of the last applied entry, for a long scan.
+    pub async fn rows(&self) -> crate::Result<Snapshot> {
+        self.call(ApplyJob::Rows).await
+    }
+
+    /// Returns why the store is closed, if it is.
+    pub fn damage(&self) -> Option<crate::Error> {
+        self.rows.damage()
+    }
+
+    /// Makes all reads and writes of the store fail, and returns how far the log was applied.
+    pub async fn close(&self, cause: crate::Error) -> crate::Result<AppliedState> {
+        self.call(|reply| ApplyJob::Close(cause, reply)).await
+    }
+
+    /// Returns the store, which may be changed only while it is closed.
+    pub fn store(&self) -> Arc<dyn Store> {
+        self.rows.store()
+    }
+
+    /// Serves the rows of a closed store that was rebuilt.
+    pub async fn reopen(&self) -> crate::Result<AppliedState> {
+        self.call(ApplyJob::Reopen).await
     }
 
     /// Returns the threads that read rows ahead of apply.
@@ -262,7 +319,10 @@ pub fn start<K: Kv>(
     generation: GenerationGuard,
     on_fatal: OnFatal,
 ) -> crate::Result<(ApplierHandle, StoreContents)> {
-    let contents = StoreContents::of(&kv.snapshot())?;
+    let contents = StoreContents::of(&**kv.store())?;
+    if let Some(damage) = &contents.damage {
+        kv.close(damage.clone());
+    }
     let (jobs, queue) = mailbox(APPLY_QUEUE);
     let stats = Arc::new(ApplierStats::default());
     let (wake_writer, wakeups) = flume::bounded(1);
@@ -270,7 +330,6 @@ pub fn start<K: Kv>(
         kv: kv.clone(),
         drives: drives.clone(),
         stats: stats.clone(),
-        on_fatal: on_fatal.clone(),
     };
     spawn_worker("store-write", move || writer.run(wakeups))
         .map_err(|error| crate::Error::thread("store-write", error))?;
@@ -283,9 +342,9 @@ pub fn start<K: Kv>(
         recent_writes: RecentWrites::default(),
         wake_writer,
         drives,
-        kv,
+        kv: kv.clone(),
         feeds,
-        progress,
+        progress: progress.clone(),
         applied: contents.applied.clone(),
         applier: apply::Applier::new(),
         stats: stats.clone(),
@@ -296,6 +355,8 @@ pub fn start<K: Kv>(
     Ok((
         ApplierHandle {
             jobs,
+            rows: kv,
+            progress,
             prefetcher,
             stats,
         },
@@ -308,7 +369,6 @@ struct StoreWriter<K> {
     kv: Arc<WriteBehind<K>>,
     drives: Arc<NodeDrives>,
     stats: Arc<ApplierStats>,
-    on_fatal: OnFatal,
 }
 
 impl<K: Kv> StoreWriter<K> {
@@ -319,7 +379,8 @@ impl<K: Kv> StoreWriter<K> {
             preemption_point().await;
             let started = now();
             if let Err(error) = self.kv.write_staged() {
-                return (self.on_fatal)(&error.to_string());
+                // The store is closed now, and its rebuild reports the cause.
+                tracing::debug!(%error, "cannot write to the metadata store");
             }
             let write_us = u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
             self.stats
@@ -349,54 +410,51 @@ struct ApplyThread<K> {
 }
 
 impl<K: Kv> ApplyThread<K> {
-    /// Creates the state for applying entries outside a running node. The caller writes the staged batches, and updates for
-    /// the cores are discarded.
-    fn offline(store: Arc<K>, applied: AppliedState) -> ApplyThread<K> {
-        let (feed, _) = mailbox(1);
-        let (wake_writer, _) = flume::bounded(1);
-        ApplyThread {
-            prefetcher: None,
-            recent_writes: RecentWrites::default(),
-            wake_writer,
-            drives: NodeDrives::single(0, 1, engine::drives::DiskSpace::new("")),
-            kv: Arc::new(WriteBehind::new(store)),
-            feeds: vec![feed],
-            progress: Arc::new(Progress::new(1)),
-            applied,
-            applier: apply::Applier::new(),
-            stats: Arc::default(),
-            generation: GenerationGuard::default(),
-        }
-    }
-
     async fn run(mut self, mut queue: Receiver<ApplyJob>, on_fatal: OnFatal) {
         self.progress.set_applied(self.applied.last_index());
-        if let Err(error) = self
-            .publish_keys()
-            .await
-            .and(self.publish_cluster_state().await)
+        let published = self.publish_keys().await;
+        let published = published.and(self.publish_cluster_state().await);
+        let mut fatal_error = self.close_if_damaged(&published);
+        while fatal_error.is_none()
+            && let Some(job) = queue.recv().await
         {
-            return on_fatal(&error.to_string());
-        }
-        while let Some(job) = queue.recv().await {
-            let fatal_error = match job {
-                ApplyJob::Apply(entries, reply) => respond(self.apply(&entries).await, reply),
-                ApplyJob::Persist(reply) => self.persist(reply, &on_fatal),
-                ApplyJob::Export(target, backup, reply) => {
-                    self.export(target, backup, reply);
-                    None
+            fatal_error = match job {
+                ApplyJob::Apply(entries, reply) => {
+                    let result = self.apply(&entries).await;
+                    let fatal_error = self.close_if_damaged(&result);
+                    respond(result, reply);
+                    fatal_error
                 }
+                ApplyJob::Persist(reply) => self.persist(reply),
                 ApplyJob::Install(source, state, reply) => {
                     respond(self.install(source, &state).await, reply)
                 }
-                ApplyJob::Clear(reply) => respond(self.clear().await, reply),
-                ApplyJob::Flush(reply) => respond(self.kv.flush().await, reply),
+                ApplyJob::Applied(reply) => respond(Ok(self.applied.clone()), reply),
+                ApplyJob::Rows(reply) => respond(Ok(self.long_snapshot()), reply),
+                ApplyJob::Close(cause, reply) => {
+                    self.kv.close(cause);
+                    self.progress.durability.lock().pinned = None;
+                    respond(Ok(self.applied.clone()), reply)
+                }
+                ApplyJob::Reopen(reply) => respond(self.reopen().await, reply),
             };
-            if let Some(error) = fatal_error {
-                on_fatal(&error.to_string());
-                return;
-            }
         }
+        if let Some(error) = fatal_error {
+            on_fatal(&error.to_string());
+        }
+    }
+
+    /// Closes the store after an error that a rebuild may cure. Returns any other error.
+    fn close_if_damaged(&self, result: &crate::Result<()>) -> Option<crate::Error> {
+        let error = result.as_ref().err()?;
+        if let crate::Error::Corrupt { .. } = error {
+            self.kv.close(crate::Error::Inconsistent(error.to_string()));
+        }
+        self.kv.damage().is_none().then(|| error.clone())
+    }
+
+    fn long_snapshot(&self) -> Snapshot {
+        Box::new(self.kv.long_snapshot())
     }
 
     async fn publish_keys(&mut self) -> crate::Result<()> {
@@ -421,6 +479,8 @@ impl<K: Kv> ApplyThread<K> {
         self.generation.check_and_record(&settings)?;
         self.progress.census.replace(Census::load(&rows)?);
         drop(rows);
+        self.progress.durability.lock().members = members.clone();
+        self.progress.durability.lock().settings = settings.clone();
         for feed in &self.feeds {
             let _ = feed.send(Feed::Settings(settings.clone())).await;
             let _ = feed.send(Feed::Members(members.clone())).await;
@@ -431,49 +491,31 @@ impl<K: Kv> ApplyThread<K> {
 
     /// Persists the store on a separate thread, so that apply continues. Concurrent writes may become durable early,
     /// which is harmless.
-    fn persist(&self, reply: Reply<AppliedState>, on_fatal: &OnFatal) -> Option<crate::Error> {
+    fn persist(&self, reply: Reply<AppliedState>) -> Option<crate::Error> {
         let kv = self.kv.clone();
         let state = self.applied.clone();
-        let on_fatal = on_fatal.clone();
         let started = spawn_worker("persist", async move || {
             preemption_point().await;
             let persisted = kv.persist().await;
             preemption_point().await;
             let state = persisted.map(|()| state);
-            if let Some(error) = respond(state, reply) {
-                on_fatal(&error.to_string());
-            }
+            respond(state, reply);
         });
         started
             .err()
             .map(|error| crate::Error::thread("persist", error))
     }
 
-    /// Exports all rows on a separate thread. A failure is not fatal, since it does not affect the store.
-    fn export(
-        &self,
-        target: snapshot::Target,
-        backup: Option<BackupRecord>,
-        reply: Reply<AppliedState>,
-    ) {
-        let rows = self.kv.snapshot();
-        let started = spawn_worker("export", async move || {
-            let exported = match &backup {
-                Some(backup) => snapshot::export_backup(&rows, backup, target),
-                None => snapshot::export(&rows, target),
-            };
-            // A send fails only if the caller has stopped waiting.
-            let _ = reply.send(exported);
-        });
-        if let Err(error) = started {
-            tracing::error!("cannot start a thread to export a snapshot: {error}");
+    async fn apply(&mut self, mut entries: &[Entry]) -> crate::Result<()> {
+        while !entries.is_empty() {
+            let count = self.apply_batch(entries).await?;
+            entries = &entries[count..];
         }
+        Ok(())
     }
 
-    async fn apply(&mut self, entries: &[Entry]) -> crate::Result<()> {
-        let Some(last) = entries.last() else {
-            return Ok(());
-        };
+    /// Applies entries up to the first that begins a check, and returns their number.
+    async fn apply_batch(&mut self, entries: &[Entry]) -> crate::Result<usize> {
         self.kv.wait_for_room().await?;
         let started = now();
         let disk = self.drives.system.clone();
@@ -484,7 +526,9 @@ impl<K: Kv> ApplyThread<K> {
             Some(prefetcher) => prefetcher.collect(entries, &self.recent_writes).await,
             None => PrefetchedRows::default(),
         };
-        let mut batch = self.execute(entries, prefetched, &mut updates)?;
+        let (mut batch, check_after) = self.execute(entries, prefetched, &mut updates)?;
+        let entries = &entries[..check_after.unwrap_or(entries.len())];
+        let last = &entries[entries.len() - 1];
         self.applied.last = Some(last.log_id);
         batch.put(APPLIED, self.applied.to_row());
         if let Some(digest) = self.progress.digests.latest() {
@@ -494,7 +538,11 @@ impl<K: Kv> ApplyThread<K> {
         preemption_point().await;
         self.recent_writes.record(&batch, self.kv.sequence() + 1);
         self.kv.stage(batch);
-        // If this fails, a wake-up is pending already, or the writer has reported a fatal error.
+        if check_after.is_some() {
+            let rows = self.long_snapshot();
+            self.progress.durability.lock().pinned = Some(rows);
+        }
+        // If this fails, a wake-up is pending already.
         let _ = self.wake_writer.try_send(());
         drop(disk_watch);
         if let Some((totals, changed)) = self.applier.census_changes() {
@@ -516,19 +564,21 @@ impl<K: Kv> ApplyThread<K> {
         }
         self.progress.set_applied(last.log_id.index);
         self.progress.log_signals.raise(&self.applier.changed_logs);
-        Ok(())
+        Ok(entries.len())
     }
 
+    /// Returns the changes of the rows. If it has stopped at an entry that begins a check, also returns how many entries
+    /// it has executed.
     fn execute(
         &mut self,
         entries: &[Entry],
         prefetched: PrefetchedRows,
         updates: &mut [Applied],
-    ) -> crate::Result<Batch> {
+    ) -> crate::Result<(Batch, Option<usize>)> {
         let snapshot = prefetched.over(self.kv.snapshot());
         let mut session = self.applier.begin(&snapshot);
         let mut changes = Vec::new();
-        for entry in entries {
+        for (position, entry) in entries.iter().enumerate() {
             let proposal = match &entry.payload {
                 Payload::Blank => continue,
                 Payload::Membership(membership) => {
@@ -576,6 +626,9 @@ impl<K: Kv> ApplyThread<K> {
                 for change in &changes {
                     if let Change::Settings(settings) = change {
                         self.generation.check_and_record(settings)?;
+                        self.progress.durability.lock().settings = settings.clone();
+                    } else if let Change::Members(members) = change {
+                        self.progress.durability.lock().members = members.clone();
                     }
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
@@ -597,8 +650,11 @@ impl<K: Kv> ApplyThread<K> {
                     update.outcomes.push((id, outcome));
                 }
             }
+            if session.begins_check {
+                return Ok((session.finish(), Some(position + 1)));
+            }
         }
-        Ok(session.finish())
+        Ok((session.finish(), None))
     }
 
     fn record_stats(&self, entries: usize, total_us: u128) {
@@ -613,20 +669,13 @@ impl<K: Kv> ApplyThread<K> {
         );
     }
 
-    /// Drops all that is known about the rows, after they were replaced.
-    fn forget_rows(&mut self) {
-        self.applier.reset();
-        self.recent_writes.record_all(self.kv.sequence());
-    }
-
-    async fn clear(&mut self) -> crate::Result<()> {
-        self.kv
-            .replace_with(|store| store.replace(&mut std::iter::empty()))
-            .await?;
-        self.forget_rows();
-        self.applied = AppliedState::default();
-        self.progress.census.replace(Census::default());
-        self.progress.digests.load(&self.kv.snapshot())
+    async fn reopen(&mut self) -> crate::Result<AppliedState> {
+        self.applied = AppliedState::read(&self.kv.store().snapshot())?;
+        for core in 0..self.feeds.len() {
+            self.progress.announce(core, self.applied.last_index());
+        }
+        self.kv.reopen();
+        self.adopt_rows().await
     }
 
     async fn install(
@@ -648,8 +697,16 @@ impl<K: Kv> ApplyThread<K> {
             Ok(())
         };
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
+        self.progress.durability.set_trust(Trust::Unchecked);
+        self.progress.durability.lock().pinned = None;
         self.applied = self.kv.replace_with(install).await?;
-        self.forget_rows();
+        self.adopt_rows().await
+    }
+
+    /// Makes this thread and the cores drop all that they know about the rows, after they were replaced.
+    async fn adopt_rows(&mut self) -> crate::Result<AppliedState> {
+        self.applier.reset();
+        self.recent_writes.record_all(self.kv.sequence());
         // A read barrier ends when the cores have seen `Installed`, so the keys, members and settings must reach them first.
         self.publish_keys().await?;
         self.publish_cluster_state().await?;
@@ -662,21 +719,6 @@ impl<K: Kv> ApplyThread<K> {
     }
 }
 
-/// Applies entries to a store one by one, as the apply thread does. Used by a recovery and by tests.
-///
-/// # Errors
-/// The store can't be read.
-pub async fn replay<K: Kv>(kv: Arc<K>, entries: &[Entry]) -> crate::Result<()> {
-    let applied = AppliedState::read(&kv.snapshot())?;
-    let mut thread = ApplyThread::offline(kv, applied);
-    thread.progress.digests.load(&thread.kv.snapshot())?;
-    for entry in entries {
-        thread.apply(std::slice::from_ref(entry)).await?;
-        thread.kv.write_staged()?;
-    }
-    Ok(())
-}
-
 /// Replies to a job; returns the error, if there was one.
 fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error> {
     let error = result.as_ref().err().cloned();
@@ -684,8 +726,8 @@ fn respond<T>(result: crate::Result<T>, reply: Reply<T>) -> Option<crate::Error>
     error
 }
 
-fn thread_ended() -> io::Error {
-    io::Error::other("the apply thread has stopped")
+fn thread_ended() -> crate::Error {
+    crate::Error::Store("the apply thread has stopped".to_owned())
 }
 
 #[cfg(test)]

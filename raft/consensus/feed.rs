@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use engine::FixedState;
 use tokio::sync::Notify;
 
+use crate::consensus::durability::Signals;
 use crate::consensus::freshness::digest::Digests;
 use crate::consensus::log_signals::LogSignals;
 use crate::limits::CORES_PER_RECLAIMER;
@@ -77,6 +78,8 @@ pub struct Progress {
     pub digests: Digests,
     /// Wakes those who wait for a change log.
     pub log_signals: LogSignals,
+    /// The state of the checks and the copies.
+    pub(crate) durability: Signals,
 }
 
 #[derive(Debug, Default)]
@@ -89,22 +92,22 @@ struct CoreProgress {
 
 /// A log index that tasks of any core can wait for.
 #[derive(Debug, Default)]
-struct Watermark {
+pub(crate) struct Watermark {
     index: AtomicU64,
     changed: Notify,
 }
 
 impl Watermark {
-    fn get(&self) -> u64 {
+    pub fn get(&self) -> u64 {
         self.index.load(Ordering::Acquire)
     }
 
-    fn set(&self, index: u64) {
+    pub fn set(&self, index: u64) {
         self.index.store(index, Ordering::Release);
         self.changed.notify_waiters();
     }
 
-    async fn wait_for(&self, index: u64) {
+    pub async fn wait_for(&self, index: u64) {
         loop {
             let changed = self.changed.notified();
             if self.get() >= index {
@@ -127,6 +130,7 @@ impl Progress {
             generation: AtomicU32::new(0),
             census: SharedCensus::default(),
             digests: Digests::default(),
+            durability: Signals::default(),
             log_signals: LogSignals::default(),
         }
     }

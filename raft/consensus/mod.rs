@@ -2,6 +2,7 @@
 
 pub(crate) mod applier;
 pub(crate) mod compaction;
+pub(crate) mod durability;
 pub(crate) mod feed;
 pub(crate) mod freshness;
 pub(crate) mod group;
@@ -17,6 +18,7 @@ pub mod reader_pool;
 pub(crate) mod reconcile;
 pub(crate) mod role;
 pub(crate) mod runtime;
+pub(crate) mod salvage;
 pub mod snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod types;

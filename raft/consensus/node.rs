@@ -4,41 +4,47 @@
 //! core), and [`MetadataInit::start`](crate::MetadataInit::start) on every core. When a core gets a command's outcome, the command is applied and
 //! durable in the log of a quorum.
 
+mod stats;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use engine::drives::{DiskSpace, NodeDrives};
 use engine::io::{
-    Pacer, Receiver, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn, timeout,
-    unix_ms,
+    Pacer, Receiver, Semaphore, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn,
+    timeout, unix_ms,
 };
 use engine::transport::link::Message;
 use futures_lite::future::{self, BoxedLocal};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
+pub use stats::Stats;
 
-use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
+use super::applier::{self, AppliedState, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
+use super::durability::checker::{Checker, CheckerState, Checkpoints, initial_trust};
+use super::durability::copies::Copies;
+use super::durability::rebuild::Rebuilder;
+use super::durability::{Provenance, log_error};
 use super::freshness::{Evidence, Verdict, judge};
 use super::group::{
     Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, ProtocolState,
-    RaftHandle, RpcHandler, Unavailable, maintain_membership,
+    RaftHandle, RpcHandler, maintain_membership,
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
 use super::proposer::Submission;
 use super::proposer::{self, ProposalCounts};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
-use super::role::Role;
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;
-use super::wal::{Wal, WalConfig, WalStats};
+use super::wal::{Wal, WalConfig};
 use crate::consensus::feed::{Feed, Progress};
 use crate::consensus::reader_pool::{self, Readers};
 use crate::consensus::snapshot::Target;
@@ -77,7 +83,9 @@ pub struct GroupConfig {
     pub cluster_name: String,
     /// The log.
     pub wal: WalConfig,
-    /// Entries between snapshots; each snapshot frees the log before it for reuse.
+    /// Identifies this node's checkpoints and copies.
+    pub provenance: Provenance,
+    /// A checkpoint is due after this many entries or one segment of the log, once they have outgrown the last one.
     pub snapshot_every: u64,
     /// Number of cores.
     pub cores: usize,
@@ -87,10 +95,12 @@ pub struct GroupConfig {
     pub row_cache_bytes: usize,
     /// Called from any thread on a fatal error; must report the message and end the process.
     pub on_fatal: OnFatal,
+    /// Like `on_fatal`, if the store of the running node cannot be rebuilt from its data directory.
+    pub on_lost: OnFatal,
 }
 
 impl GroupConfig {
-    /// Returns the defaults: the log in `directory`, a snapshot every 50,000 entries, 64 MiB of cached rows, and the data
+    /// Returns the defaults: the log in `directory`, 64 MiB of cached rows, and the data
     /// directory as the only drive.
     pub fn new(
         node_id: u64,
@@ -111,6 +121,8 @@ impl GroupConfig {
             snapshot_every: 50_000,
             cores,
             row_cache_bytes: 64 << 20,
+            provenance: Provenance::default(),
+            on_lost: on_fatal.clone(),
             on_fatal,
         }
     }
@@ -159,8 +171,10 @@ pub(crate) fn start_threads<K: Kv>(
     config: GroupConfig,
     kv: Arc<K>,
 ) -> Result<(NodeInit, Vec<CoreInit>)> {
-    // The previous process may have left unsynced writes in the store, and the log may be purged up to them.
-    kv.persist()?;
+    // The log may be purged up to the entries that the store has now. If they do not last, a rebuild brings them back.
+    if let Err(error) = kv.persist() {
+        tracing::warn!(%error, "cannot persist the metadata store");
+    }
     let kv = Arc::new(WriteBehind::new(kv));
     let (feeds, receivers) = mailboxes(config.cores, FEED_MAILBOX);
     let progress = Arc::new(Progress::new(config.cores));
@@ -186,7 +200,7 @@ pub(crate) fn start_threads<K: Kv>(
         config.generation.clone(),
         on_fatal,
     )?;
-    let readers = reader_pool::start(kv, config.cores)?;
+    let readers = reader_pool::start(kv, config.cores, &progress)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
@@ -230,60 +244,9 @@ struct RunningNode {
     wal: Wal,
     applier: ApplierHandle,
     outbox: Outbox,
+    checker: Rc<Checker>,
+    copies: Rc<Copies>,
     proposals: Rc<Cell<ProposalCounts>>,
-}
-
-/// This node's view of the Raft group, and its counters.
-#[derive(Clone, Debug, Default)]
-pub struct Stats {
-    /// The current term.
-    pub term: u64,
-    /// `leader`, `follower`, `candidate`, `learner`, `shutdown`, or `isolated` for a leader that has lost its quorum.
-    pub state: Role,
-    /// The leader's node id; `None` unless a leader with a quorum has answered recently.
-    pub leader: Option<u64>,
-    /// Why the metadata cannot serve requests; `None` if it can.
-    pub unavailable: Option<Unavailable>,
-    /// How far this node's clock is ahead of the cluster's time, milliseconds; negative if it is behind.
-    pub clock_skew_ms: i64,
-    /// Like `clock_skew_ms`, but also non-zero when two clocks disagree and no third breaks the tie.
-    pub possible_clock_skew_ms: i64,
-    /// How far the clock of each reachable member is ahead of this node's, milliseconds.
-    pub clock_offsets_ms: BTreeMap<u64, i64>,
-    /// The members that vote.
-    pub voters: Vec<u64>,
-    /// The next voters while the voters change (joint consensus); otherwise empty. Both sets then need a quorum.
-    pub incoming_voters: Vec<u64>,
-    /// Index of the last entry in the log.
-    pub last_log: u64,
-    /// Index of the last committed entry.
-    pub committed: u64,
-    /// Index of the last applied entry.
-    pub applied: u64,
-    /// Index of the last entry that a snapshot holds.
-    pub snapshot: u64,
-    /// Index of the last purged entry.
-    pub purged: u64,
-    /// The log.
-    pub wal: WalStats,
-    /// Entries proposed to the group.
-    pub proposals: u64,
-    /// Commands in those entries.
-    pub commands: u64,
-    /// Commands that were refused.
-    pub refused: u64,
-    /// Batches applied to the store.
-    pub apply_batches: u64,
-    /// Entries in those batches.
-    pub apply_entries: u64,
-    /// Entries in the largest of those batches.
-    pub apply_largest_batch: u64,
-    /// Time that the apply thread was busy, microseconds.
-    pub apply_busy_us: u64,
-    /// Writes to the store that took more than 10 ms.
-    pub kv_stalls: u64,
-    /// The longest write to the store, microseconds.
-    pub kv_longest_write_us: u64,
 }
 
 fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
@@ -304,7 +267,7 @@ fn raft_config(config: &GroupConfig) -> Result<Arc<Config>> {
         // A leader without a quorum pauses its heartbeats for this long. Otherwise the voters that it still reaches would
         // keep following it, and refuse to elect another.
         quorum_loss_probe_interval: Some(2500),
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
+        snapshot_policy: SnapshotPolicy::Never,
         // Only `compact_log` purges: a second policy could contradict it, which openraft does not expect.
         max_in_snapshot_log_to_keep: u64::MAX,
         ..Config::default()
@@ -328,8 +291,11 @@ impl NodeInit {
         may_found: impl Future<Output = Result<()>>,
         peers: Rc<dyn Peers>,
     ) -> Result<Starting> {
-        let wal = self.open_log(may_found).await?;
-        let machine = StateMachine::new(self.applier.clone(), self.store.applied.clone());
+        let (rebuilder, applied) = self.open_log(may_found).await?;
+        let wal = rebuilder.wal.clone();
+        let checkpoints = Checkpoints::default();
+        let copies = self.open_copies(&wal, &checkpoints).await?;
+        let machine = StateMachine::new(rebuilder.clone(), copies.clone(), applied);
         let id = self.config.node_id;
         let dir = self.config.wal.directory.clone();
         let outbox = Outbox::new(self.applier.clone(), dir.clone());
@@ -368,23 +334,18 @@ impl NodeInit {
             raft.clone(),
             self.config.on_fatal.clone(),
         ));
-        let is_initialized = raft
-            .group
-            .is_initialized()
-            .await
-            .map_err(|error| raft_error(&error))?;
-        if self.config.founds && !is_initialized {
-            bootstrap_group(&raft, &self.config.member.address).await?;
-        }
-        // The only voter need not wait for an election timeout.
-        if is_initialized && raft.is_only_voter() {
-            let with_pre_vote = false;
-            raft.group
-                .trigger()
-                .elect(with_pre_vote)
-                .await
-                .map_err(|error| raft_error(&error))?;
-        }
+        spawn(rebuilder.clone().watch(raft.clone()));
+        self.found_or_elect(&raft).await?;
+        let checker = Rc::new(Checker {
+            raft: raft.clone(),
+            rebuilder,
+            readers: self.readers.clone(),
+            drives: self.config.drives.clone(),
+            provenance: self.config.provenance.clone(),
+            entries_between: self.config.snapshot_every,
+            checkpoints,
+            state: CheckerState::default(),
+        });
         let monitor = Monitor::start(raft.clone(), self.config.wal.disk.clone());
         let applier = self.applier.clone();
         let readers = self.readers.clone();
@@ -396,6 +357,8 @@ impl NodeInit {
             wal,
             applier,
             outbox,
+            checker,
+            copies,
             proposals: Rc::default(),
         }));
         Ok(Starting {
@@ -405,19 +368,71 @@ impl NodeInit {
         })
     }
 
-    /// Opens the log, and checks that it and the store may be used together.
-    async fn open_log(&self, may_found: impl Future<Output = Result<()>>) -> Result<Wal> {
+    async fn found_or_elect(&self, raft: &RaftHandle) -> Result<()> {
+        let is_initialized = raft
+            .group
+            .is_initialized()
+            .await
+            .map_err(|error| raft_error(&error))?;
+        if self.config.founds && !is_initialized {
+            bootstrap_group(raft, &self.config.member.address).await?;
+        }
+        // The only voter need not wait for an election timeout.
+        if is_initialized && raft.is_only_voter() {
+            let with_pre_vote = false;
+            raft.group
+                .trigger()
+                .elect(with_pre_vote)
+                .await
+                .map_err(|error| raft_error(&error))?;
+        }
+        Ok(())
+    }
+
+    async fn open_copies(&self, wal: &Wal, checkpoints: &Checkpoints) -> Result<Rc<Copies>> {
+        let copies = Copies::new(
+            wal.clone(),
+            checkpoints.clone(),
+            self.config.drives.clone(),
+            self.progress.clone(),
+            self.config.provenance.clone(),
+        );
+        let epoch = self.progress.durability.lock().settings.epoch;
+        copies.load((!self.config.resyncs).then_some(epoch)).await?;
+        Ok(copies)
+    }
+
+    /// Opens the log, checks that it and the store may be used together, and rebuilds the store if need be.
+    async fn open_log(
+        &self,
+        may_found: impl Future<Output = Result<()>>,
+    ) -> Result<(Rc<Rebuilder>, AppliedState)> {
         let on_fatal = self.config.on_fatal.clone();
         let wal = Wal::open(self.config.wal.clone(), move |why| on_fatal(why))
             .await
-            .map_err(open_failed)?;
-        let contents = log_contents(&wal, &self.store);
+            .map_err(log_error)?;
+        let contents = LogContents::of(&wal, &self.store);
         let action = reconcile::decide(&contents, &self.store, self.config.node_id)?;
-        match action {
+        let trust = initial_trust(&wal).await.map_err(log_error)?;
+        self.progress.durability.set_trust(trust);
+        let rebuilder = Rc::new(Rebuilder {
+            wal,
+            applier: self.applier.clone(),
+            progress: self.progress.clone(),
+            on_lost: self.config.on_lost.clone(),
+            on_fatal: self.config.on_fatal.clone(),
+            lock: Semaphore::new(1),
+            rebuilds: Cell::new(0),
+        });
+        // The apply thread answers once it has read the cluster's state, which may reveal damage.
+        let mut applied = self.applier.applied().await?;
+        match &action {
             StartAction::New if self.config.resyncs => {}
             StartAction::New => may_found.await?,
-            StartAction::ClearStore => self.applier.clear().await.map_err(open_failed)?,
-            StartAction::Apply => {}
+            StartAction::Rebuild(cause) => {
+                applied = rebuilder.rebuild_at_start(cause.clone()).await?
+            }
+            StartAction::Apply => drop(rebuilder.heal().await?),
         }
         if action == StartAction::New {
             let evidence = Evidence::NoLog {
@@ -429,7 +444,7 @@ impl NodeInit {
                 return Err(Error::stale(cause));
             }
         }
-        Ok(wal)
+        Ok((rebuilder, applied))
     }
 
     /// Founds or opens a group of one member, and starts it.
@@ -439,13 +454,6 @@ impl NodeInit {
     pub async fn start(mut self, may_found: impl Future<Output = Result<()>>) -> Result<Node> {
         self.config.founds = true;
         self.open(may_found, Rc::new(NoPeers)).await?.join().await
-    }
-}
-
-fn open_failed(error: std::io::Error) -> Error {
-    match error.kind() {
-        std::io::ErrorKind::InvalidData => Error::Refused(error.to_string()),
-        _ => Error::Store(error.to_string()),
     }
 }
 
@@ -533,6 +541,8 @@ impl Starting {
         node.commit_incarnation(&init).await?;
         // A core that is still behind would serve a row that a later log entry replaced.
         init.progress.wait().await;
+        spawn(node.0.checker.clone().run());
+        node.0.copies.start(raft.clone()).await;
         let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
         spawn(proposer::run(
@@ -544,24 +554,11 @@ impl Starting {
         ));
         spawn(maintain_membership(raft.clone(), init.readers));
         spawn(compact_log(
-            raft.clone(),
-            node.0.wal.clone(),
+            node.0.checker.clone(),
+            node.0.copies.clone(),
             node.0.outbox.clone(),
-            init.config.snapshot_every,
         ));
         Ok(node)
-    }
-}
-
-pub(super) fn log_contents(wal: &Wal, store: &StoreContents) -> LogContents {
-    LogContents {
-        voted: wal.vote().is_some(),
-        purged: wal.purged(),
-        last: wal.last(),
-        at_applied: store
-            .applied
-            .last
-            .and_then(|applied| wal.id_at(applied.index)),
     }
 }
 
@@ -617,7 +614,7 @@ impl Node {
         let nonce = process.nonce;
         let fence = &raft.shared.fence;
         self.read_barrier().await?;
-        let (_, settings) = readers.read(|view| read::settings(view)).await?;
+        let settings = raft.shared.progress.durability.lock().settings.clone();
         generation::require_recent(settings.raised_generation)?;
         let known_nonces = fence.record_start(nonce).await?;
         let check_known = fence.knows_starts();
@@ -641,9 +638,13 @@ impl Node {
             sleep(LEADER_RETRY_PAUSE).await;
         }
         self.read_barrier().await?;
-        let (_, latest) = readers
-            .read(move |view| read::incarnation(view, node))
-            .await?;
+        let read_latest = || readers.read(move |view| read::incarnation(view, node));
+        let mut latest = read_latest().await;
+        if let Err(Error::Unavailable(_)) = latest {
+            let _healed = self.0.checker.rebuilder.heal().await?;
+            latest = read_latest().await;
+        }
+        let (_, latest) = latest?;
         let latest = latest.unwrap_or_default();
         let evidence = Evidence::StartCommitted {
             own_nonce: nonce,
@@ -679,71 +680,9 @@ impl Node {
         &self.0.raft
     }
 
-    /// Returns the current Raft state and counters.
-    pub fn stats(&self) -> Stats {
-        let metrics = self.0.raft.group.metrics().borrow_watched().clone();
-        let applier = self.0.applier.stats();
-        let proposals = self.0.proposals.get();
-        let unavailable = self.0.monitor.unavailable();
-        let has_quorum = matches!(unavailable, None | Some(Unavailable::Behind));
-        let time = self.0.raft.time();
-        let voter_sets = metrics.membership_config.membership().get_joint_config();
-        Stats {
-            unavailable,
-            clock_skew_ms: time.skew_ms,
-            possible_clock_skew_ms: time.possible_skew_ms,
-            clock_offsets_ms: self.0.monitor.clock_offsets(),
-            term: metrics.current_term,
-            state: match metrics.state {
-                ServerState::Learner => Role::Learner,
-                ServerState::Follower => Role::Follower,
-                ServerState::Candidate => Role::Candidate,
-                ServerState::Leader if has_quorum => Role::Leader,
-                ServerState::Leader => Role::Isolated,
-                ServerState::Shutdown => Role::Shutdown,
-            },
-            leader: if has_quorum {
-                metrics.current_leader
-            } else {
-                None
-            },
-            voters: voter_sets.first().into_iter().flatten().copied().collect(),
-            incoming_voters: voter_sets.get(1).into_iter().flatten().copied().collect(),
-            last_log: metrics.last_log_index.unwrap_or(0),
-            committed: metrics.cluster_committed.map_or(0, |id| id.index),
-            applied: metrics.last_applied.map_or(0, |id| id.index),
-            snapshot: metrics.snapshot.map_or(0, |id| id.index),
-            purged: metrics.purged.map_or(0, |id| id.index),
-            wal: self.0.wal.stats(),
-            proposals: proposals.entries,
-            commands: proposals.commands,
-            refused: proposals.refused,
-            apply_batches: applier.batches.load(Ordering::Relaxed),
-            apply_entries: applier.entries.load(Ordering::Relaxed),
-            apply_largest_batch: applier.largest_batch.load(Ordering::Relaxed),
-            apply_busy_us: applier.busy_us.load(Ordering::Relaxed),
-            kv_stalls: applier.stalls.load(Ordering::Relaxed),
-            kv_longest_write_us: applier.longest_write_us.load(Ordering::Relaxed),
-        }
-    }
-
     /// Returns whether this node believes that it is the leader.
     pub fn is_leader(&self) -> bool {
         self.0.raft.group.metrics().borrow_watched().state == ServerState::Leader
-    }
-
-    /// Triggers a snapshot, which makes the store durable so that the applied log can be purged.
-    ///
-    /// # Errors
-    /// Raft has stopped.
-    pub async fn snapshot(&self) -> Result<()> {
-        self.0
-            .raft
-            .group
-            .trigger()
-            .snapshot()
-            .await
-            .map_err(|error| raft_error(&error))
     }
 
     /// Writes a backup: a point-in-time copy of all metadata rows as one checksummed stream. Returns the index of its last
@@ -784,12 +723,15 @@ impl Node {
         let store_error = |error: std::io::Error| Error::Store(error.to_string());
         let closed = async {
             self.stop_raft().await?;
+            self.0.copies.catch_up().await;
             self.0.wal.clone().close().await.map_err(store_error)
         };
         // A log that has lost a file prepares no more segments, so a write may wait forever.
         let lost = async { Err(store_error(self.wait_for_lost_file().await)) };
         let closed = future::or(closed, lost).await;
-        let flushed = self.0.applier.flush().await;
-        closed.and(flushed.map_err(store_error))
+        if let Err(error) = self.0.applier.persist().await {
+            tracing::warn!(%error, "cannot persist the metadata store; the next start replays the log");
+        }
+        closed
     }
 }

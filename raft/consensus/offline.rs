@@ -1,26 +1,29 @@
-//! Examines and rewrites the log and the metadata store of a stopped node. Used to check for damage
+//! Examines and rewrites the log and the metadata store of a stopped node. Used to rebuild the store
 //! before a start, and to recover a cluster that has permanently lost its quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 
 use engine::io::random_u64;
 use openraft::BasicNode;
 
-use super::applier::{AppliedState, replay};
+use super::applier::AppliedState;
+use super::durability::rebuild::{rebuild, replay};
+pub use super::durability::roster::Roster;
+pub use super::durability::survey::DriveSurvey;
+use super::durability::{checkpoint, log_error};
 pub use super::freshness::history::FILE_NAME as HISTORY_FILE;
 use super::freshness::history::History;
-use super::node::log_contents;
-use super::reconcile::{self, StartAction, StoreContents};
-use super::types::{Entry, Membership, Payload, StoredMembership, Vote, log_id};
+use super::reconcile::{self, LogContents, StartAction, StoreContents};
+pub use super::salvage::{Findings, Sources, salvage};
+use super::types::{Membership, StoredMembership, Vote, log_id};
 use super::wal::{Wal, WalConfig};
 use crate::state::cluster::recovery;
-use crate::state::command::CommandKind;
+pub use crate::state::cluster::recovery::Terms;
 use crate::state::key;
 use crate::state::kv::Kv;
 use crate::state::record::Member;
-use crate::{Error, RESTORE_ADVICE, Result};
+use crate::{Error, Result};
 
 /// Whether `path` is an intact [`HISTORY_FILE`].
 pub fn is_history(path: &std::path::Path) -> bool {
@@ -28,113 +31,55 @@ pub fn is_history(path: &std::path::Path) -> bool {
         .is_some_and(|directory| matches!(History::read(directory), Ok(Some(_))))
 }
 
-/// The part of a node's log that its store lacks.
-#[derive(Default)]
-pub struct Tail {
-    entries: Vec<Entry>,
-    /// The last index that the node knew to be committed.
-    committed: u64,
-}
-
-impl Tail {
-    /// The term and the index of the last entry; `None` if the store lacks nothing.
-    pub fn end(&self) -> Option<(u64, u64)> {
-        self.entries
-            .last()
-            .map(|entry| (entry.log_id.leader_id.term, entry.log_id.index))
-    }
-
-    /// The commands that the node did not know to be committed. Their clients may have received an error.
-    ///
-    /// # Errors
-    /// An entry is corrupt, or of a later generation.
-    pub fn uncommitted(&self) -> Result<Vec<CommandKind>> {
-        let mut kinds = Vec::new();
-        for entry in self
-            .entries
+/// Whether the directory of a log holds a checkpoint. Blocks.
+pub fn has_checkpoint(directory: &std::path::Path) -> bool {
+    let paths = engine::io::read_dir(directory);
+    paths.is_ok_and(|paths| {
+        paths
             .iter()
-            .filter(|entry| entry.log_id.index > self.committed)
-        {
-            if let Payload::Normal(proposal) = &entry.payload {
-                kinds.extend(
-                    proposal
-                        .take_commands()?
-                        .commands
-                        .into_iter()
-                        .filter_map(|command| command.kind),
-                );
-            }
-        }
-        Ok(kinds)
-    }
-
-    /// Applies all entries, committed or not. `kv` must be the store that was given to
-    /// [`read_tail`].
-    ///
-    /// # Errors
-    /// The store fails, or an entry cannot be applied.
-    pub async fn apply<K: Kv>(&self, kv: &Arc<K>) -> Result<()> {
-        if StoreContents::of(&kv.snapshot())?.stray_rows {
-            kv.replace(&mut std::iter::empty())?;
-        }
-        replay(kv.clone(), &self.entries).await
-    }
+            .any(|path| checkpoint::index_of(path).is_some())
+    })
 }
 
-/// Why the log and the store cannot be used together, without advice.
-pub type Damage = String;
-
-fn damage_of(error: &dyn std::fmt::Display) -> Damage {
-    error
-        .to_string()
-        .trim_end_matches(RESTORE_ADVICE)
-        .trim_end_matches(": ")
-        .to_owned()
-}
-
-fn log_failed(error: io::Error) -> Error {
-    Error::Store(format!("cannot access the Raft log: {error}"))
-}
-
-/// Checks the log of node `id` against its store, and returns the log's tail or the damage. It repairs a torn last write, as a
-/// start does. A node that has neither log nor store is not damaged.
+/// Brings the store of node `id` up to the committed entries of its log, with a rebuild if need be. It repairs a torn last
+/// write, as a start does. Returns false if the node has neither log nor store.
 ///
 /// # Errors
-/// An I/O error that does not indicate damage, such as a missing permission.
-pub async fn read_tail<K: Kv>(config: &WalConfig, kv: &K, id: u64) -> Result<Result<Tail, Damage>> {
-    let opened = match History::read(&config.directory) {
-        Ok(_) => Wal::open(config.clone(), |_| ()).await,
-        Err(error) => Err(error),
-    };
-    let wal = match opened {
-        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return Ok(Err(damage_of(&error)));
-        }
-        opened => opened.map_err(log_failed)?,
-    };
-    let tail = match first_unapplied_index(&wal, kv, id) {
-        Ok(next) => {
-            let entries = wal.read(next, u64::MAX).await.map_err(log_failed)?;
-            Ok(Tail {
-                entries,
-                committed: wal.committed().map_or(0, |id| id.index),
-            })
-        }
-        Err(error @ (Error::Refused(_) | Error::StoreDamaged(_))) => Err(damage_of(&error)),
-        Err(error) => return Err(error),
-    };
-    wal.close().await.map_err(log_failed)?;
-    Ok(tail)
+/// [`Error::Lost`] if the log is damaged, or no rebuild is possible. Other errors do not indicate damage.
+pub async fn prepare<K: Kv>(config: &WalConfig, kv: &Arc<K>, id: u64) -> Result<bool> {
+    History::read(&config.directory).map_err(log_error)?;
+    let wal = Wal::open(config.clone(), |_| ()).await.map_err(log_error)?;
+    let prepared = prepare_with(&wal, kv, id).await;
+    let closed = wal.close().await.map_err(log_error);
+    prepared.and_then(|has_log| closed.map(|()| has_log))
 }
 
-/// Checks the log of node `id` against its store, and returns the first index that the store lacks.
-fn first_unapplied_index<K: Kv>(wal: &Wal, kv: &K, id: u64) -> Result<u64> {
-    let store = StoreContents::of(&kv.snapshot())?;
-    let action = reconcile::decide(&log_contents(wal, &store), &store, id)?;
-    match store.applied.last {
-        Some(last) if action == StartAction::Apply => Ok(last.index + 1),
-        _ => Ok(0),
-    }
+async fn prepare_with<K: Kv>(wal: &Wal, kv: &Arc<K>, id: u64) -> Result<bool> {
+    let store = StoreContents::of(&**kv)?;
+    // The last commit marker may not have been written.
+    let once_applied = store
+        .once_applied
+        .last
+        .filter(|id| wal.continues(Some(*id)));
+    let target = wal.committed().max(once_applied);
+    let cause = match reconcile::decide(&LogContents::of(wal, &store), &store, id)? {
+        StartAction::New => return Ok(false),
+        StartAction::Rebuild(cause) => cause,
+        StartAction::Apply => match replay(wal, kv.clone(), store.applied.last, target).await {
+            Err(cause @ (Error::StoreDamaged(_) | Error::Corrupt { .. })) => cause,
+            result => return result.map(|()| true),
+        },
+    };
+    rebuild(wal, kv.clone(), target, &cause).await?;
+    Ok(true)
+}
+
+/// Returns the latest applied state that a store is known to have had.
+///
+/// # Errors
+/// Another version wrote the store.
+pub fn once_applied(kv: &impl Kv) -> Result<AppliedState> {
+    Ok(StoreContents::of(kv)?.once_applied)
 }
 
 /// Makes `survivor` the only voter of the cluster whose rows are in the store, and writes a new log into the empty directory of
@@ -142,7 +87,12 @@ fn first_unapplied_index<K: Kv>(wal: &Wal, kv: &K, id: u64) -> Result<u64> {
 ///
 /// # Errors
 /// The store or the log fails.
-pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Result<()> {
+pub async fn refound<K: Kv>(
+    config: &WalConfig,
+    kv: &K,
+    survivor: &Member,
+    terms: Terms,
+) -> Result<()> {
     let rows = kv.snapshot();
     let id = u64::from(survivor.number);
     let (term, index) = AppliedState::read(&rows)?
@@ -154,6 +104,7 @@ pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Re
         random_u64().max(1),
         (term, index),
         engine::io::unix_ms(),
+        terms,
     )?;
     let vote = Vote::new(term + 1, id);
     let last = log_id(term + 1, id, index + 1);
@@ -181,5 +132,5 @@ pub async fn refound<K: Kv>(config: &WalConfig, kv: &K, survivor: &Member) -> Re
         history.record(incarnation.nonce, incarnation.incarnation);
         history.write(&config.directory).await
     };
-    write_log.await.map_err(log_failed)
+    write_log.await.map_err(log_error)
 }

@@ -143,8 +143,8 @@ impl<K: Kv> Worker<K> {
         while let Ok(job) = self.queue.recv_async().await {
             preemption_point().await;
             if let Err(error) = self.execute(job) {
-                // Apply meets the same error when it reads the entry or the row itself, and stops the node.
-                tracing::warn!(%error, "cannot prefetch the rows of a log entry");
+                // Apply meets the same error when it reads the entry or the row itself, and reports it.
+                tracing::debug!(%error, "cannot prefetch the rows of a log entry");
             }
         }
     }

@@ -12,6 +12,7 @@ use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
 use crate::consensus::applier::AppliedState;
+use crate::consensus::feed::Progress;
 use crate::limits::READ_QUEUE;
 use crate::state::kv::{Kv, Reader, Slice, Visit, WriteBehind};
 use crate::{Error, Result};
@@ -33,7 +34,7 @@ impl Reader for View<'_> {
 pub type Snapshot = Box<dyn Reader + Send>;
 
 /// A read, which is given a snapshot taken when it leaves the queue.
-type ReadJob = Box<dyn FnOnce(Snapshot) + Send>;
+type ReadJob = Box<dyn FnOnce(Snapshot, &Progress) + Send>;
 
 /// A core's handle to the reader threads.
 #[derive(Clone)]
@@ -47,11 +48,15 @@ pub struct Readers {
 ///
 /// # Errors
 /// No thread can be started.
-pub fn start<K: Kv>(kv: Arc<WriteBehind<K>>, cores: usize) -> Result<Readers> {
+pub(crate) fn start<K: Kv>(
+    kv: Arc<WriteBehind<K>>,
+    cores: usize,
+    progress: &Arc<Progress>,
+) -> Result<Readers> {
     Ok(Readers {
-        point: Pool::start(&kv, "read", cores.clamp(2, 64))?,
-        scans: Pool::start(&kv, "scan", (cores / 2).clamp(2, 16))?,
-        background: Pool::start(&kv, "job-scan", 1)?,
+        point: Pool::start(&kv, progress, "read", cores.clamp(2, 64))?,
+        scans: Pool::start(&kv, progress, "scan", (cores / 2).clamp(2, 16))?,
+        background: Pool::start(&kv, progress, "job-scan", 1)?,
     })
 }
 
@@ -141,15 +146,21 @@ impl Readers {
 struct Pool(flume::Sender<ReadJob>);
 
 impl Pool {
-    fn start<K: Kv>(kv: &Arc<WriteBehind<K>>, name: &str, threads: usize) -> Result<Pool> {
+    fn start<K: Kv>(
+        kv: &Arc<WriteBehind<K>>,
+        progress: &Arc<Progress>,
+        name: &str,
+        threads: usize,
+    ) -> Result<Pool> {
         let (jobs, queue) = flume::bounded::<ReadJob>(READ_QUEUE);
         for number in 0..threads {
             let kv = kv.clone();
             let queue = queue.clone();
+            let progress = progress.clone();
             let started = spawn_worker(&format!("{name}-{number}"), async move || {
                 while let Ok(job) = queue.recv_async().await {
                     preemption_point().await;
-                    job(Box::new(kv.snapshot()));
+                    job(Box::new(kv.snapshot()), &progress);
                 }
             });
             started.map_err(|error| Error::thread(format!("{name}-{number}"), error))?;
@@ -162,8 +173,12 @@ impl Pool {
         read: impl FnOnce(Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reply, response) = oneshot::channel();
-        let job: ReadJob = Box::new(move |snapshot| {
-            if let Err(Err(error)) = reply.send(read(snapshot)) {
+        let job: ReadJob = Box::new(move |snapshot, progress| {
+            let result = read(snapshot);
+            if let Err(Error::Corrupt { .. }) = result {
+                progress.durability.lock().wants_check = true;
+            }
+            if let Err(Err(error)) = reply.send(result) {
                 tracing::warn!(%error, "a metadata read failed after its request was cancelled");
             }
         });
@@ -194,7 +209,7 @@ mod tests {
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
         let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
-        let readers = start(kv.clone(), 1).unwrap();
+        let readers = start(kv.clone(), 1, &Arc::new(Progress::new(1))).unwrap();
         let test = async {
             let (began, running) = flume::unbounded();
             let (release, blocked) = flume::unbounded::<()>();

@@ -1,40 +1,27 @@
 //! Checks at start-up that the Raft log and the metadata store are consistent, and decides how to recover. Pure.
 //!
-//! A single node applies an entry only once it is durable in the log (for clusters, see T16), and the log is purged only
-//! up to the entry persisted in the store.
+//! The store is only a cache, and is rebuilt if it is damaged or too old. It is also a witness: a single node applies an
+//! entry only once it is durable in the log. If the log lacks the store's last applied entry (A below), the two come from
+//! different times or nodes, and starting would lose acknowledged writes.
 //!
-//! A killed process leaves the store complete; a machine crash loses a suffix of the unpersisted writes. So
-//! after a crash, the store's last applied entry (A below) lies between the log's purge point and its end. In any other
-//! state, log and store come from different times or nodes, and starting would lose acknowledged writes or bring back
-//! deleted data.
-//!
-//! |     | log                            | store            | meaning                                                | action                                  |
-//! |-----|--------------------------------|------------------|--------------------------------------------------------|-----------------------------------------|
-//! | T1  | empty                          | empty            | a new node, or one killed before it founded its group  | found after `init`, else join or refuse |
-//! | T2  | empty                          | has A            | the log is missing                                     | refuse                                  |
-//! | T3  | empty                          | rows, no A       | the log is missing                                     | refuse                                  |
-//! | T4  | only the founding entry        | empty            | a crash while the group was founded                    | apply it, lead                          |
-//! | T5  | starts at entry 0              | empty            | a crash before anything was persisted                  | apply the whole log                     |
-//! | T6  | starts at entry 0              | rows, no A       | a replacement of all rows was interrupted              | delete the rows, apply the whole log    |
-//! | T7  | only a vote                    | rows, no A       | the same, on a newly joined member                     | delete the rows, wait for the leader    |
-//! | T8  | purged                         | empty            | the store is missing                                   | refuse                                  |
-//! | T9  | purged                         | rows, no A       | a replacement was interrupted, its source is lost      | refuse                                  |
-//! | T10 | purged beyond A                | has A            | an older copy of the store                             | refuse                                  |
-//! | T11 | purged up to A                 | has A            | a crash after a snapshot and its purge                 | apply the rest                          |
-//! | T12 | starts at or before A          | has A            | a crash between a snapshot and its purge, or any other | apply the rest                          |
-//! | T13 | ends at A                      | has A            | everything was applied                                 | continue                                |
-//! | T14 | a different entry at A         | has A            | log and store of different nodes or histories          | refuse                                  |
-//! | T15 | ends before A, one member      | has A            | an older copy of the log                               | refuse                                  |
-//! | T16 | ends before A, several members | has A            | a snapshot was installed, the log not yet truncated    | continue from the snapshot              |
-//! | T17 | any                            | A does not parse | corruption                                             | refuse                                  |
+//! |     | log                            | store             | meaning                                             | action                                  |
+//! |-----|--------------------------------|-------------------|-----------------------------------------------------|-----------------------------------------|
+//! | T1  | empty                          | empty             | a new node, or one killed before it founded         | found after `init`, else join or refuse |
+//! | T2  | empty                          | anything else     | the log is missing                                  | refuse                                  |
+//! | T3  | starts at entry 0              | empty             | a crash before anything was persisted               | apply the whole log                     |
+//! | T4  | has A, or is purged up to it   | has A             | the usual case                                      | apply the rest                          |
+//! | T5  | purged beyond A                | empty, or has A   | the store is missing, or an older copy              | rebuild                                 |
+//! | T6  | any other                      | damaged           | a bad sector, or a missing file                     | rebuild                                 |
+//! | T7  | a different entry at A         | has A             | log and store of different nodes or histories       | refuse                                  |
+//! | T8  | ends before A, one voter       | has or once had A | an older copy of the log                            | refuse                                  |
+//! | T9  | ends before A, several voters  | has A             | a snapshot was installed, the log not yet truncated | continue from the snapshot              |
 //!
 //! The table for the log itself is in `wal/recovery.rs`.
 
-use std::ops::ControlFlow;
-
 use super::applier::AppliedState;
 use super::types::LogId;
-use crate::state::kv::Reader;
+use super::wal::Wal;
+use crate::state::kv::{Kv, Reader};
 use crate::{Error, Result};
 
 /// A summary of the log at start-up.
@@ -50,111 +37,118 @@ pub struct LogContents {
     pub at_applied: Option<LogId>,
 }
 
+impl LogContents {
+    /// Reads the summary from a log.
+    pub fn of(wal: &Wal, store: &StoreContents) -> LogContents {
+        LogContents {
+            voted: wal.vote().is_some(),
+            purged: wal.purged(),
+            last: wal.last(),
+            at_applied: store
+                .applied
+                .last
+                .and_then(|applied| wal.id_at(applied.index)),
+        }
+    }
+}
+
 /// A summary of the store at start-up.
 #[derive(Clone, Debug, Default)]
 pub struct StoreContents {
     /// The applied state; the default if the store has none.
     pub applied: AppliedState,
-    /// The store has rows but no applied state.
-    pub stray_rows: bool,
+    /// The latest applied state that the store is known to have had.
+    pub once_applied: AppliedState,
+    /// Why the store cannot be used.
+    pub damage: Option<Error>,
 }
 
 impl StoreContents {
     /// Reads the summary from a store.
     ///
     /// # Errors
-    /// The store fails, or its applied state does not parse.
-    pub fn of(reader: &impl Reader) -> Result<StoreContents> {
-        let applied = AppliedState::read(reader).map_err(|error| match error {
-            Error::Corrupt { what, why } => refused(format!(
-                "the {what} of the metadata store is damaged ({why})"
-            )),
-            other => other,
-        })?;
-        let mut stray_rows = false;
-        if applied.last.is_none() {
-            reader.scan(&[0], &[0xff], &mut |_, _| {
-                stray_rows = true;
-                Ok(ControlFlow::Break(()))
-            })?;
+    /// Another version wrote the store.
+    pub fn of(store: &impl Kv) -> Result<StoreContents> {
+        let mut contents = StoreContents::default();
+        match read_applied(&store.snapshot()) {
+            Ok(applied) => contents.applied = applied,
+            Err(error @ Error::StoreDamaged(_)) => contents.damage = Some(error),
+            Err(error @ Error::Corrupt { .. }) => {
+                contents.damage = Some(Error::StoreDamaged(error.to_string()))
+            }
+            Err(error) => return Err(error),
         }
-        Ok(StoreContents {
-            applied,
-            stray_rows,
-        })
+        let written = store
+            .last_written()
+            .and_then(|row| AppliedState::from_row(&row).ok());
+        let later = written.filter(|written| written.last > contents.applied.last);
+        contents.once_applied = later.unwrap_or_else(|| contents.applied.clone());
+        Ok(contents)
     }
 }
 
+/// Reads the applied state, and tries the other rows that a start needs before it can rebuild the store.
+fn read_applied(rows: &impl Reader) -> Result<AppliedState> {
+    let applied = AppliedState::read(rows)?;
+    if applied.last.is_none() {
+        let stray_rows = || Error::StoreDamaged("it has rows, but no applied state".to_owned());
+        rows.scan(&[0], &[0xff], &mut |_, _| Err(stray_rows()))?;
+    }
+    crate::state::read::members(rows)?;
+    crate::state::read::settings(rows)?;
+    Ok(applied)
+}
+
 /// The action to take at start-up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartAction {
     /// Log and store are both empty: the group may be founded.
     New,
-    /// Delete all rows of the store first.
-    ClearStore,
+    /// Rebuild the store first, for this reason.
+    Rebuild(Error),
     /// Apply the log entries after the last applied entry.
     Apply,
-}
-
-fn refused(why: String) -> Error {
-    Error::Refused(format!("{why}: {}", crate::RESTORE_ADVICE))
 }
 
 /// Decides by the table at the head of this file. `id` is this node's id in the group.
 ///
 /// # Errors
-/// [`Error::Refused`], with the operator's next step.
+/// [`Error::Lost`].
 pub fn decide(log: &LogContents, store: &StoreContents, id: u64) -> Result<StartAction> {
-    let log_is_missing = !log.voted && log.last.is_none();
+    let witness = &store.once_applied;
+    let lost = |what: &str| {
+        let index = witness.last_index();
+        Error::Lost(format!(
+            "the metadata store ends at entry {index}, but the log {what}"
+        ))
+    };
+    if !log.voted && log.last.is_none() {
+        if witness.last.is_some() || store.damage.is_some() {
+            return Err(lost("is missing"));
+        }
+        engine::reach!("start-founds-the-group");
+        return Ok(StartAction::New);
+    }
+    let index_of = |id: Option<LogId>| id.map(|id| id.index);
+    let end = index_of(log.last);
+    if end < index_of(witness.last) && witness.membership.membership().voter_ids().eq([id]) {
+        engine::reach!("log-ends-before-the-store");
+        return Err(lost(&format!("ends at entry {}", end.unwrap_or(0))));
+    }
+    if let Some(damage) = &store.damage {
+        return Ok(StartAction::Rebuild(damage.clone()));
+    }
+    if index_of(log.purged) > index_of(store.applied.last) {
+        let cause = "it is missing, or older than the log".to_owned();
+        return Ok(StartAction::Rebuild(Error::StoreDamaged(cause)));
+    }
     let Some(applied) = store.applied.last else {
-        return match log.purged {
-            Some(purged) => Err(refused(format!(
-                "the metadata store is empty or incomplete, but the log begins after entry {}",
-                purged.index
-            ))),
-            None if log_is_missing && store.stray_rows => Err(refused(
-                "the metadata store has rows, but the log is missing".to_owned(),
-            )),
-            None if log_is_missing => {
-                engine::reach!("start-founds-the-group");
-                Ok(StartAction::New)
-            }
-            None if store.stray_rows => Ok(StartAction::ClearStore),
-            None => {
-                engine::reach!("start-applies-all-of-the-log");
-                Ok(StartAction::Apply)
-            }
-        };
+        engine::reach!("start-applies-all-of-the-log");
+        return Ok(StartAction::Apply);
     };
     let applied_index = applied.index;
-    if log_is_missing {
-        return Err(refused(format!(
-            "the metadata store ends at entry {applied_index}, but the log is missing"
-        )));
-    }
-    if let Some(purged) = log.purged.filter(|purged| purged.index > applied_index) {
-        return Err(refused(format!(
-            "the metadata store ends at entry {applied_index}, but the log begins after entry {}",
-            purged.index
-        )));
-    }
-    let end = log.last.map(|last| last.index);
-    if end < Some(applied_index) {
-        let is_only_voter = store.applied.membership.membership().voter_ids().eq([id]);
-        return if is_only_voter {
-            engine::reach!("log-ends-before-the-store");
-            let end = end.map_or("before its first entry".to_owned(), |end| {
-                format!("at entry {end}")
-            });
-            Err(refused(format!(
-                "the metadata store ends at entry {applied_index}, but the log ends {end}"
-            )))
-        } else {
-            Ok(StartAction::Apply)
-        };
-    }
-    if log.at_applied != Some(applied) {
-        return Err(refused(format!(
+    if end >= Some(applied_index) && log.at_applied != Some(applied) {
+        return Err(Error::Lost(format!(
             "the metadata store and the log differ at entry {applied_index}"
         )));
     }

@@ -1,8 +1,7 @@
 //! Exports all rows of the store as a snapshot stream, and verifies and installs such streams.
 //!
-//! For log compaction, the store itself serves as the Raft snapshot: taking a snapshot persists the store and records
-//! its applied state, at a cost that does not grow with the number of rows. A stream is written to initialise a
-//! follower from scratch. A backup is such a stream with one more row, which describes it.
+//! A stream is written to initialise a follower from scratch. A checkpoint or a backup is such a stream with one more
+//! row, which describes it.
 //!
 //! | bytes | content |
 //! |---|---|
@@ -23,6 +22,7 @@ use engine::hash::Crc32c;
 
 use crate::consensus::applier::AppliedState;
 use crate::state::apply::Overlay;
+use crate::state::cluster::recount::Recount;
 use crate::state::generation::{self, GENERATION};
 use crate::state::key;
 use crate::state::kv::{Batch, Kv, MemoryKv, Reader};
@@ -44,6 +44,7 @@ const MAX_FIELD_BYTES: usize = 8 << 20;
 /// All keys lie in the range `FIRST_KEY..END_OF_KEYS`.
 const FIRST_KEY: &[u8] = &[0];
 const END_OF_KEYS: &[u8] = &[0xff];
+const BUFFER_BYTES: usize = 256 << 10;
 const NAME: &str = "snapshot";
 
 fn corrupt(why: &'static str) -> Error {
@@ -80,8 +81,16 @@ impl Writer {
 /// # Errors
 /// The store can't be read, or the target can't be written.
 pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
+    write_rows(reader, target, |_, _| ())
+}
+
+fn write_rows(
+    reader: &impl Reader,
+    target: Target,
+    mut inspect: impl FnMut(&[u8], &[u8]),
+) -> Result<AppliedState> {
     let mut writer = Writer {
-        target: std::io::BufWriter::new(target),
+        target: std::io::BufWriter::with_capacity(BUFFER_BYTES, target),
         crc: Crc32c::new(),
     };
     writer.put(MAGIC)?;
@@ -91,6 +100,7 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
         writer.put_len(value.len())?;
         writer.put(key)?;
         writer.put(value)?;
+        inspect(key, value);
         rows += 1;
         Ok(ControlFlow::Continue(()))
     })?;
@@ -102,15 +112,32 @@ pub fn export(reader: &impl Reader, target: Target) -> Result<AppliedState> {
     AppliedState::read(reader)
 }
 
-/// Like [`export`], with the row that makes the stream a backup.
-pub(crate) fn export_backup(
+/// The result of [`export_and_recount`].
+pub(crate) struct Exported {
+    pub applied: AppliedState,
+    /// See [`Recount::finish`].
+    pub hash: Result<u64>,
+}
+
+/// Like [`export`], and recounts the rows in the same pass. `backup` is the row that makes the stream a backup.
+pub(crate) fn export_and_recount(
     reader: &impl Reader,
-    backup: &BackupRecord,
+    backup: Option<&BackupRecord>,
     target: Target,
-) -> Result<AppliedState> {
+) -> Result<Exported> {
     let mut rows = Overlay::new(reader);
-    rows.put(key::BACKUP.to_vec(), backup.to_row());
-    export(&rows, target)
+    if let Some(backup) = backup {
+        rows.put(key::BACKUP.to_vec(), backup.to_row());
+    }
+    let mut recount = Recount::default();
+    let mut counted = Ok(());
+    let applied = write_rows(&rows, target, |key, value| {
+        if counted.is_ok() {
+            counted = recount.add(key, value);
+        }
+    })?;
+    let hash = counted.and_then(|()| recount.finish(reader));
+    Ok(Exported { applied, hash })
 }
 
 /// Replaces all rows of a store with the rows of a stream, and returns their applied state.
@@ -125,8 +152,14 @@ pub fn install<K: Kv>(
 ) -> Result<AppliedState> {
     let applied = verify(&mut source)?;
     accept(&applied)?;
-    kv.replace(&mut Rows::start(&mut source)?)?;
+    restore(kv, &mut source)?;
     Ok(applied)
+}
+
+/// Like [`install`], for a stream that was verified already.
+pub(crate) fn restore<K: Kv>(kv: &K, source: &mut Source) -> Result<()> {
+    let rows = Rows::start(source)?;
+    kv.replace(&mut rows.filter(|row| !row.as_ref().is_ok_and(|(key, _)| key == key::BACKUP)))
 }
 
 /// Verifies a whole stream, and returns its applied state. Blocks.
@@ -174,7 +207,7 @@ impl<'a> Rows<'a> {
             .seek(SeekFrom::Start(0))
             .map_err(|error| io_error(&error))?;
         let mut rows = Rows {
-            source: std::io::BufReader::new(source),
+            source: std::io::BufReader::with_capacity(BUFFER_BYTES, source),
             crc: Crc32c::new(),
             count: 0,
             last_key: Vec::new(),

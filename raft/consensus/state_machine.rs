@@ -10,7 +10,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use super::applier::{AppliedState, ApplierHandle};
+use super::applier::AppliedState;
+use super::durability::copies::Copies;
+use super::durability::rebuild::{Rebuilder, next_index};
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::consensus::snapshot::Source;
 
@@ -31,7 +33,8 @@ impl SnapshotData {
 /// The state machine; clones share the apply thread.
 #[derive(Clone)]
 pub struct StateMachine {
-    applier: ApplierHandle,
+    rebuilder: Rc<Rebuilder>,
+    copies: Rc<Copies>,
     /// The applied state, as last reported to this core.
     applied: Rc<RefCell<AppliedState>>,
     /// The applied state that is durable in the store.
@@ -40,19 +43,36 @@ pub struct StateMachine {
 
 impl StateMachine {
     /// Creates the state machine for a store in which `state` is durable.
-    pub fn new(applier: ApplierHandle, state: AppliedState) -> StateMachine {
+    pub fn new(rebuilder: Rc<Rebuilder>, copies: Rc<Copies>, state: AppliedState) -> StateMachine {
         let persisted = Rc::new(RefCell::new(state.clone()));
         StateMachine {
-            applier,
+            rebuilder,
+            copies,
             applied: Rc::new(RefCell::new(state)),
             persisted,
         }
     }
 
-    async fn persist(&self) -> io::Result<AppliedState> {
-        let state = self.applier.persist().await?;
-        self.persisted.replace(state.clone());
-        Ok(state)
+    /// Returns the applied state that is durable now. A full or damaged store must not stop Raft.
+    async fn persist(&self) -> AppliedState {
+        match self.rebuilder.applier.persist().await {
+            Ok(state) if state.last > self.persisted.borrow().last => {
+                *self.persisted.borrow_mut() = state
+            }
+            Ok(_) => {}
+            // The monitor of the disk or the rebuild reports the cause.
+            Err(error) => tracing::debug!(%error, "cannot persist the metadata store"),
+        }
+        self.persisted.borrow().clone()
+    }
+
+    /// Applies the entries up to `last` after a failure, once the store is rebuilt. A second failure stops the node.
+    async fn apply_again(&self, last: LogId) -> io::Result<()> {
+        let Rebuilder { wal, applier, .. } = &*self.rebuilder;
+        let _healed = self.rebuilder.heal().await.map_err(io::Error::other)?;
+        let applied = applier.applied().await.map_err(io::Error::other)?;
+        let entries = wal.read(next_index(applied.last), last.index + 1).await?;
+        applier.apply(entries).await.map_err(io::Error::other)
     }
 }
 
@@ -72,7 +92,7 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
 
     async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotData>> {
         engine::reach!("snapshot");
-        Ok(local_snapshot(self.persist().await?))
+        Ok(local_snapshot(self.persist().await))
     }
 }
 
@@ -107,7 +127,13 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             _ => None,
         });
-        self.applier.apply(batch).await?;
+        self.copies.wait_for(last.index).await;
+        match self.rebuilder.applier.apply(batch).await {
+            Err(crate::Error::Unavailable(_) | crate::Error::Corrupt { .. }) => {
+                Box::pin(self.apply_again(last)).await?;
+            }
+            result => result.map_err(io::Error::other)?,
+        }
         {
             let mut state = self.applied.borrow_mut();
             state.last = Some(last);
@@ -137,7 +163,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             last: meta.last_log_id,
             membership: meta.last_membership.clone(),
         };
-        let state = self.applier.install(source, state).await?;
+        let _healed = self.rebuilder.heal().await.map_err(io::Error::other)?;
+        let installed = self.rebuilder.applier.install(source, state).await;
+        let state = installed.map_err(io::Error::other)?;
         self.applied.replace(state.clone());
         self.persisted.replace(state);
         Ok(())

@@ -10,14 +10,16 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use engine::io::{Event, sleep, spawn, timeout};
+use engine::limits::DISK_TIMEOUT;
 
 use super::Metadata;
-use crate::Result;
+use crate::consensus::durability::Trust;
 use crate::consensus::feed::reclaiming_core;
 use crate::limits::RECLAIM_BATCH;
 use crate::state::command::{CommandKind, Reclaimed};
 use crate::state::read;
 use crate::state::record::{Bytes16, ReclaimEntry, ReleasedBlob};
+use crate::{Error, Result};
 
 /// How long to wait for a batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -85,9 +87,47 @@ impl Metadata {
         spawn(self.clone().reclaim_loop(reclaimer));
     }
 
+    /// Whether the rows have passed their last check, so that shards which they do not name may be deleted.
+    pub fn is_trusted(&self) -> bool {
+        self.0.progress.durability.lock().trust == Trust::Sound
+    }
+
+    /// Whether the rows have failed their last check, so that the absence of one proves nothing.
+    pub fn has_failed_check(&self) -> bool {
+        self.0.progress.durability.has_failed_check()
+    }
+
+    /// Returns how often the rows have failed a check since the node started.
+    pub fn failed_checks(&self) -> u64 {
+        self.0.progress.durability.lock().failed_checks
+    }
+
+    /// Waits until the copies of the metadata have every change that a read has seen so far. Call it before deleting a shard.
+    ///
+    /// # Errors
+    /// That takes too long, or the rows are not [trusted](Metadata::is_trusted).
+    pub async fn permit_deletes(&self) -> Result<()> {
+        let progress = &self.0.progress;
+        let signals = &progress.durability;
+        let announced = progress.announced().into_iter();
+        let index = announced.fold(progress.applied(), u64::max);
+        if signals.copied.get() < index {
+            signals.copy_now.notify_one();
+            let copied = timeout(DISK_TIMEOUT, signals.copied.wait_for(index)).await;
+            copied.map_err(|_| Error::Unavailable("the copies of the metadata lag behind"))?;
+        }
+        if !self.is_trusted() {
+            return Err(Error::Unavailable("the metadata has not passed its check"));
+        }
+        Ok(())
+    }
+
     async fn reclaim_loop(self, reclaimer: Reclaimer) {
         self.0.reclaim.more_in_store.set(true);
         loop {
+            while !self.is_trusted() {
+                sleep(BATCH_DELAY).await;
+            }
             if self.0.reclaim.more_in_store.replace(false)
                 && let Err(error) = self.reclaim_backlog(&reclaimer).await
             {
@@ -149,6 +189,7 @@ impl Metadata {
             sleep(BATCH_DELAY).await;
         }
         self.wait_for_cores().await?;
+        self.permit_deletes().await?;
         let requested = batch.len();
         let mut rows: Vec<Bytes16> = batch.iter().map(|released| released.row).collect();
         rows.sort_unstable();
@@ -169,7 +210,7 @@ impl Metadata {
         if all_deleted {
             Ok(())
         } else {
-            Err(crate::Error::Unavailable("blobs could not be deleted"))
+            Err(Error::Unavailable("blobs could not be deleted"))
         }
     }
 

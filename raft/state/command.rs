@@ -32,6 +32,7 @@ pub use super::changes::command::{
 };
 pub use super::cluster::blob::command::{ChangeBlob, RewrapKeys, RewrappedKey};
 pub use super::cluster::ca::command::{CaStep, ChangeCa};
+pub use super::cluster::check::CheckRows;
 pub use super::cluster::incarnation::command::{Noop, StartIncarnation};
 pub use super::cluster::member::command::{ChangeMember, Join, ReportDrives};
 pub use super::cluster::reclaim::command::Reclaimed;
@@ -63,7 +64,7 @@ pub struct Command {
     /// The operation; `None` if the decoder does not know the kind.
     #[prost(
         oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51"
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 43, 44, 45, 46, 47, 48, 49, 50, 51, 52"
     )]
     pub kind: Option<CommandKind>,
 }
@@ -207,6 +208,9 @@ pub enum CommandKind {
     /// Changes a consumer's progress for an operator: [`Outcome::Done`].
     #[prost(message, tag = "51")]
     SteerConsumer(SteerConsumer),
+    /// Begins a consistency check of the replicas, or reports its result: [`Outcome::Done`].
+    #[prost(message, tag = "52")]
+    CheckRows(CheckRows),
 }
 
 /// What a kind of command declares about itself, beside its definition.
@@ -337,6 +341,7 @@ macro_rules! dispatch {
             CommandKind::ClaimConsumer($command) => $body,
             CommandKind::SaveConsumer($command) => $body,
             CommandKind::SteerConsumer($command) => $body,
+            CommandKind::CheckRows($command) => $body,
         }
     };
 }

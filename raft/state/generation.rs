@@ -19,6 +19,8 @@ use crate::{Error, Result};
 
 /// The oldest generation of a cluster in which this binary runs: that of version 0.3.
 pub const OLDEST_GENERATION: u32 = 8;
+/// The generation that added the consistency check, and retired the metadata store of version 0.3.
+pub const CHECK_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

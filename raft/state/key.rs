@@ -233,6 +233,11 @@ pub fn scrub(node: u16) -> Vec<u8> {
     [SCRUBS, &node.to_be_bytes()].concat()
 }
 
+/// The row of a node's latest consistency check.
+pub fn check(node: u16) -> Vec<u8> {
+    [&b"scheck"[..], &node.to_be_bytes()].concat()
+}
+
 /// The prefix of the rows of the buckets' usage.
 pub const USAGES: &[u8] = b"susage";
 /// The row of the clock that the lifecycle job last saw.

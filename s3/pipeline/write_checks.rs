@@ -96,6 +96,7 @@ impl Exchange<'_, '_> {
             | CommandKind::RewrapKeys(_)
             | CommandKind::SaveLifecycle(_)
             | CommandKind::SaveScrub(_)
+            | CommandKind::CheckRows(_)
             | CommandKind::StartIncarnation(_) => Ok(()),
         }
     }

@@ -476,6 +476,10 @@ async fn authenticate(
 /// Authorises a request, waits until it is admitted, and runs its handler.
 async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let operation = ex.route.operation;
+    if ex.service.metadata.has_failed_check() {
+        return Err(Code::ServiceUnavailable
+            .with("This node's metadata has failed its check. Try again, and if this lasts, see `hamster status`."));
+    }
     let mut checked = pipeline::check_head(ex, operation).await;
     if checked.is_err() && ex.must_confirm_before(&checked) {
         Box::pin(ex.confirm()).await?;

@@ -9,12 +9,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
+use raft::state::record::BackupRecord;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Admin;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
-use crate::jobs::backup::describe;
+use crate::identity::NodeRecord;
 
 /// The size of a chunk, bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -140,4 +141,13 @@ pub(super) async fn read(
         admin.backups.by_id.borrow_mut().remove(&id);
     }
     Ok(BackupChunk { id, bytes, is_last })
+}
+
+/// Describes a backup that this node takes now.
+fn describe(node: &NodeRecord) -> BackupRecord {
+    BackupRecord {
+        cluster: node.cluster.clone(),
+        cluster_name: node.cluster_name.clone(),
+        taken_ms: engine::io::unix_ms(),
+    }
 }

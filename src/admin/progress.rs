@@ -9,6 +9,7 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Role;
 use engine::placement::plan::{Reason, Topology, reencode_reason};
 use raft::state::command::{ChangeSettings, TopologyChange};
+use raft::state::generation::CHECK_GENERATION;
 use raft::state::key;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
@@ -166,6 +167,9 @@ pub struct NodeScrub {
     /// The shards that the node has not read, because their drive is missing or faulty.
     #[prost(uint64, tag = "8")]
     pub skipped: u64,
+    /// What the check of the node's metadata found wrong, and could not repair.
+    #[prost(string, optional, tag = "9")]
+    pub inconsistency: Option<String>,
 }
 
 /// The response of [`super::api::Scrub`]. Field numbers are frozen.
@@ -400,7 +404,17 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             .get(&(member.number as u16))
             .cloned()
             .unwrap_or_default();
-        let node = node_scrub(member, &record, settings.scrub_request);
+        let mut node = node_scrub(member, &record, settings.scrub_request);
+        match status
+            .of(member)
+            .and_then(|report| report.metadata.as_ref())
+        {
+            Some(metadata) => {
+                node.finished &= metadata.scrub_request >= settings.scrub_request;
+                node.inconsistency.clone_from(&metadata.inconsistency);
+            }
+            None => node.finished &= member.generation < CHECK_GENERATION,
+        }
         if node.reachable {
             let unread_fraction = 1.0 - node.fraction;
             for drive in &member.drives {
@@ -458,5 +472,6 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
         bytes: findings.bytes,
         damaged: findings.damaged,
         skipped: findings.skipped,
+        inconsistency: None,
     }
 }

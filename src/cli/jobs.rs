@@ -121,7 +121,7 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
     }
     remote.say(
         out,
-        "scrubbing all drives; after Ctrl-C it continues in the background",
+        "scrubbing all drives and the metadata; after Ctrl-C it continues in the background",
     )?;
     let report = remote.watch(out, || remote.call::<api::Scrub>(&JobRequest::default()))?;
     let lines: Vec<String> = report.nodes.iter().map(node_line).collect();
@@ -161,6 +161,9 @@ fn scrub_problems(nodes: &[NodeScrub]) -> Vec<String> {
     }
     for node in nodes {
         let name = &node.name;
+        if let Some(why) = &node.inconsistency {
+            problems.push(format!("the metadata of {name} is inconsistent ({why})"));
+        }
         if !node.finished {
             problems.push(format!(
                 "{name} is down and will scrub its drives when it returns"

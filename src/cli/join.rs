@@ -180,7 +180,7 @@ fn readmit(flags: &Flags, token: &str, new_record: NodeRecord, out: Out<'_>) -> 
     let data = DataDir::lock(&flags.data_dir)?;
     let mut position = None;
     if !flags.join.force {
-        position = recovery::local_position(&data)?;
+        position = recovery::local_position(&data, &flags.drive)?;
         if position.is_none() {
             print_line(
                 out,

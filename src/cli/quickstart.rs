@@ -15,6 +15,7 @@ use crate::config::credentials::{self, Credentials};
 use crate::data_dir::{Addresses, DataDir, user};
 use crate::error::{Error, Result};
 use crate::identity::{self, NodeRecord};
+use crate::node::recovery::automatic;
 use crate::node::{self, startup};
 
 /// The flags of `quickstart`.
@@ -66,6 +67,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
         ));
     }
     startup::begin(&config)?;
+    automatic::restore_if_lost(&config)?;
     user::refuse_root(&config.data_dir, &config.drives)?;
     let data = DataDir::lock(&config.data_dir)?;
     if !identity::exists(data.path()) {

@@ -11,7 +11,7 @@ use crate::cluster::position::Position;
 use crate::data_dir::{DataDir, holds_data, user};
 use crate::error::{Error, Result};
 use crate::identity;
-use crate::node::recovery::{BackupFile, Recovery, RecoveryOptions, Source, Summary};
+use crate::node::recovery::{BackupFile, Confirmation, Recovery, RecoveryOptions, Source, Summary};
 use crate::text::counted;
 
 /// The flags of `recover`.
@@ -19,9 +19,15 @@ use crate::text::counted;
 pub struct Flags {
     #[command(flatten)]
     connection: Connection,
-    /// Restore the metadata from this backup, instead of using the node's own
+    /// Restore the metadata from this backup, and from the node's log as far as that continues it
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
+    /// Go back to the time of the backup, even if the log has later writes
+    #[arg(long, requires = "from")]
+    discard_log: bool,
+    /// The history to keep, if `recover` has found several [default: the latest]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["from", "confirm"])]
+    history: Option<u64>,
     /// A surviving drive of a node whose data directory is lost; repeat it for each drive
     #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
@@ -59,6 +65,8 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let data = DataDir::lock(&flags.connection.data_dir)?;
     let options = RecoveryOptions {
         from: backup.as_ref(),
+        discards_log: flags.discard_log,
+        history: flags.history,
         drives: &flags.drive,
         node: flags.node.as_deref(),
     };
@@ -80,7 +88,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             "nothing was changed: to run this recovery, pass --force",
         ));
     }
-    let result = recovery.run()?;
+    let result = recovery.run(Confirmation::Required)?;
     let contents = describe_contents(&result);
     let start = how_to_start(&flags.connection.data_dir);
     print_line(
@@ -116,7 +124,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         node.node_name, node.cluster_name
     )];
     match &recovery.source {
-        Source::Backup(file, backup) => {
+        Source::Backup(file, backup, end) if *end == position => {
             let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
                 .unwrap_or_default();
             lines.push(format!(
@@ -141,33 +149,26 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
                 lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
             }
         }
-        Source::Local { damage, revived } => {
+        Source::Backup(file, _, end) => {
+            lines.push(format!(
+                "- {} ends at {}, and this node's log continues it.",
+                file.path.display(),
+                end.shared_end()
+            ));
+            lines.push(
+                "  To go back to the time of the backup instead, add --discard-log.".to_owned(),
+            );
             lines.extend(explain_position(&position));
-            if let Some(damage) = damage {
-                lines.push(format!("- Only the intact part of it is used: {damage}."));
-            }
-            if recovery.was_interrupted {
-                lines.push(
-                    "- An earlier recovery was interrupted. Any requests that it listed take \
-                     effect, even if they are not listed again."
-                        .to_owned(),
-                );
-            }
-            let revived: Vec<String> = revived.iter().filter_map(CommandKind::describe).collect();
-            if !revived.is_empty() {
-                lines.push(
-                    "- These requests take effect, although their clients may have received an \
-                     error:"
-                        .to_owned(),
-                );
-                lines.extend(
-                    revived
-                        .into_iter()
-                        .map(|line| format!("    {}", line.escape_debug())),
-                );
-            }
         }
+        Source::Local if recovery.doubt().is_none() => {
+            lines.push(format!(
+                "- The metadata has every acknowledged write, up to {}.",
+                position.end
+            ));
+        }
+        Source::Local => lines.extend(explain_position(&position)),
     }
+    lines.extend(explain_findings(recovery));
     lines.extend(explain_drives(recovery));
     let others: Vec<String> = recovery
         .others()
@@ -191,6 +192,55 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
     );
     lines.push("- The node needs the root credential of that time.".to_owned());
     lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
+    lines
+}
+
+fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
+    let findings = &recovery.findings;
+    let mut lines = Vec::new();
+    for damage in &findings.damage {
+        lines.push(format!("- Only the intact part of it is used: {damage}."));
+    }
+    for (history, summary) in &recovery.rivals {
+        lines.push(format!(
+            "- WARNING: the node has written another history on other disks. It has {}; this one has {}.",
+            describe_contents(summary),
+            describe_contents(&recovery.summary)
+        ));
+        lines.push(format!(
+            "  The writes that only it has are lost. To keep it instead, add --history {history}."
+        ));
+    }
+    if let Some(why) = &findings.inconsistency {
+        lines.push(format!("- WARNING: the metadata is inconsistent: {why}."));
+        lines.push(
+            "  The objects that it still names are kept. Another member or a backup may have more."
+                .to_owned(),
+        );
+    }
+    if recovery.was_interrupted {
+        lines.push(
+            "- An earlier recovery was interrupted. Any requests that it listed take effect, even \
+             if they are not listed again."
+                .to_owned(),
+        );
+    }
+    let revived: Vec<String> = findings
+        .revived
+        .iter()
+        .filter_map(CommandKind::describe)
+        .collect();
+    if !revived.is_empty() {
+        lines.push(
+            "- These requests take effect, although their clients may have received an error:"
+                .to_owned(),
+        );
+        lines.extend(
+            revived
+                .iter()
+                .map(|line| format!("    {}", line.escape_debug())),
+        );
+    }
     lines
 }
 
@@ -299,7 +349,7 @@ fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
     };
     let confirmed = flags.connection.call::<ConfirmRecovery>(&request)?;
     let result = if confirmed.was_recovering {
-        "the recovery is confirmed: garbage collection and automatic backups resume"
+        "the recovery is confirmed: garbage collection resumes"
     } else {
         "no recovery is waiting for confirmation"
     };

@@ -19,10 +19,11 @@ use crate::cluster::forming;
 use crate::cluster::join_client::{Replaces, join};
 use crate::config::cpus::{self, CpuList};
 use crate::config::{self, Config, IoMode, TlsFiles, credentials, parse_address, parse_cores};
-use crate::data_dir::{Addresses, DataDir, user};
+use crate::data_dir::{Addresses, DataDir, drives, user};
 use crate::error::{Error, Result};
 use crate::identity;
 use crate::identity::{NodeRecord, Token};
+use crate::node::recovery::automatic;
 use crate::node::{self, startup};
 use crate::telemetry::access_log::{AccessLog, LogFormat};
 use crate::telemetry::event_log;
@@ -262,11 +263,13 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
             "--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET",
         ));
     }
+    // A lost data directory gets its labels back from the drives.
+    let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();
     let token = match join_flags.token.read() {
         Ok(None)
             if peers.is_empty()
                 && (join_flags.replaces.is_some()
-                    || !labels_match_node(&labels, &serve.data_dir)) =>
+                    || !(is_lost || labels_match_node(&labels, &serve.data_dir))) =>
         {
             return Err(Error::usage(
                 "--node, --host, --zone, --capacity and --replaces describe a new node: add \
@@ -285,6 +288,9 @@ pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
         None if config.s3.is_empty() => Vec::new(),
         None => return Err(credentials::missing()),
     };
+    if token.is_none() {
+        automatic::restore_if_lost(&config)?;
+    }
     // Validate the token or identity before taking the lock, which would create the directory.
     let forms_cluster = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
     let pending_join = if forms_cluster {
@@ -352,6 +358,14 @@ fn prepare_join(
 ) -> Result<Option<(String, NodeRecord)>> {
     let data_dir = &config.data_dir;
     let Some(token) = token else {
+        if identity::is_absent(data_dir) && drives::owner(&config.drives)?.is_some() {
+            return Err(Error::refused(format!(
+                "{} holds no node, but its drives do: mount its disk. If that is lost, run \
+                 `hamster join --readmit` while the other members have a quorum, and otherwise \
+                 `hamster recover`, with the same --data-dir and --drive flags",
+                data_dir.display()
+            )));
+        }
         return identity::load(data_dir).map(|_| None);
     };
     if !identity::exists(data_dir) {

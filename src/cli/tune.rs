@@ -27,7 +27,7 @@ pub struct Flags {
     /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     out_delay: Option<u64>,
-    /// Time between two backups of the metadata that each node writes to its drives [default: 1h]
+    /// Longest time between two checkpoints of the metadata, each of which also checks it [default: 24h]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     backup_interval: Option<u64>,
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]

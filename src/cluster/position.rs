@@ -106,6 +106,19 @@ impl Position {
         self.rank() > other.rank()
     }
 
+    /// Whether `other` has entries that this copy lacks, although no operator has chosen between the two.
+    pub fn has_overlooked(&self, other: &Position) -> bool {
+        let shared = self
+            .recoveries
+            .iter()
+            .rposition(|own| other.recoveries.contains(own));
+        let since = &self.recoveries[shared.map_or(0, |index| index + 1)..];
+        since.iter().all(|recovery| recovery.is_automatic)
+            && since
+                .first()
+                .is_some_and(|fork| other.end > LogEntry::kept_by(fork))
+    }
+
     /// The entries by which copies are compared, the most significant first.
     fn rank(&self) -> Vec<LogEntry> {
         match self.fork {
@@ -224,7 +237,12 @@ mod tests {
     }
 
     fn recovery(term: u64, index: u64, nonce: u64) -> RecoveryRecord {
-        RecoveryRecord { term, index, nonce }
+        RecoveryRecord {
+            term,
+            index,
+            nonce,
+            is_automatic: false,
+        }
     }
 
     /// A copy that has been through these recoveries, none of which is confirmed.

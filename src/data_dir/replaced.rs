@@ -55,7 +55,8 @@ impl DataDir {
     pub fn prepare_start(&self) -> Result<Phase> {
         match Phase::read(&self.path)? {
             Phase::Recovering => Err(Error::refused(format!(
-                "a recovery of {} was interrupted: run the same `hamster recover` again",
+                "a recovery of {} was interrupted: run `hamster recover --force` with the same flags \
+                 as before. If the node began it by itself, give its --data-dir and --drive flags",
                 self.path.display()
             ))),
             Phase::ResyncRequested(history) => {

@@ -37,6 +37,14 @@ pub enum CheckKind {
     Unavailable,
     /// Blobs that should be redundant cannot lose another shard.
     Critical,
+    /// A node's metadata has failed its check.
+    MetadataInconsistent,
+    /// Too few of a node's drives hold a current copy of its metadata.
+    MetadataCopies,
+    /// A node cannot write a checkpoint of its metadata.
+    CheckpointFailing,
+    /// A running node has rebuilt its damaged metadata store.
+    MetadataRebuilt,
     /// Blobs are not fully redundant, but can lose another shard.
     Degraded,
     /// Shards share a failure domain needlessly, or are on a draining drive.
@@ -145,8 +153,11 @@ impl CheckKind {
             | Self::WritesImpossible
             | Self::Lost
             | Self::Unavailable
+            | Self::MetadataInconsistent
             | Self::Critical => Severity::Error,
             Self::Degraded
+            | Self::MetadataCopies
+            | Self::CheckpointFailing
             | Self::Misplaced
             | Self::Stuck
             | Self::NodeDown
@@ -180,6 +191,7 @@ impl CheckKind {
             | Self::NodeDraining
             | Self::DriveDraining
             | Self::DriveHadCorruption
+            | Self::MetadataRebuilt
             | Self::Fallback
             | Self::SharedFileSystem
             | Self::Upgrade
@@ -208,7 +220,8 @@ const FAULTS: [CheckKind; 8] = [
     CheckKind::DriveFull,
 ];
 /// The warnings that usually follow from another finding.
-const CONSEQUENCES: [CheckKind; 6] = [
+const CONSEQUENCES: [CheckKind; 7] = [
+    CheckKind::MetadataCopies,
     CheckKind::NodeNotReady,
     CheckKind::Degraded,
     CheckKind::Misplaced,

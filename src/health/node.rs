@@ -77,6 +77,8 @@ impl Need {
                 "a quorum of the other voters to confirm its data directory"
             }
             Need::Raft(Unavailable::NoQuorum) => "a quorum",
+            Need::Raft(Unavailable::Rebuilding) => "the rebuild of its metadata store",
+            Need::Raft(Unavailable::Inconsistent) => "metadata that passes its check",
             Need::Raft(Unavailable::Behind) => "the Raft log",
             Need::WorkingDisk(_) => "a working disk",
             Need::RootCredential => "the cluster's root credential",

@@ -110,11 +110,11 @@ impl DriveInventory {
     }
 
     /// Whether the drive needs an inventory now. `ended` holds the writes that have ended.
-    fn is_due(&self, is_recovering: bool, ended: &BTreeSet<DataId>) -> bool {
+    fn is_due(&self, must_keep_orphans: bool, ended: &BTreeSet<DataId>) -> bool {
         if self.retry_at > now() {
             return false;
         }
-        let may_delete_kept_orphans = self.keeps_orphans && !is_recovering;
+        let may_delete_kept_orphans = self.keeps_orphans && !must_keep_orphans;
         self.due_in() == Some(Duration::ZERO)
             || may_delete_kept_orphans
             || !self.undecided.is_disjoint(ended)
@@ -236,6 +236,8 @@ impl Inventory {
                 findings.error = state.drive.unmark().await.err().map(Into::into);
             }
         }
+        let keeps_orphans = self.context.keeps_orphans();
+        let failed_checks = self.context.metadata.failed_checks();
         let incarnations = self.context.metadata.incarnations().await?;
         self.mark(due, &mut findings, progress).await?;
         for ((index, findings), lost_files) in due.iter().zip(&findings).zip(lost_files) {
@@ -245,6 +247,11 @@ impl Inventory {
         }
         // A core that lags may still hand out a record that names an unmarked shard.
         self.context.metadata.wait_for_cores().await?;
+        // Rows that have failed a check during the pass may have hidden a shard, even if they are rebuilt by now.
+        let keeps_orphans = keeps_orphans || self.context.metadata.failed_checks() != failed_checks;
+        if !keeps_orphans {
+            self.context.metadata.permit_deletes().await?;
+        }
         let is_orphan = |(_, id): &(Partition, DataId)| {
             let writer_is_running = Origin::of(id.0).is_some_and(|(origin, _)| {
                 incarnations.get(&origin.node) == Some(&origin.incarnation)
@@ -253,7 +260,7 @@ impl Inventory {
         };
         for ((index, began), findings) in due.iter().zip(began).zip(findings) {
             let state = &mut self.drives[*index];
-            state.keeps_orphans = self.context.metadata.settings().is_recovering;
+            state.keeps_orphans = keeps_orphans;
             match state.sweep(findings, is_orphan, progress).await {
                 Ok(()) => {
                     state.last = Some(began);
@@ -351,11 +358,11 @@ impl Job for Inventory {
                 });
             }
         }
-        let is_recovering = self.context.metadata.settings().is_recovering;
+        let must_keep_orphans = self.context.keeps_orphans();
         let due: Vec<usize> = working
             .iter()
             .copied()
-            .filter(|index| self.drives[*index].is_due(is_recovering, &ended))
+            .filter(|index| self.drives[*index].is_due(must_keep_orphans, &ended))
             .collect();
         if due.is_empty() {
             let has_work = working.iter().any(|index| self.drives[*index].has_work());

@@ -5,7 +5,6 @@
 //! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
 
 pub(crate) mod access_keys;
-pub(crate) mod backup;
 pub(crate) mod consumers;
 pub(crate) mod drives;
 pub(crate) mod identity;

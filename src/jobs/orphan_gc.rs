@@ -21,6 +21,11 @@ use crate::limits::ORPHAN_GC_INTERVAL;
 use crate::telemetry::metrics::JobProgress;
 
 impl Context {
+    /// Whether shards that the metadata does not name must stay, because the metadata may be wrong.
+    pub(super) fn keeps_orphans(&self) -> bool {
+        self.metadata.settings().is_recovering || !self.metadata.is_trusted()
+    }
+
     /// Returns the subset of `ids` that no command can newly reference from now on. Leaves out those whose writers are down.
     pub(super) async fn ended_writes(
         &self,
@@ -81,7 +86,7 @@ impl Job for OrphanGc {
     const NAME: &'static str = "orphan-gc";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if self.context.metadata.settings().is_recovering {
+        if self.context.keeps_orphans() {
             return Ok(Next::Idle);
         }
         if self.checked_at.elapsed() < ORPHAN_GC_INTERVAL {
@@ -137,6 +142,7 @@ impl Job for OrphanGc {
         }
         // A core that lags may still hand out a record that names such a shard.
         context.metadata.wait_for_cores().await?;
+        context.metadata.permit_deletes().await?;
         for (id, shards) in orphans {
             let Some(drive) = context.bytes.drive(id) else {
                 continue;

@@ -11,7 +11,6 @@ use engine::crypto::KeyRing;
 use raft::state::record::CaRecord;
 
 use super::access_keys::{IssuerKeys, KeySecrets, KeyUse, Roots};
-use super::backup::Backup;
 use super::consumers::secrets::TargetSecretsUpdater;
 use super::consumers::trim::Trim;
 use super::consumers::{Consumers, Outlets};
@@ -30,12 +29,10 @@ use super::verify::Verify;
 use super::{Context, reclaim, start};
 use crate::cluster::dialler::Dialler;
 use crate::cluster::tls::ClusterKeys;
-use crate::identity::NodeRecord;
 
 /// What the jobs of the Raft core share with the admin operations, or need besides their [`Context`].
 pub(crate) struct RaftCore {
     pub group: raft::Node,
-    pub record: NodeRecord,
     pub master_keys: Arc<KeyRing>,
     pub cluster_keys: Arc<ClusterKeys>,
     pub roots: Roots,
@@ -44,7 +41,6 @@ pub(crate) struct RaftCore {
     pub drive_keeper: DriveKeeper,
     /// The state of the CA's rotation that this node has last seen.
     pub ca: Rc<RefCell<CaRecord>>,
-    pub keeps_backups: bool,
 }
 
 /// Starts the jobs that run on every core.
@@ -121,13 +117,6 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     start(registry, Trim::new(metadata.clone(), group.clone()));
     // On the leader: fetches the signing keys of OIDC issuers.
     start(registry, IssuerKeys::new(metadata.clone(), group.clone()));
-    // Writes backups of the metadata to the drives.
-    if core.keeps_backups {
-        start(
-            registry,
-            Backup::new(context.clone(), group.clone(), core.record),
-        );
-    }
     // Takes this node through a rotation of the CA, and saves the list of members.
     let identity = IdentityUpdater {
         context: context.clone(),

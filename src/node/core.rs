@@ -265,7 +265,7 @@ async fn start_raft(
         plan.shutdown.clone(),
     ));
     let admin = new_admin(shared, context, peer_pool, starting.node());
-    let raft_jobs = raft_jobs(shared, &admin);
+    let raft_jobs = raft_jobs(&admin);
     spawn(admin.clone().monitor_cluster());
     spawn(admin.clone().record_load());
     plan.ports.gateway.serve_calls(
@@ -370,10 +370,9 @@ fn new_admin(
 }
 
 /// Gathers what the jobs of the Raft core need. They share most of it with the admin operations.
-fn raft_jobs(shared: &NodeContext, admin: &Admin) -> table::RaftCore {
+fn raft_jobs(admin: &Admin) -> table::RaftCore {
     table::RaftCore {
         group: admin.group.clone(),
-        record: admin.record.clone(),
         master_keys: admin.secrets.master_keys.clone(),
         cluster_keys: admin.secrets.cluster_keys.clone(),
         roots: admin.secrets.roots.clone(),
@@ -381,7 +380,6 @@ fn raft_jobs(shared: &NodeContext, admin: &Admin) -> table::RaftCore {
         calculator: admin.repair.calculator.clone(),
         drive_keeper: admin.drive_keeper.clone(),
         ca: admin.secrets.ca.clone(),
-        keeps_backups: shared.plan.launch.keeps_backups,
     }
 }
 

@@ -51,6 +51,10 @@ pub(super) fn open(
 ) -> Result<OpenDrives> {
     let record = &plan.identity.record;
     let system = DiskSpace::new(data.path());
+    let (volume, _) = volume_and_free_bytes(data.path()).map_err(|cause| {
+        Error::refused(format!("cannot use {}: {cause}", data.path().display()))
+    })?;
+    system.set_device(device::describe(&volume));
     let members = read::members(rows)
         .map_err(|error| Error::refused(format!("cannot read the members: {error}")))?;
     let recorded_drives = members
@@ -132,7 +136,7 @@ fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
         disk.expect_stores(store_paths(&drive.path, drive.stores).collect());
     }
     if let Some(volume) = &drive.volume {
-        disk.set_device(device::describe(volume.device));
+        disk.set_device(device::describe(volume));
     }
     DriveConfig {
         number: drive.number,

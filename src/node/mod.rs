@@ -115,21 +115,18 @@ pub struct Launch {
     pub default_cors: Option<raft::state::record::Cors>,
     /// Whether the S3 port stays closed until the node serves, even if it has health checks.
     pub opens_s3_late: bool,
-    /// Whether the node writes backups of the metadata to its drives.
-    pub keeps_backups: bool,
     /// Called once, when the node serves on all of its ports.
     ready: Mutex<Option<Ready>>,
 }
 
 impl Launch {
-    /// Returns the usual launch: no secret, no buckets to create, and backups.
+    /// Returns the usual launch: no secret, and no buckets to create.
     pub fn new(ready: Ready) -> Launch {
         Launch {
             cluster_secret: None,
             buckets: Vec::new(),
             default_cors: None,
             opens_s3_late: false,
-            keeps_backups: true,
             ready: Mutex::new(Some(ready)),
         }
     }
@@ -154,6 +151,19 @@ pub fn member_record(record: &NodeRecord, addresses: &Addresses, cores: usize) -
         cores: cores as u32,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         ..MemberRecord::default()
+    }
+}
+
+fn provenance(record: &NodeRecord) -> raft::Provenance {
+    let without_members = NodeRecord {
+        members: Default::default(),
+        ..record.clone()
+    };
+    raft::Provenance {
+        cluster: record.cluster.clone(),
+        cluster_name: record.cluster_name.clone(),
+        lineage: record.lineage,
+        node: prost::Message::encode_to_vec(&without_members),
     }
 }
 
@@ -218,10 +228,11 @@ impl NodeContext {
     /// The store can't be read, or no thread can be started.
     pub fn assemble<K: Kv>(
         plan: Plan,
-        group: GroupConfig,
+        mut group: GroupConfig,
         kv: Arc<K>,
         drive_source: Arc<dyn DriveSource>,
     ) -> Result<Arc<NodeContext>> {
+        group.provenance = provenance(&plan.identity.record);
         let cores = group.cores;
         let drives = group.drives.clone();
         drives.set_open_files_limit(plan.sizing.open_segments);
@@ -363,7 +374,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         memory,
         log_writer,
         admin_tls,
-        plan,
+        mut plan,
     } = startup;
     web::start(web::Port {
         addresses: plan.ports.addresses.clone(),
@@ -381,7 +392,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         memory.total >> 20
     );
     let data = Arc::new(data);
-    let (kv, phase) = store::open(&data, &plan.identity.cluster_tls, memory.store)?;
+    let (kv, phase) = store::open(&data, &mut plan, memory.store)?;
     let drives::OpenDrives {
         shared: drives,
         records,
@@ -421,10 +432,11 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         founds,
         resyncs: phase == Phase::Resyncing,
         drives,
+        on_lost: store::on_lost(&data, plan.identity.cluster_tls.clone()),
         generation: store::generation_guard(&data),
         ..group
     };
-    let shared = NodeContext::assemble(plan, group, Arc::new(kv), source)?;
+    let shared = NodeContext::assemble(plan, group, kv, source)?;
 
     let drives = shared.drives.clone();
     let closed = watch_exit(cores, drives.clone())?;

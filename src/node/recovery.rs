@@ -1,46 +1,51 @@
-//! Founds a cluster anew on one stopped member, after its quorum is lost for good: from that member's own log and store, or
-//! from a backup. [`Recovery::plan`] finds out what that would do, and [`Recovery::run`] does it.
+//! Founds a cluster anew on one stopped member, after its quorum is lost for good: from what is left in its data directory
+//! and on its drives, or from a backup. [`Recovery::plan`] builds the new store, and [`Recovery::run`] puts it in place.
 //!
 //! The recovered cluster keeps its id, on which the master keys depend, and draws a new lineage. The former members do not know
 //! that lineage, so they and the recovered cluster refuse each other.
+
+pub mod automatic;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Seek;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use engine::ids::NodeId;
 use engine::io::random_u64;
 use raft::AppliedState;
 use raft::consensus::snapshot;
-use raft::consensus::wal::WalConfig;
-use raft::offline::{self, Damage, Tail};
+use raft::offline::{self, DriveSurvey, Findings, Roster, Terms};
 use raft::state::cluster::census::Census;
-use raft::state::command::CommandKind;
 use raft::state::generation::require_recent;
-use raft::state::kv::{FjallKv, Kv, MemoryKv, Reader};
+use raft::state::kv::{DiskKv, Kv, Reader};
 use raft::state::read;
 use raft::state::record::{
     BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
 };
+use sources::Scratch;
 
 use super::checks;
-use super::store::{log_at, offline_work, open_store};
+use super::store::{log_at, offline_work};
 use crate::cluster::client::{answers, key_at};
 use crate::cluster::position::{Fork, LogEntry, Position};
 use crate::config::{IoMode, LISTEN_ADDRESS};
 use crate::data_dir::phase::Phase;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, note};
 use crate::identity::{self, Identity, NodeRecord};
-use crate::jobs::backup;
 
 /// The operator's choices.
+#[derive(Default)]
 pub struct RecoveryOptions<'a> {
     /// The backup to restore; `None` for the node's own metadata.
     pub from: Option<&'a BackupFile>,
+    /// Whether to go back to the time of the backup, even if a log continues it.
+    pub discards_log: bool,
+    /// The lineage to recover; `None` for the latest.
+    pub history: Option<u64>,
     /// The node's surviving drives, if its data directory is lost.
     pub drives: &'a [PathBuf],
     /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
@@ -49,15 +54,18 @@ pub struct RecoveryOptions<'a> {
 
 /// The origin of the metadata.
 pub enum Source<'a> {
-    /// The node's own store and log.
-    Local {
-        /// Why the log, or the store, is not used.
-        damage: Option<Damage>,
-        /// The commands that take effect although the node did not know them to be committed.
-        revived: Vec<CommandKind>,
-    },
-    /// A backup.
-    Backup(&'a BackupFile, BackupRecord),
+    /// The node's data directory and drives.
+    Local,
+    /// A backup, and how far it reaches without a log.
+    Backup(&'a BackupFile, BackupRecord, Position),
+}
+
+/// Whether an operator must confirm a recovery before shards are deleted again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Confirmation {
+    Required,
+    /// The metadata is known to have every acknowledged write.
+    Unnecessary,
 }
 
 /// The summary of a copy of the metadata.
@@ -65,6 +73,8 @@ pub enum Source<'a> {
 pub struct Summary {
     /// The term and the index of its last log entry; `None` if it is empty.
     pub end: Option<(u64, u64)>,
+    /// Rises with each recovery.
+    pub epoch: u32,
     /// See [`Position::fork`].
     pub fork: Option<Fork>,
     /// See [`Position::recoveries`].
@@ -86,10 +96,12 @@ impl Summary {
         let end = AppliedState::read(rows)?
             .last
             .map(|last| (last.leader_id.term, last.index));
-        let fork = Fork::of(&read::settings(rows)?);
+        let settings = read::settings(rows)?;
+        let fork = Fork::of(&settings);
         let recoveries = read::recoveries(rows)?;
         Ok(Summary {
             end,
+            epoch: settings.epoch,
             fork,
             recoveries,
             totals: Census::load(rows)?.totals,
@@ -113,14 +125,20 @@ pub struct Recovery<'a> {
     data: &'a DataDir,
     drives: &'a [PathBuf],
     identity: Option<Identity>,
-    tail: Tail,
-    /// The store cannot be opened, and the log has all entries.
-    replaces_store: bool,
+    survey: DriveSurvey,
+    /// The directory of the new store, which is in `_scratch`.
+    store: PathBuf,
+    _scratch: Scratch,
+    _drive_locks: Vec<File>,
+    /// Other lineages with entries that an automatic restoration has overlooked, because their disks were absent.
+    pub rivals: Vec<(u64, Summary)>,
+    /// What was found while that store was built.
+    pub findings: Findings,
     /// The node's record.
     pub node: NodeRecord,
     /// The origin of the metadata.
     pub source: Source<'a>,
-    /// That metadata. The totals lack the entries that the node has yet to apply.
+    /// That metadata.
     pub summary: Summary,
     /// With a backup: how far the node's own metadata reaches, if it has any.
     pub own_position: Option<Position>,
@@ -184,148 +202,129 @@ impl BackupFile {
 ///
 /// # Errors
 /// This user may not read the metadata, which can still be intact.
-pub fn local_position(data: &DataDir) -> Result<Option<Position>> {
-    checks::file_access(data.path())?;
-    let recovery = Recovery::plan(
+pub fn local_position(data: &DataDir, drives: &[PathBuf]) -> Result<Option<Position>> {
+    let recovery = Recovery::gather(
         data,
         &RecoveryOptions {
-            from: None,
-            drives: &[],
-            node: None,
+            drives,
+            ..RecoveryOptions::default()
         },
-    );
-    Ok(recovery.ok().map(|recovery| recovery.summary.position()))
+    )?;
+    Ok(recovery.summary.end.map(|_| recovery.summary.position()))
+}
+
+/// Returns the node's id as its identity or its drives give it, and checks that they agree.
+fn node_id(identity: Option<&Identity>, drives: &[PathBuf]) -> Result<Option<Vec<u8>>> {
+    let identity_id = identity.map(|identity| identity.record.node.clone());
+    let drive_owner_id = drives::owner(drives)?;
+    if identity_id.is_some() && drive_owner_id.is_some() && identity_id != drive_owner_id {
+        return Err(Error::usage(
+            "--drive and --data-dir belong to different nodes",
+        ));
+    }
+    Ok(identity_id.or(drive_owner_id))
 }
 
 impl<'a> Recovery<'a> {
-    /// Reads the metadata, and checks that the recovery is possible.
+    /// Builds the metadata, and checks that the recovery is possible.
     pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
-        checks::choose_io(IoMode::Auto, 1)?;
-        checks::file_access(data.path())?;
-        let identity = identity::salvage(data.path())?;
-        let mut recovery = Recovery {
-            data,
-            drives: options.drives,
-            node: identity
-                .as_ref()
-                .map(|identity| identity.record.clone())
-                .unwrap_or_default(),
-            identity,
-            tail: Tail::default(),
-            replaces_store: false,
-            was_interrupted: Phase::read(data.path())? == Phase::Recovering,
-            source: Source::Local {
-                damage: None,
-                revived: Vec::new(),
-            },
-            summary: Summary::default(),
-            own_position: if options.from.is_some() {
-                local_position(data)?
-            } else {
-                None
-            },
+        let own_position = match options.from {
+            Some(_) => local_position(data, options.drives)
+                .inspect_err(|error| note(format_args!("{error}")))
+                .unwrap_or(None),
+            None => None,
         };
-        match options.from {
-            Some(file) => recovery.read_backup(file, options.node)?,
-            None => recovery.read_local()?,
+        let mut recovery = Recovery::gather(data, options)?;
+        recovery.own_position = own_position;
+        if recovery.summary.end.is_none() {
+            let cause = recovery.findings.damage.first();
+            return Err(recovery.needs_backup(cause.map_or("it holds no metadata", String::as_str)));
         }
+        if let Source::Backup(_, backup, _) = &recovery.source {
+            recovery.identify(&backup.clone(), options.node)?;
+        } else if !recovery.node.is_valid() {
+            let description = recovery.findings.description.clone();
+            let description =
+                description.ok_or_else(|| recovery.needs_backup("it has no identity"))?;
+            recovery.identify(&description, None)?;
+        }
+        recovery.survivor()?;
         Ok(recovery)
     }
 
-    /// Returns the node's id as its identity or its drives give it, and checks that they agree.
-    fn node_id(&self) -> Result<Option<Vec<u8>>> {
-        let identity_id = self
-            .identity
-            .as_ref()
-            .map(|identity| identity.record.node.clone());
-        let drive_owner_id = drives::owner(self.drives)?;
-        if identity_id.is_some() && drive_owner_id.is_some() && identity_id != drive_owner_id {
-            return Err(Error::usage(
-                "--drive and --data-dir belong to different nodes",
-            ));
+    /// Builds the best store that the node's remains allow, which may be empty.
+    fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
+        checks::choose_io(IoMode::Auto, 1)?;
+        checks::file_access(data.path())?;
+        let drive_locks = drives::lock_all(options.drives)?;
+        let identity = identity::salvage(data.path())?;
+        let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
+        let survey = sources::survey(&[options.drives, &data.drive_paths()].concat(), &id)?;
+        let node = identity.as_ref().map(|identity| identity.record.clone());
+        let node = node
+            .or_else(|| sources::node_record(&survey))
+            .unwrap_or_default();
+        let mut source = Source::Local;
+        if let Some(file) = options.from {
+            let (backup, summary) = file.read()?;
+            if node.is_valid() && node.cluster != backup.cluster {
+                return Err(Error::refused(format!(
+                    "{} is a backup of another cluster: check --from and --data-dir",
+                    file.path.display()
+                )));
+            }
+            source = Source::Backup(file, backup, summary.position());
         }
-        Ok(identity_id.or(drive_owner_id))
+        let scratch = Scratch::create(data)?;
+        let best = sources::best(data, node.lineage, &survey, options, &scratch)?;
+        Ok(Recovery {
+            data,
+            drives: options.drives,
+            identity,
+            survey,
+            store: best.path,
+            _scratch: scratch,
+            _drive_locks: drive_locks,
+            rivals: best.rivals,
+            findings: best.findings,
+            node,
+            source,
+            summary: best.summary,
+            own_position: None,
+            was_interrupted: Phase::read(data.path())? == Phase::Recovering,
+        })
     }
 
-    fn read_local(&mut self) -> Result<()> {
-        if self.identity.is_none() {
-            return Err(self.needs_backup("it has no identity"));
+    /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all.
+    pub fn doubt(&self) -> Option<String> {
+        if self
+            .others()
+            .iter()
+            .any(|member| member.is_counted() && !member.is_detached)
+        {
+            return Some("other members may have newer metadata".to_owned());
         }
-        self.node_id()?;
-        let log = log_at(&self.data.before_resync(LOG_DIR)?);
-        let id = self.node.number().into();
-        let store = open_store(&self.data.before_resync(METADATA_DIR)?, Default::default())?;
-        let tail = match &store {
-            Ok(kv) => offline_work(offline::read_tail(&log, kv, id))?,
-            Err(_) => offline_work(offline::read_tail(&log, &MemoryKv::new(), id))?,
-        };
-        self.summary = match &store {
-            Ok(kv) => Summary::of(&kv.snapshot())?,
-            Err(_) => Summary::default(),
-        };
-        self.replaces_store = store.is_err();
-        let damage = store.as_ref().err().or(tail.as_ref().err()).cloned();
-        let rest_of_log = WalConfig {
-            accepts_lost_end: true,
-            ..log
-        };
-        self.tail = match (tail, &store) {
-            (Ok(tail), _) => tail,
-            // If only the end of the log is lost, the entries before it are still worth more than the store alone.
-            (Err(_), Ok(kv)) => {
-                offline_work(offline::read_tail(&rest_of_log, kv, id))?.unwrap_or_default()
-            }
-            (Err(_), Err(_)) => Tail::default(),
-        };
-        self.summary.end = self.tail.end().or(self.summary.end);
-        if self.summary.end.is_none() {
-            return Err(self.needs_backup(
-                damage
-                    .as_deref()
-                    .unwrap_or("its log and its metadata store are empty"),
-            ));
+        if !self.rivals.is_empty() {
+            return Some(
+                "the node has two histories, each with log entries that the other lacks".to_owned(),
+            );
         }
-        self.source = Source::Local {
-            damage,
-            revived: self.tail.uncommitted().map_err(failed)?,
-        };
-        Ok(())
+        self.survey.doubt(&self.findings)
     }
 
     fn needs_backup(&self, cause: &str) -> Error {
-        let directories = [
-            self.drives,
-            &self.data.drive_paths(),
-            &[self.data.path().to_owned()],
-        ]
-        .concat();
-        let backup_hint = match backup::list(&directories).pop() {
-            Some((_, latest)) => {
-                format!(
-                    "the latest backup on this node's drives is {}",
-                    latest.display()
-                )
-            }
-            None => "look in `backups/` on the drives of every node".to_owned(),
-        };
         Error::refused(format!(
             "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
-             `hamster join --readmit`. Otherwise use another member, or give a backup with --from: \
-             {backup_hint}",
+             `hamster join --readmit`. Otherwise give all of the node's drives with --drive, use \
+             another member, or give a backup with --from",
             self.data.path().display()
         ))
     }
 
-    fn read_backup(&mut self, file: &'a BackupFile, name: Option<&str>) -> Result<()> {
-        let (backup, summary) = file.read()?;
-        self.summary = summary;
-        if self.identity.is_some() && self.node.cluster != backup.cluster {
-            return Err(Error::refused(format!(
-                "{} is a backup of another cluster: check --from and --data-dir",
-                file.path.display()
-            )));
-        }
-        let id = self.node_id()?;
+    /// Finds this node among the members. If its record is lost, makes it anew for the cluster that `backup` names.
+    fn identify(&mut self, backup: &BackupRecord, name: Option<&str>) -> Result<()> {
+        let id = self.node.is_valid().then(|| self.node.node.clone());
+        let id = id.or(drives::owner(self.drives)?);
         let members = &self.summary.members;
         let member = members.iter().find(|member| match (&id, name) {
             (Some(id), _) => member.record.node_id.to_bytes()[..] == id[..],
@@ -349,11 +348,21 @@ impl<'a> Recovery<'a> {
                 member.record.name
             )));
         }
-        if self.identity.is_none() {
-            self.node = record_of(member, &backup);
+        if !self.node.is_valid() {
+            self.node = record_of(member, backup);
         }
-        self.source = Source::Backup(file, backup);
         Ok(())
+    }
+
+    fn survivor(&self) -> Result<Member> {
+        let mut members = self.summary.members.iter();
+        let own = members.find(|member| member.number == self.node.number());
+        own.cloned().ok_or_else(|| {
+            Error::refused(
+                "this node was removed, or its metadata is older than its join: recover on another \
+                 member, or give a backup with --from",
+            )
+        })
     }
 
     /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
@@ -425,7 +434,8 @@ impl<'a> Recovery<'a> {
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
-    pub fn run(self) -> Result<Summary> {
+    pub fn run(self, confirmation: Confirmation) -> Result<Summary> {
+        let mut survivor = self.survivor()?;
         let data = self.data;
         let store = self.data.path().join(METADATA_DIR);
         data.begin_recovery()?;
@@ -440,39 +450,56 @@ impl<'a> Recovery<'a> {
                 identity::create(data, record)?;
             }
         }
-        if self.replaces_store || matches!(self.source, Source::Backup(..)) {
-            data.set_aside(METADATA_DIR)?;
-        }
-        data.create_private_dirs()?;
-        let kv = Arc::new(FjallKv::open(&store).map_err(failed)?);
-        match &self.source {
-            Source::Backup(file, _) => {
-                snapshot::install(&*kv, file.rewound()?, |_| Ok(())).map_err(failed)?;
-            }
-            Source::Local { .. } => offline_work(self.tail.apply(&kv))?,
-        }
-        kv.persist().map_err(failed)?;
-        let identity = identity::load(data.path())?;
-        let members = Summary::of(&kv.snapshot())?.members;
-        let number = identity.record.number();
-        let Some(mut survivor) = members.into_iter().find(|member| member.number == number) else {
-            return Err(Error::refused(
-                "this node was removed, or its metadata is older than its join: recover on another \
-                 member",
-            ));
-        };
-        survivor.record.public_key = identity.public_key()?;
+        survivor.record.public_key = identity::load(data.path())?.public_key()?;
         data.adopt_drives(&survivor.record, self.drives)?;
+        data.set_aside(METADATA_DIR)?;
+        files::rename(&self.store, &store)?;
         data.set_aside(LOG_DIR)?;
         data.create_private_dirs()?;
-        offline_work(offline::refound(
-            &log_at(&data.path().join(LOG_DIR)),
-            &*kv,
-            &survivor,
-        ))?;
+        let kv = DiskKv::open(&store).map_err(failed)?;
+        let terms = Terms {
+            is_lossless: confirmation == Confirmation::Unnecessary,
+            epoch_of_drives: self.survey.roster.as_ref().map_or(0, |roster| roster.epoch),
+        };
+        let log = log_at(&data.path().join(LOG_DIR));
+        offline_work(offline::refound(&log, &kv, &survivor, terms))?;
+        let epoch = read::settings(&kv.snapshot()).map_err(failed)?.epoch;
+        match raise_epoch(&self.survey, epoch) {
+            Err(error) if !terms.is_lossless => note(format_args!("{error}")),
+            result => result?,
+        }
         data.end_recovery()?;
         Summary::of(&kv.snapshot())
     }
+}
+
+/// Records a recovery on the drives, so that the former data directory refuses to start with them.
+fn raise_epoch(survey: &DriveSurvey, epoch: u32) -> Result<()> {
+    let Some(old) = &survey.roster else {
+        return Ok(());
+    };
+    let roster = Roster {
+        number: old.next_number(),
+        epoch,
+        ..old.clone()
+    };
+    let mut result = Err(Error::refused(
+        "cannot write to any of the drives: see `dmesg`",
+    ));
+    for path in survey.witnesses.values() {
+        let roster = roster.clone();
+        let written = drives::with_deadline(path, move |path| {
+            let written = engine::io::block_on(roster.write(path));
+            written
+                .and_then(|result| result)
+                .map_err(|error| error.to_string())
+        });
+        match written {
+            Ok(()) => result = Ok(()),
+            Err(cause) => note(format_args!("cannot write to {}: {cause}", path.display())),
+        }
+    }
+    result
 }
 
 /// Rebuilds the node record of a member whose identity is lost.

@@ -1,6 +1,7 @@
-//! Opens the metadata store before the cores start. If the store or the Raft log is damaged and
-//! other members have a copy, the store and the log are both set aside, and the node gets the
-//! metadata from the leader again. It keeps its identity and its shards.
+//! Opens the metadata store before the cores start, and rebuilds it if it is damaged.
+//!
+//! If the log or the checkpoints are damaged too, a member sets them aside and gets the metadata from the leader again,
+//! and a single node restores it from its drives. Either keeps its shards.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,79 +9,149 @@ use std::sync::Arc;
 use engine::drives::DiskSpace;
 use engine::io::block_on;
 use raft::consensus::wal::WalConfig;
-use raft::offline::{self, Damage};
-use raft::state::kv::{FjallKv, StoreMemory};
-use raft::{GenerationGuard, RESTORE_ADVICE};
+use raft::state::cluster::recount;
+use raft::state::generation::CHECK_GENERATION;
+use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
+use raft::{GenerationGuard, OnFatal, offline};
 
+use super::Plan;
+use super::recovery::automatic;
 use crate::cluster::tls::ClusterKeys;
 use crate::data_dir::phase::{Phase, StartHistory};
 use crate::data_dir::replaced::{REPLACED_DIR, request_resync};
-use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, record_generation};
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, files, record_generation};
 use crate::error::{Error, Result};
-use crate::fatal;
+use crate::{fatal, identity};
 
-/// Returns the store, and the phase in which the node starts.
-pub fn open(
-    data: &DataDir,
-    keys: &Arc<ClusterKeys>,
-    memory: StoreMemory,
-) -> Result<(FjallKv, Phase)> {
+/// Returns the store, and the phase in which the node starts. A restoration changes the identity in `plan`.
+pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc<DiskKv>, Phase)> {
     let mut phase = data.prepare_start()?;
-    let record = keys.identity().record.clone();
-    let path = data.path().join(METADATA_DIR);
-    let may_resync = record.has_peers() && data.has_started();
-    let mut opened = open_store(&path, memory)?;
-    if may_resync && let Ok(kv) = &opened {
-        let log = log_at(&data.path().join(LOG_DIR));
-        let tail = offline_work(offline::read_tail(&log, kv, record.number().into()))?;
-        opened = tail.and(opened);
-    }
-    if may_resync && let Err(damage) = &opened {
-        tracing::error!(
-            "{damage}. This node keeps its shards and gets the metadata from the other members \
-             again. The old files are in {REPLACED_DIR}/, which can be deleted once the node is \
-             ready"
-        );
-        request_resync(data.path(), StartHistory::Keep)?;
-        phase = data.prepare_start()?;
-        opened = open_store(&path, memory)?;
-    }
-    let kv = opened.map_err(|damage| {
-        Error::refused(format!(
-            "cannot open {} ({damage}): {RESTORE_ADVICE}",
-            path.display()
-        ))
-    })?;
-    let data_dir = data.path().to_owned();
-    let keys = keys.clone();
-    // A node without peers keeps running, because it can still serve the undamaged rows.
-    let kv = kv.on_damage(Arc::new(move |damage: &raft::Error| {
-        if keys.identity().record.has_peers() {
-            let restart = Error::failed(format!(
-                "{damage}: start this node again to get the metadata from the other members"
-            ));
-            match request_resync(&data_dir, StartHistory::Keep) {
-                Ok(()) => fatal::exit(&restart),
-                Err(error) => fatal::exit(&error),
-            }
+    let record = plan.identity.record.clone();
+    let id = record.number().into();
+    let mut opened = open_and_prepare(data, id, memory);
+    let mut epoch_of_copies = None;
+    if !record.has_peers() {
+        // A directory that only tests a backup has claimed no drive, whatever its flags say.
+        let mut drives = data.drive_paths();
+        if data.unclaimed_drives().is_empty() {
+            drives.extend_from_slice(&plan.config.drives);
         }
-    }));
+        epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node)?;
+    }
+    opened = opened.and_then(|kv| {
+        if epoch_of_copies > Some(raft::state::read::settings(&kv.snapshot())?.epoch) {
+            let path = data.path().display();
+            return Err(raft::Error::Lost(format!(
+                "{path} is older than the metadata on the drives"
+            )));
+        }
+        if epoch_of_copies.is_some()
+            && let Some(path) =
+                automatic::late_drive(data, &plan.config.drives, &record, &kv.snapshot())?
+        {
+            let path = path.display();
+            return Err(raft::Error::Lost(format!(
+                "{path} was absent when the metadata was restored"
+            )));
+        }
+        Ok(kv)
+    });
+    if let Err(raft::Error::Lost(damage)) = &opened {
+        if record.has_peers() && data.has_started() {
+            tracing::error!(
+                "{damage}. This node keeps its shards and gets the metadata from the other members \
+                 again. The old files are in {REPLACED_DIR}/, which can be deleted once the node is \
+                 ready"
+            );
+            request_resync(data.path(), StartHistory::Keep)?;
+            phase = data.prepare_start()?;
+            opened = open_and_prepare(data, id, memory);
+        } else if epoch_of_copies.is_some() {
+            automatic::restore(data, &plan.config.drives, damage)?;
+            let restored = identity::load(data.path())?;
+            plan.identity.record = restored.record.clone();
+            plan.identity.cluster_tls.update(|_| Ok(restored.clone()))?;
+            phase = data.prepare_start()?;
+            opened = open_and_prepare(data, id, memory);
+        }
+    }
+    let kv =
+        opened.map_err(|error| Error::refused(format!("cannot open the metadata: {error}")))?;
+    remove_legacy_store(data, &kv)?;
     Ok((kv, phase))
 }
 
-/// Opens the store in a directory, unless it is damaged.
-pub(super) fn open_store(
-    path: &Path,
-    memory: StoreMemory,
-) -> Result<std::result::Result<FjallKv, Damage>> {
-    match FjallKv::open_with(path, memory) {
-        Ok(kv) => Ok(Ok(kv)),
-        Err(damage @ raft::Error::StoreDamaged(_)) => Ok(Err(damage.to_string())),
-        Err(error) => Err(Error::refused(format!(
-            "cannot open {}: {error}",
-            path.display()
-        ))),
+/// Opens the store of node `id`, and brings it up to the committed entries of the log.
+fn open_and_prepare(data: &DataDir, id: u64, memory: StoreMemory) -> raft::Result<Arc<DiskKv>> {
+    let path = data.path().join(METADATA_DIR);
+    let kv = Arc::new(DiskKv::open_with(&path, memory)?);
+    if !data.has_started() {
+        return Ok(kv);
     }
+    let log = log_at(&data.path().join(LOG_DIR));
+    let prepare = || {
+        let prepared = block_on(offline::prepare(&log, &kv, id));
+        prepared
+            .map_err(|error| raft::Error::Refused(format!("cannot start an executor: {error}")))?
+    };
+    // A complete log is a better source than the store of version 0.3, whose journal may have been cut.
+    let prepared = prepare();
+    let may_convert = legacy::exists(&path) && !has_left_legacy_store(&kv);
+    if may_convert && matches!(prepared, Ok(false) | Err(raft::Error::Lost(_))) {
+        convert(&path, &kv)?;
+        prepare()?;
+    } else {
+        prepared?;
+    }
+    Ok(kv)
+}
+
+/// Fills the store from that of version 0.3.
+fn convert(path: &Path, kv: &DiskKv) -> raft::Result<()> {
+    tracing::info!("converting the metadata store of version 0.3");
+    let converted = legacy::convert(path, kv).and_then(|()| recount::check(&kv.long_snapshot()));
+    match converted {
+        Err(error @ (raft::Error::StoreDamaged(_) | raft::Error::Inconsistent(_))) => {
+            kv.replace(&mut std::iter::empty())?;
+            Err(raft::Error::Lost(error.to_string()))
+        }
+        result => result.map(drop),
+    }
+}
+
+/// Whether the upgrade from version 0.3 can no longer be rolled back.
+fn has_left_legacy_store(kv: &DiskKv) -> bool {
+    let settings = raft::state::read::settings(&kv.snapshot());
+    settings.is_ok_and(|settings| settings.generation() >= CHECK_GENERATION)
+}
+
+/// Removes the store of version 0.3 once neither a rollback nor a rebuild needs it.
+fn remove_legacy_store(data: &DataDir, kv: &DiskKv) -> Result<()> {
+    let path = data.path().join(METADATA_DIR);
+    if !has_left_legacy_store(kv) || !offline::has_checkpoint(&data.path().join(LOG_DIR)) {
+        return Ok(());
+    }
+    for file in legacy::files(&path).map_err(|error| files::cannot("list", &path, &error))? {
+        files::remove(&file)?;
+    }
+    Ok(())
+}
+
+/// Returns the handler for a running node whose store cannot be rebuilt. It ends the process.
+pub fn on_lost(data: &DataDir, keys: Arc<ClusterKeys>) -> OnFatal {
+    let data_dir = data.path().to_owned();
+    Arc::new(move |damage: &str| {
+        let record = keys.identity().record.clone();
+        if !record.has_peers() {
+            fatal::exit(&record.remedy().advise(Error::damaged(damage)));
+        }
+        match request_resync(&data_dir, StartHistory::Keep) {
+            Ok(()) => fatal::exit(&Error::failed(format!(
+                "{damage}: start this node again to get the metadata from the other members"
+            ))),
+            Err(error) => fatal::exit(&error),
+        }
+    })
 }
 
 /// The configuration of the log in a directory, for [`offline_work`].

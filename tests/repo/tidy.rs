@@ -324,10 +324,17 @@ fn segments_used(code: &str, name: &str) -> Vec<(usize, String)> {
 fn wrong_imports(source: &Source) -> Vec<String> {
     let top_dir = source.path.split('/').next().unwrap();
     let banned: &[&str] = match top_dir {
-        "engine" => &["raft::", "s3::", "hamster::", "openraft", "fjall"],
+        "engine" => &[
+            "raft::",
+            "s3::",
+            "hamster::",
+            "openraft",
+            "fjall",
+            "lsm_tree",
+        ],
         "raft" => &["s3::", "hamster::", "io_uring"],
-        "s3" => &["hamster::", "io_uring", "openraft", "fjall"],
-        "src" => &["openraft", "fjall"],
+        "s3" => &["hamster::", "io_uring", "openraft", "fjall", "lsm_tree"],
+        "src" => &["openraft", "fjall", "lsm_tree"],
         _ => return Vec::new(),
     };
     let mut found = Vec::new();

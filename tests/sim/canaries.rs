@@ -11,6 +11,7 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
+    "hash-ignores-rows",
     "refused-notification-skipped",
     "dropped-notifications-not-counted",
     "one-key-in-several-lanes",
@@ -92,6 +93,11 @@ pub fn needs_a_cluster(canary: &str) -> bool {
 
 /// The others.
 const OF_ANY_SEED: &[&str] = &[
+    "applied-before-it-is-copied",
+    "copy-left-behind-is-believed",
+    "lost-index-row-not-counted",
+    "log-purged-past-the-checkpoints",
+    "outdated-log-not-caught-up",
     "hot-blob-by-its-origin",
     "date-never-goes-back",
     "start-after-before-the-token",

@@ -2,6 +2,7 @@
 //! The cluster must always stay linearizable, and must serve whenever enough nodes are healthy.
 
 mod consumers;
+mod divergence;
 mod drives;
 mod faults;
 mod links;
@@ -441,7 +442,7 @@ impl Cluster {
 
 /// Draws the fault-free timing of a node, which provokes races: some operations, syncs and tasks take longer than
 /// others. A power loss drops unsynced data.
-fn delays(random: &mut Random) -> FaultRates {
+pub fn delays(random: &mut Random) -> FaultRates {
     FaultRates {
         late: [10_000, 250_000][random.index(2)],
         sync_us: [0, 2000, 20_000][random.index(3)],
@@ -453,7 +454,8 @@ fn delays(random: &mut Random) -> FaultRates {
     }
 }
 
-fn choose(random: &mut Random) -> Setup {
+/// Draws the configuration of a node.
+pub fn choose(random: &mut Random) -> Setup {
     Setup {
         cores: 1 + random.index(CORES_MAX),
         disk_bytes: 512 << 20,

@@ -137,6 +137,8 @@ pub struct Machine {
     pub known_blobs: RefCell<BTreeSet<[u8; 16]>>,
     /// Its processes are started without the old master key.
     pub lacks_old_key: Cell<bool>,
+    /// The test has changed its rows, so they differ from those of the other nodes.
+    pub is_diverged: Cell<bool>,
     /// The error of the last failed start.
     pub start_error: RefCell<Option<String>>,
 }
@@ -277,6 +279,7 @@ impl Machine {
             clean: Cell::new(false),
             known_blobs: RefCell::default(),
             lacks_old_key: Cell::new(false),
+            is_diverged: Cell::new(false),
             start_error: RefCell::default(),
         }
     }
@@ -318,6 +321,11 @@ impl Machine {
     /// The metadata store.
     pub fn kv(&self) -> Arc<MemoryKv> {
         self.kv.borrow().clone()
+    }
+
+    /// Replaces the metadata store of a stopped node.
+    pub fn set_kv(&self, kv: MemoryKv) {
+        self.kv.replace(Arc::new(kv));
     }
 
     /// The directory of the Raft log.
@@ -504,7 +512,6 @@ impl Machine {
         let mut launch = node::Launch::new(Box::new(move |_: &Addresses| {
             is_ready.store(true, Ordering::Relaxed)
         }));
-        launch.keeps_backups = false;
         if self.number == 1 {
             launch.buckets.push(BUCKET.to_owned());
         }

@@ -26,6 +26,8 @@ mod history;
 #[cfg(sim)]
 mod machine;
 #[cfg(sim)]
+mod metadata;
+#[cfg(sim)]
 mod operator;
 #[cfg(sim)]
 mod reach;

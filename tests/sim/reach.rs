@@ -116,7 +116,10 @@ pub const REACHED: &[&str] = &[
     "start-with-the-log-purged-to-the-mark",
     "start-with-all-of-the-log-applied",
     "start-applies-the-rest-of-the-log",
-    "early-snapshot",
+    "checkpoint-begun",
+    "checkpoint-written",
+    "store-rebuilt",
+    "metadata-copy-given-up",
     "snapshot",
     "read-waits-for-a-late-core",
     "cache-generation-dropped",
@@ -192,12 +195,13 @@ pub const REACHED: &[&str] = &[
 
 /// The states that such a run may miss, grouped by reason.
 pub const RARE: &[&str] = &[
+    "early-snapshot",
     "client-left-during-its-commit",
     "scrub-skipped-a-shard",
     "shard-keeps-stalling",
     "loss-stated",
     "written-round-a-slow-drive",
-    // This needs a command of a generation after the oldest.
+    // No request needs a command of a generation after the oldest.
     "command-awaits-the-upgrade",
     // These need one particular fault of a cluster at the right moment.
     "command-cancelled",

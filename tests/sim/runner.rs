@@ -142,6 +142,9 @@ fn run(seed: u64, flags: &Flags, planted: Option<&'static str>, trace: Trace) ->
         if shards::is_chosen(seed) && only.is_none() && !long {
             return control::run(seed, STEPS_MAX, trace, planted, shards::run());
         }
+        if crate::metadata::is_chosen(seed) && only.is_none() && !long {
+            return control::run(seed, STEPS_MAX, trace, planted, crate::metadata::run());
+        }
         if cluster::is_chosen(seed) && (flags.clusters || only.is_none()) && !long {
             return control::run(seed, STEPS_MAX, trace, planted, cluster::run(only, None));
         }

@@ -115,6 +115,10 @@ pub struct Device {
     pub serial: Option<String>,
     /// Identifies the file system, even across nodes that share it; 0 if unknown.
     pub file_system_id: u64,
+    /// The device numbers of the whole disks that hold the file system.
+    pub disks: Vec<u64>,
+    /// Whether one of them is a hard drive.
+    pub is_rotational: bool,
 }
 
 /// The progress of a trial.

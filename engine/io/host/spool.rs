@@ -1,15 +1,19 @@
-//! Anonymous temporary files, for data that is too large to keep in memory.
+//! Anonymous temporary files, for data that is too large to keep in memory. They can be saved and opened again.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::ops::Deref;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{Advice, AtFlags, CWD, Mode, OFlags};
 
-use super::isolation::{Workers, change, workers_of};
+use super::isolation::{Workers, change, query, workers_of};
+
+/// Writes are synced whenever they pass a multiple of this. One large sync would hold up those of the Raft log.
+const SYNC_BYTES: u64 = 4 << 20;
 
 /// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug)]
@@ -24,6 +28,16 @@ struct Unlinked {
 impl std::fmt::Debug for Unlinked {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         self.file.fmt(f)
+    }
+}
+
+impl Unlinked {
+    /// Syncs the file if the write of `len` bytes at `offset` has passed a multiple of [`SYNC_BYTES`].
+    fn pace(&self, offset: u64, len: usize) -> io::Result<()> {
+        if offset / SYNC_BYTES == (offset + len as u64) / SYNC_BYTES {
+            return Ok(());
+        }
+        self.sync_data()
     }
 }
 
@@ -54,6 +68,36 @@ impl Spool {
                 file: Some(File::from(file)),
                 workers,
             })))
+        })
+        .await
+    }
+
+    /// Opens a file for reading. The bytes come from the disk, not from the page cache.
+    pub async fn open(path: &Path) -> io::Result<Spool> {
+        let workers = workers_of(path);
+        query(path, move |path| {
+            let file = File::open(path)?;
+            rustix::fs::fadvise(&file, 0, None, Advice::DontNeed)?;
+            let file = Some(file);
+            Ok(Spool(Arc::new(Unlinked { file, workers })))
+        })
+        .await
+    }
+
+    /// Syncs a new file, and gives it an unused name in the directory that it was created for. The caller syncs that
+    /// directory. The saved file may have zeros after its contents.
+    pub async fn save(&self, path: &Path) -> io::Result<()> {
+        let file = self.0.clone();
+        change(path, move |path| {
+            file.sync_all()?;
+            let source = format!("/proc/self/fd/{}", file.as_raw_fd());
+            Ok(rustix::fs::linkat(
+                CWD,
+                source,
+                CWD,
+                path,
+                AtFlags::SYMLINK_FOLLOW,
+            )?)
         })
         .await
     }
@@ -92,7 +136,10 @@ impl Spool {
         self.0
             .workers
             .changes
-            .run(move || file.write_all_at(&bytes, offset))
+            .run(move || {
+                file.write_all_at(&bytes, offset)?;
+                file.pace(offset, bytes.len())
+            })
             .await
     }
 }
@@ -105,7 +152,10 @@ impl Read for Spool {
 
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        (&**self.0).write(bytes)
+        let offset = self.stream_position()?;
+        let len = (&**self.0).write(bytes)?;
+        self.0.pace(offset, len)?;
+        Ok(len)
     }
 
     fn flush(&mut self) -> io::Result<()> {

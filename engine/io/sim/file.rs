@@ -497,7 +497,9 @@ pub async fn list_or_create_dir(path: &Path) -> io::Result<Vec<PathBuf>> {
 pub async fn list_inodes(path: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let entries = with(|world| {
         let disk = disk(world, path)?;
-        let name_and_inode = |path: &PathBuf| Some((path.file_name()?.into(), disk.find(path)?));
+        // Directories have no inodes here.
+        let name_and_inode =
+            |path: &PathBuf| Some((path.file_name()?.into(), disk.find(path).unwrap_or(0)));
         Ok(disk
             .entries(path)?
             .iter()

@@ -4,7 +4,11 @@ use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::preemption_point;
+use super::{File, preemption_point, remove_file, rename};
+use crate::buf::Buf;
+use crate::io::ALIGNMENT;
+
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// An anonymous temporary file, deleted when its last handle is dropped. Clones share the file position.
 #[derive(Clone, Debug, Default)]
@@ -15,6 +19,37 @@ impl Spool {
     pub async fn create(_directory: &Path) -> io::Result<Spool> {
         preemption_point().await;
         Ok(Spool::default())
+    }
+
+    /// Reads a file of the simulated disk.
+    pub async fn open(path: &Path) -> io::Result<Spool> {
+        let file = File::open(path).await?;
+        let mut bytes = Vec::new();
+        for offset in (0..file.len().await?).step_by(CHUNK_BYTES) {
+            bytes.extend_from_slice(&file.read_at(offset, CHUNK_BYTES).await?);
+        }
+        Ok(Spool(Arc::new(Mutex::new(Cursor::new(bytes)))))
+    }
+
+    /// Writes the contents to the simulated disk, with zeros up to the end of a page. The caller syncs the directory.
+    pub async fn save(&self, path: &Path) -> io::Result<()> {
+        let bytes = self.lock().get_ref().clone();
+        let draft = path.with_file_name("spool.tmp");
+        let file = File::create(&draft).await?;
+        let written = async {
+            for (number, chunk) in bytes.chunks(CHUNK_BYTES).enumerate() {
+                let mut buf = Buf::with_capacity(chunk.len().next_multiple_of(ALIGNMENT));
+                buf.extend_from_slice(chunk);
+                buf.pad_to(ALIGNMENT);
+                file.write_at(buf, (number * CHUNK_BYTES) as u64).await?;
+            }
+            file.sync_data().await
+        };
+        if let Err(error) = written.await {
+            remove_file(&draft).await?;
+            return Err(error);
+        }
+        rename(&draft, path).await
     }
 
     fn lock(&self) -> MutexGuard<'_, Cursor<Vec<u8>>> {

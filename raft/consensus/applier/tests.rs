@@ -65,8 +65,7 @@ fn a_write_during_a_sync_does_not_count_as_durable() {
         applied_at(7),
     );
     let (reply, response) = oneshot::channel();
-    let on_fatal: OnFatal = Arc::new(|why| panic!("{why}"));
-    assert!(thread.persist(reply, &on_fatal).is_none());
+    assert!(thread.persist(reply).is_none());
     assert_eq!(
         futures_lite::future::block_on(response)
             .expect("replies")

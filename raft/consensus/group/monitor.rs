@@ -45,6 +45,10 @@ pub enum Unavailable {
     NoQuorum,
     /// This node has not applied the committed entries.
     Behind,
+    /// The metadata store was damaged, and is being rebuilt.
+    Rebuilding,
+    /// The metadata has failed its check.
+    Inconsistent,
 }
 
 impl fmt::Display for Unavailable {
@@ -53,12 +57,17 @@ impl fmt::Display for Unavailable {
         f.write_str(match self {
             Self::Unconfirmed => {
                 "a quorum of the other voters to confirm this new or copied data directory (start \
-                 the other members; a directory that has lost its log counts as new)"
+                 the other members; if most have lost their logs, see `hamster help recover`)"
             }
             Self::NoQuorum => {
                 "a quorum (no leader with a majority of the voters responds, so start the \
                  members that are down)"
             }
+            Self::Inconsistent => {
+                "metadata that passes its check (start all members; if this lasts, see `hamster \
+                 help recover`)"
+            }
+            Self::Rebuilding => "the rebuild of its damaged metadata store",
             Self::Behind => "the Raft log (this node is behind the leader)",
         })
     }
@@ -103,7 +112,9 @@ impl Monitor {
     /// Returns why reads would fail now; `None` if they work.
     pub fn unavailable(&self) -> Option<Unavailable> {
         let (index, since) = self.awaited.get();
-        if self.raft.is_only_voter() {
+        if self.is_rebuilding() {
+            Some(Unavailable::Rebuilding)
+        } else if self.raft.is_only_voter() {
             None
         } else if !self.raft.shared.fence.is_open() {
             Some(Unavailable::Unconfirmed)
@@ -118,6 +129,20 @@ impl Monitor {
                 self.raft.shared.progress.applied() < index && since.elapsed() > APPLY_TIMEOUT;
             is_behind.then_some(Unavailable::Behind)
         }
+    }
+
+    /// Returns why S3 requests would fail now; `None` if they work.
+    pub fn unavailable_to_clients(&self) -> Option<Unavailable> {
+        let has_failed = self.raft.shared.progress.durability.has_failed_check();
+        match self.unavailable() {
+            // A leader that has failed its check sends no snapshot, which can hold up all commits.
+            None | Some(Unavailable::Behind) if has_failed => Some(Unavailable::Inconsistent),
+            other => other,
+        }
+    }
+
+    fn is_rebuilding(&self) -> bool {
+        self.raft.shared.progress.durability.lock().is_rebuilding
     }
 
     /// Whether reads fail because their index is not committed, although a quorum answers. Slow apply does not count.
@@ -292,6 +317,9 @@ impl Monitor {
     fn fault(&self) -> Option<String> {
         if self.is_stopping.get() {
             return Some("it is stopping".to_owned());
+        }
+        if self.is_rebuilding() {
+            return Some(crate::error::REBUILDING.to_owned());
         }
         if let Some(fault) = self.disk.fault() {
             return Some(fault.to_string());

@@ -36,187 +36,77 @@ fn log(purged: Option<u64>, last: Option<u64>, at_applied: Option<LogId>) -> Log
     }
 }
 
-fn applied_at(index: u64) -> StoreContents {
-    let membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1]));
+fn applied_at(index: u64, voters: &[u64]) -> StoreContents {
+    let applied = AppliedState {
+        last: Some(log_id(1, 1, index)),
+        membership: StoredMembership::new(Some(log_id(0, 1, 0)), members(voters)),
+    };
     StoreContents {
-        applied: AppliedState {
-            last: Some(log_id(1, 1, index)),
-            membership,
-        },
-        stray_rows: false,
+        once_applied: applied.clone(),
+        applied,
+        damage: None,
     }
 }
 
-fn one_of_three(index: u64) -> StoreContents {
-    let mut found = applied_at(index);
-    found.applied.membership = StoredMembership::new(Some(log_id(0, 1, 0)), members(&[1, 2, 3]));
-    found
-}
-
-/// The expected result of [`decide`]: an action, or substrings of the error message.
-type Decision = std::result::Result<StartAction, &'static [&'static str]>;
-
-/// A row of the table: its name, what is found at start-up, and the expected decision.
-type Case = (&'static str, LogContents, StoreContents, Decision);
-
 #[test]
-fn each_row_with_a_missing_log_or_an_empty_store_is_decided_as_the_table_says() {
-    let missing = LogContents::default();
+fn each_row_is_decided_as_the_table_says() {
+    let check = |row: &str, log: LogContents, store: &StoreContents, expected: &str| {
+        let decision = format!("{:?}", decide(&log, store, 1));
+        assert!(decision.contains(expected), "{row}: {decision}");
+    };
+    let missing = LogContents::default;
     let empty = StoreContents::default();
-    let stray_rows = StoreContents {
-        stray_rows: true,
-        ..StoreContents::default()
-    };
-    let founded = LogContents {
-        last: Some(log_id(0, 1, 0)),
-        ..LogContents::default()
-    };
-    let cases: Vec<Case> = vec![
-        (
-            "T1: empty, empty",
-            missing.clone(),
-            empty.clone(),
-            Ok(StartAction::New),
-        ),
-        (
-            "T2: empty, applied",
-            missing.clone(),
-            applied_at(9),
-            Err(&["entry 9", "the log is missing"]),
-        ),
-        (
-            "T3: empty, stray rows",
-            missing,
-            stray_rows.clone(),
-            Err(&["has rows", "the log is missing"]),
-        ),
-        (
-            "T4: only the founding entry, empty",
-            founded,
-            empty.clone(),
-            Ok(StartAction::Apply),
-        ),
-        (
-            "T5: from entry 0, empty",
-            log(None, Some(20), None),
-            empty.clone(),
-            Ok(StartAction::Apply),
-        ),
-        (
-            "T6: from entry 0, stray rows",
-            log(None, Some(20), None),
-            stray_rows.clone(),
-            Ok(StartAction::ClearStore),
-        ),
-        (
-            "T7: only a vote, stray rows",
-            log(None, None, None),
-            stray_rows.clone(),
-            Ok(StartAction::ClearStore),
-        ),
-        (
-            "T8: purged, empty",
-            log(Some(0), Some(20), None),
-            empty,
-            Err(&["empty", "after entry 0"]),
-        ),
-        (
-            "T9: purged, stray rows",
-            log(Some(5), Some(20), None),
-            stray_rows,
-            Err(&["incomplete", "after entry 5"]),
-        ),
-    ];
-    check_decisions(cases);
-}
-
-#[test]
-fn each_row_with_a_log_and_an_applied_state_is_decided_as_the_table_says() {
-    let nine = Some(log_id(1, 1, 9));
-    let cases: Vec<Case> = vec![
-        (
-            "T10: purged beyond applied",
-            log(Some(12), Some(20), None),
-            applied_at(9),
-            Err(&["entry 9", "after entry 12"]),
-        ),
-        (
-            "T11: purged up to applied",
-            log(Some(9), Some(20), nine),
-            applied_at(9),
-            Ok(StartAction::Apply),
-        ),
-        (
-            "T12: starts before applied",
-            log(Some(5), Some(20), nine),
-            applied_at(9),
-            Ok(StartAction::Apply),
-        ),
-        (
-            "T13: ends at applied",
-            log(None, Some(9), nine),
-            applied_at(9),
-            Ok(StartAction::Apply),
-        ),
-        (
-            "T14: a different entry at applied",
-            log(Some(5), Some(20), Some(log_id(2, 1, 9))),
-            applied_at(9),
-            Err(&["entry 9", "differ"]),
-        ),
-        (
-            "T15: ends before applied, one member",
-            log(Some(2), Some(7), None),
-            applied_at(9),
-            Err(&["entry 9", "the log ends at entry 7"]),
-        ),
-        (
-            "T16: ends before applied, several members",
-            log(Some(2), Some(7), None),
-            one_of_three(9),
-            Ok(StartAction::Apply),
-        ),
-    ];
-    check_decisions(cases);
-}
-
-fn check_decisions(cases: Vec<Case>) {
-    for (row, log, store, wanted) in cases {
-        match (decide(&log, &store, 1), wanted) {
-            (Ok(start), Ok(wanted)) => assert_eq!(start, wanted, "{row}"),
-            (Err(error), Err(words)) => {
-                let line = error.to_string();
-                let complete = words
-                    .iter()
-                    .chain(&["hamster recover"])
-                    .all(|word| line.contains(word));
-                assert!(complete && !line.contains('\n'), "{row}: {line}");
-            }
-            (other, _) => panic!("{row}: {other:?}"),
-        }
-    }
-}
-
-/// T17: an applied state that does not parse.
-#[test]
-fn a_corrupt_applied_state_is_refused_with_advice() {
     let kv = MemoryKv::new();
-    let refusal = || {
-        StoreContents::of(&kv.snapshot())
-            .expect_err("refused")
-            .to_string()
-    };
     put(&kv, APPLIED, b"\x03junk");
-    assert!(
-        refusal().contains("applied state") && refusal().contains("hamster recover"),
-        "{}",
-        refusal()
+    let damaged = StoreContents::of(&kv).expect("reads");
+    let alone = applied_at(9, &[1]);
+    let unflushed = StoreContents {
+        applied: AppliedState::default(),
+        ..alone.clone()
+    };
+    let nine = Some(log_id(1, 1, 9));
+    check("T1: new", missing(), &empty, "Ok(New)");
+    for store in [&alone, &damaged, &unflushed] {
+        check("T2: no log", missing(), store, "the log is missing");
+    }
+    check(
+        "T3: whole log",
+        log(None, Some(20), None),
+        &empty,
+        "Ok(Apply)",
     );
-    put(&kv, APPLIED, b"\x01junk");
-    assert!(
-        refusal().contains("written by an earlier version"),
-        "{}",
-        refusal()
+    for (purged, last) in [(Some(9), 20), (Some(5), 20), (None, 9)] {
+        check(
+            "T4: usual",
+            log(purged, Some(last), nine),
+            &alone,
+            "Ok(Apply)",
+        );
+    }
+    check(
+        "T5: no store",
+        log(Some(0), Some(20), None),
+        &empty,
+        "Rebuild",
+    );
+    check(
+        "an old store",
+        log(Some(12), Some(20), None),
+        &alone,
+        "Rebuild",
+    );
+    check("T6: damage", log(None, Some(20), None), &damaged, "Rebuild");
+    let foreign = log(Some(5), Some(20), Some(log_id(2, 1, 9)));
+    check("T7: foreign", foreign, &alone, "differ at entry 9");
+    let short = || log(Some(2), Some(7), None);
+    for store in [&alone, &unflushed] {
+        check("T8: old log", short(), store, "the log ends at entry 7");
+    }
+    check(
+        "T9: snapshot",
+        short(),
+        &applied_at(9, &[1, 2, 3]),
+        "Ok(Apply)",
     );
 }
 
@@ -312,7 +202,7 @@ fn a_half_replaced_store_is_rebuilt_from_the_log() {
         "no stray row is left"
     );
     assert!(
-        StoreContents::of(&half.snapshot())
+        StoreContents::of(&*half)
             .expect("reads")
             .applied
             .last

@@ -29,7 +29,7 @@ struct Batch {
 impl Wal {
     /// Writes pending records in batches, until the executor stops or a write fails.
     pub(super) async fn flush_loop(self) {
-        loop {
+        while self.usable().is_ok() {
             self.0.work.wait().await;
             while let Some(batch) = self.take_batch() {
                 let result = if batch.records.is_empty() {
@@ -67,7 +67,7 @@ impl Wal {
     }
 
     /// Returns an error if one of the log's files was removed or replaced.
-    pub(super) async fn check_files(&self) -> io::Result<()> {
+    pub(crate) async fn check_files(&self) -> io::Result<()> {
         self.check_nothing_lost()?;
         for (id, file) in self.files_in_use() {
             let path = segment::path(&self.0.config.directory, id);
@@ -119,7 +119,7 @@ impl Wal {
     }
 
     /// Marks the log as failed and notifies all waiters.
-    fn fail(&self, why: &str) {
+    pub(super) fn fail(&self, why: &str) {
         let pending = {
             let mut state = self.0.state.borrow_mut();
             if state.failed.is_some() {

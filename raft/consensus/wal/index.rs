@@ -102,6 +102,24 @@ impl WalIndex {
         Some(slot.log_id)
     }
 
+    /// Returns the location of the first entry after `index`, if it is durable.
+    pub fn location_after(&self, index: u64) -> Option<RecordLocation> {
+        let offset = (index + 1).saturating_sub(self.first_index()?);
+        self.slots.get(usize::try_from(offset).ok()?)?.location
+    }
+
+    /// Returns the index at which the durable entries from `from` on have exceeded `bytes`, or the log has ended.
+    pub fn end_within(&self, from: u64, bytes: u32) -> u64 {
+        let offset = from.saturating_sub(self.first_index().unwrap_or(0));
+        let mut total = 0;
+        let slots = self.slots.iter().skip(offset as usize).take_while(|slot| {
+            let has_room = total < bytes;
+            total += slot.location.map_or(0, |location| location.len);
+            has_room
+        });
+        from + slots.count() as u64
+    }
+
     fn first_index(&self) -> Option<u64> {
         self.slots.front().map(|slot| slot.log_id.index)
     }

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::hash::crc32c;
-use engine::io::{ALIGNMENT, File, file_exists, now, sync_dir, timeout};
+use engine::io::{ALIGNMENT, File, now, sync_dir, timeout};
 
 use super::Wal;
 
@@ -44,14 +44,25 @@ pub struct Marker {
 
 impl Marker {
     /// Reads the marker of the log in `directory`. Returns `None` if there is none, as in a log of an earlier version, or if
-    /// its own write was torn.
-    pub async fn read(directory: &Path) -> io::Result<Option<Marker>> {
+    /// it is torn or unreadable.
+    pub async fn read(directory: &Path) -> Option<Marker> {
         let path = directory.join(FILE_NAME);
-        if !file_exists(&path) {
-            return Ok(None);
+        let read = async { File::open(&path).await?.read_at(0, ALIGNMENT).await };
+        match read.await {
+            Ok(page) => Marker::decode(&page),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read {}", path.display());
+                None
+            }
         }
-        let page = File::open(&path).await?.read_at(0, ALIGNMENT).await?;
-        Ok(Marker::decode(&page))
+    }
+
+    /// Whether the marker's file can be read but is invalid, as after a power cut during its write.
+    pub async fn is_torn(directory: &Path) -> bool {
+        let path = directory.join(FILE_NAME);
+        let read = async { File::open(&path).await?.read_at(0, ALIGNMENT).await };
+        read.await.is_ok_and(|page| Marker::decode(&page).is_none())
     }
 
     fn decode(page: &[u8]) -> Option<Marker> {
@@ -148,8 +159,9 @@ impl Wal {
 
 async fn open_or_create(directory: &Path) -> io::Result<File> {
     let path = directory.join(FILE_NAME);
-    if file_exists(&path) {
-        return File::open(&path).await;
+    match File::open(&path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        opened => return opened,
     }
     let file = File::create(&path).await?;
     sync_dir(directory).await?;

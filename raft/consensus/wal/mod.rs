@@ -17,6 +17,7 @@ mod index;
 mod marker;
 pub mod record;
 mod recovery;
+pub(crate) mod salvage;
 mod segment;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -25,10 +26,11 @@ use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, JoinHandle, OneshotSender, create_dir_all, oneshot, spawn_urgent,
+    ALIGNMENT, Event, File, JoinHandle, OneshotSender, WaitQueue, oneshot, sleep, spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -43,6 +45,10 @@ const MAX_BATCH_BYTES: u64 = 4 << 20;
 const BATCH_BYTES: usize = 1 << 20;
 /// Segments kept for reuse; more are removed.
 const MAX_SPARES: usize = 2;
+/// Entries that begin within this many bytes are read together.
+const READ_BYTES: u32 = 1 << 20;
+/// Interval between checks of whether an abandoned log's tasks have ended.
+const ABANDON_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The location of a record in the segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,8 +69,6 @@ pub struct WalConfig {
     pub segment_bytes: u64,
     /// Entries kept in memory for readers, bytes.
     pub cache_bytes: usize,
-    /// Whether to open a log that has lost batches at its end, in order to read the rest. Nothing may be written to it.
-    pub accepts_lost_end: bool,
 }
 
 impl WalConfig {
@@ -76,7 +80,6 @@ impl WalConfig {
             disk,
             segment_bytes: 64 << 20,
             cache_bytes: 4 << 20,
-            accepts_lost_end: false,
         }
     }
 }
@@ -159,6 +162,8 @@ struct OpenLog {
     state: RefCell<LogState>,
     /// Notified when records or waiters are queued.
     work: Event,
+    /// Woken when entries are appended.
+    appended: WaitQueue,
     /// Notified when the preparation of the next segment ends.
     prepared: Event,
     preparing: Cell<bool>,
@@ -188,7 +193,6 @@ impl Wal {
             config.segment_bytes >= 64 << 10
                 && config.segment_bytes.is_multiple_of(ALIGNMENT as u64)
         );
-        create_dir_all(&config.directory)?;
         let recovered = recovery::recover(&config).await?;
         let last_id = recovered.segments.last().map_or(0, |segment| segment.id);
         // At most one segment is ever prepared; a blank segment with a non-consecutive id would leave a gap.
@@ -220,6 +224,7 @@ impl Wal {
             config,
             state: RefCell::new(state),
             work: Event::new(),
+            appended: WaitQueue::default(),
             prepared: Event::new(),
             preparing: Cell::new(false),
             synced: Event::new(),
@@ -287,7 +292,55 @@ impl Wal {
                 .push_back(Queued::Waiter(Waiter::Openraft(done)));
         }
         self.0.work.notify();
+        self.0.appended.wake_all();
         Ok(())
+    }
+
+    /// Waits until entries were appended, so that the log no longer ends at `last`.
+    pub async fn wait_for_more(&self, last: Option<LogId>) {
+        let has_changed = || (self.last() != last).then_some(());
+        self.0.appended.wait_for(has_changed).await;
+    }
+
+    /// Whether the log has this entry or has just purged it; for `None`, whether it has purged nothing.
+    pub fn continues(&self, previous: Option<LogId>) -> bool {
+        match previous {
+            Some(id) => self.id_at(id.index) == previous,
+            None => self.purged().is_none(),
+        }
+    }
+
+    /// Returns the disk space of the entries after `index`, bytes.
+    pub fn bytes_after(&self, index: u64) -> u64 {
+        let state = self.0.state.borrow();
+        let Some(first) = state.index.location_after(index) else {
+            return 0;
+        };
+        let segments = state.segments.iter();
+        let later_segments = segments.filter(|later| later.id > first.segment).count() as u64;
+        let end = later_segments * self.0.config.segment_bytes + state.position;
+        end.saturating_sub(first.offset.into())
+    }
+
+    /// Returns the log's settings.
+    pub fn config(&self) -> &WalConfig {
+        &self.0.config
+    }
+
+    /// Fails all writes that have not begun, and ends the log's tasks.
+    pub fn abandon(&self) {
+        self.0.is_closing.set(true);
+        self.fail("the log was closed");
+        self.0.work.notify();
+        self.0.synced.notify();
+    }
+
+    /// Abandons the log, and waits until nothing uses its files. On a hung disk, that lasts as long as the hang.
+    pub async fn release(self) {
+        self.abandon();
+        while Rc::strong_count(&self.0) > 1 {
+            sleep(ABANDON_CHECK_INTERVAL).await;
+        }
     }
 
     /// Saves the vote; returns when it is durable.
@@ -384,45 +437,49 @@ impl Wal {
     /// An entry can't be read back from its segment.
     pub async fn read(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
         let lookups = self.0.state.borrow().index.range(from, to);
-        let mut entries = Vec::with_capacity(lookups.len());
+        let mut cached = Vec::with_capacity(lookups.len());
+        let mut on_disk = Vec::new();
         for lookup in lookups {
-            entries.push(match lookup {
-                Lookup::Cached(entry) => entry,
-                Lookup::OnDisk(log_id, location) => self.read_back(log_id, location).await?,
-            });
+            match lookup {
+                Lookup::Cached(entry) => cached.push(entry),
+                Lookup::OnDisk(log_id, location) => on_disk.push((log_id, location)),
+            }
         }
+        if on_disk.is_empty() {
+            return Ok(cached);
+        }
+        let mut entries = Vec::with_capacity(on_disk.len() + cached.len());
+        while let Some(&(log_id, location)) = on_disk.get(entries.len()) {
+            engine::reach!("wal-entry-read-back");
+            let (file, salt) = {
+                let state = self.0.state.borrow();
+                let mut segments = state.segments.iter();
+                let segment = segments.find(|segment| segment.id == location.segment);
+                let segment = segment.ok_or_else(|| entry_damaged(log_id))?;
+                (segment.file.clone(), state.salt)
+            };
+            let more = read_records(&file, salt, &on_disk[entries.len()..]).await?;
+            entries.extend(more);
+        }
+        entries.extend(cached);
         Ok(entries)
     }
 
-    async fn read_back(&self, log_id: LogId, location: RecordLocation) -> io::Result<Entry> {
-        engine::reach!("wal-entry-read-back");
-        let (file, salt) = {
-            let state = self.0.state.borrow();
-            let segment = state
-                .segments
-                .iter()
-                .find(|segment| segment.id == location.segment);
-            let file = segment
-                .map(|segment| segment.file.clone())
-                .ok_or_else(|| entry_damaged(log_id))?;
-            (file, segment::salt(state.salt, location.segment))
-        };
-        let offset = location.offset as usize;
-        let len = location.len as usize;
-        let start = offset / ALIGNMENT * ALIGNMENT;
-        let pages = (offset + len).next_multiple_of(ALIGNMENT) - start;
-        let bytes = file.read_at(start as u64, pages).await?;
-        let record = bytes
-            .get(offset - start..offset - start + len)
-            .ok_or_else(|| entry_damaged(log_id))?;
-        let (sequence, _) = record::frame(salt, record).ok_or_else(|| entry_damaged(log_id))?;
-        match record::LogRecord::decode(salt, sequence, record) {
-            Ok(record::DecodedRecord {
-                record: LogRecord::Entry(entry),
-                ..
-            }) if entry.log_id == log_id => Ok(entry),
-            _ => Err(entry_damaged(log_id)),
+    /// Like [`Wal::read`], but returns only about a megabyte of entries.
+    ///
+    /// # Errors
+    /// As for [`Wal::read`], or the log lacks the entry `from`.
+    pub async fn read_some(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let end = self.0.state.borrow().index.end_within(from, READ_BYTES);
+        let entries = self.read(from, to.min(end)).await?;
+        if entries
+            .first()
+            .is_none_or(|first| first.log_id.index != from)
+        {
+            let message = format!("the log lacks entry {from}");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
+        Ok(entries)
     }
 
     /// Returns the log's counters.
@@ -435,6 +492,37 @@ impl Wal {
             ..state.stats
         }
     }
+}
+
+/// Reads the first of some entries from its segment, together with those that closely follow it there.
+async fn read_records(
+    file: &File,
+    log_salt: u64,
+    slots: &[(LogId, RecordLocation)],
+) -> io::Result<Vec<Entry>> {
+    let (_, first) = slots[0];
+    let is_near = |(_, location): &&(LogId, RecordLocation)| {
+        location.segment == first.segment && location.offset - first.offset < READ_BYTES
+    };
+    let slots = &slots[..slots.iter().take_while(is_near).count()];
+    let (_, last) = slots[slots.len() - 1];
+    let start = first.offset as usize / ALIGNMENT * ALIGNMENT;
+    let end = (last.offset as usize + last.len as usize).next_multiple_of(ALIGNMENT);
+    let bytes = file.read_at(start as u64, end - start).await?;
+    let salt = segment::salt(log_salt, first.segment);
+    let decode = |log_id, location: RecordLocation| {
+        let record = bytes.get(location.offset as usize - start..)?;
+        let (sequence, _) = record::frame(salt, record)?;
+        match LogRecord::decode(salt, sequence, record).ok()?.record {
+            LogRecord::Entry(entry) if entry.log_id == log_id => Some(entry),
+            _ => None,
+        }
+    };
+    let mut entries = Vec::with_capacity(slots.len());
+    for &(log_id, location) in slots {
+        entries.push(decode(log_id, location).ok_or_else(|| entry_damaged(log_id))?);
+    }
+    Ok(entries)
 }
 
 fn entry_damaged(log_id: LogId) -> io::Error {

@@ -38,7 +38,8 @@ use std::path::Path;
 use std::rc::Rc;
 
 use engine::buf::is_zero;
-use engine::io::{ALIGNMENT, File, read_dir, remove_file, sync_dir};
+use engine::io::{ALIGNMENT, File, list_or_create_dir, remove_file, sync_dir, timeout};
+use engine::limits::DISK_TIMEOUT;
 
 use super::index::WalIndex;
 use super::marker::Marker;
@@ -88,12 +89,13 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         marked_sequence: 1,
         blanks: Vec::new(),
     };
+    let paths = list_or_create_dir(directory).await?;
     // A killed process may have renamed a segment without a sync. If a power loss undid that after the file was zeroed below, the
     // old name would return with damaged contents.
     sync_dir(directory).await?;
     let mut previous_segment_end = None;
     let mut is_dirty = false;
-    for path in read_dir(directory)? {
+    for path in paths {
         if path.extension().is_some_and(|extension| extension == "tmp") {
             engine::reach!("wal-draft-removed");
             remove_file(&path).await?;
@@ -104,12 +106,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         };
         let file = Rc::new(File::open(&path).await?);
         let len = file.len().await?;
-        let mut window = Window {
-            file: file.clone(),
-            len,
-            start: 0,
-            bytes: Vec::new(),
-        };
+        let mut window = Window::new(file.clone(), len);
         let header =
             segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
         let Some(header) = header else {
@@ -160,8 +157,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         recovered.position = end;
         recovered.segments.push(used_segment);
     }
-    read_sync_marker(directory, &mut recovered).await?;
-    if recovered.sequence < recovered.marked_sequence && !config.accepts_lost_end {
+    read_sync_marker(directory, &mut recovered).await;
+    if recovered.sequence < recovered.marked_sequence {
         engine::reach!("wal-end-lost");
         let lost = recovered.marked_sequence - recovered.sequence;
         return Err(refused(
@@ -175,8 +172,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
 
 /// Sets `recovered.marked_sequence` from the sync marker, if the marker is intact and belongs to
 /// this log.
-async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) -> io::Result<()> {
-    match Marker::read(directory).await? {
+async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) {
+    match Marker::read(directory).await {
         Some(marker) if recovered.salt.is_none_or(|salt| salt == marker.log_salt) => {
             recovered.marked_sequence = marker.next_sequence;
         }
@@ -187,21 +184,52 @@ async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) -> io::Re
         ),
         _ => {}
     }
-    Ok(())
 }
 
 /// Reads a segment from front to back, and keeps only a few batches of it in memory.
-struct Window {
+pub(super) struct Window {
     file: Rc<File>,
     len: u64,
     /// The offset of `bytes` in the file.
     start: usize,
     bytes: Vec<u8>,
+    skips_bad_sectors: bool,
 }
 
 impl Window {
+    pub(super) fn new(file: Rc<File>, len: u64) -> Window {
+        Window {
+            file,
+            len,
+            start: 0,
+            bytes: Vec::new(),
+            skips_bad_sectors: false,
+        }
+    }
+
+    /// Makes pages that cannot be read appear as zeros.
+    pub(super) fn skipping_bad_sectors(self) -> Window {
+        Window {
+            skips_bad_sectors: true,
+            ..self
+        }
+    }
+
+    async fn read_page_by_page(&mut self, from: u64) -> io::Result<()> {
+        for offset in (from..self.len.min(from + READ_BYTES as u64)).step_by(ALIGNMENT) {
+            let end = self.bytes.len() + ALIGNMENT;
+            match timeout(DISK_TIMEOUT, self.file.read_at(offset, ALIGNMENT)).await {
+                Ok(Ok(page)) => self.bytes.extend_from_slice(&page),
+                Ok(Err(error)) => tracing::debug!(%error, offset, "skipping a page of the log"),
+                Err(_) => return Err(io::ErrorKind::TimedOut.into()),
+            }
+            self.bytes.resize(end, 0);
+        }
+        Ok(())
+    }
+
     /// Returns the bytes from `offset` on: at least the longest batch, unless the file ends. Offsets must not decrease.
-    async fn at(&mut self, offset: usize) -> io::Result<&[u8]> {
+    pub(super) async fn at(&mut self, offset: usize) -> io::Result<&[u8]> {
         let consumed_bytes = (offset - self.start).min(self.bytes.len());
         if consumed_bytes as u64 >= MAX_BATCH_BYTES / 2 {
             self.bytes.drain(..consumed_bytes);
@@ -212,7 +240,16 @@ impl Window {
             if end >= self.len.min(offset as u64 + MAX_BATCH_BYTES) {
                 return Ok(self.bytes.get(offset - self.start..).unwrap_or_default());
             }
-            let part = self.file.read_at(end, READ_BYTES).await?;
+            let file = self.file.clone();
+            let read = file.read_at(end, READ_BYTES);
+            let part = if !self.skips_bad_sectors {
+                read.await?
+            } else if let Ok(Ok(part)) = timeout(DISK_TIMEOUT, read).await {
+                part
+            } else {
+                self.read_page_by_page(end).await?;
+                continue;
+            };
             if part.is_empty() {
                 self.len = end;
             }
@@ -232,7 +269,8 @@ async fn replay(
     while let Some((records, end)) = decode_batch(
         path,
         used_segment.id,
-        recovered,
+        segment::salt(recovered.salt.unwrap_or_default(), used_segment.id),
+        recovered.sequence,
         window.at(position).await?,
         position,
     )? {
@@ -255,19 +293,19 @@ type Batch = (Vec<(LogRecord, RecordLocation)>, usize);
 
 /// Decodes the batch at the start of `bytes`, which is at `position` in the file. Returns its
 /// records and the next batch's offset, or `None` if the batch is incomplete.
-fn decode_batch(
+pub(super) fn decode_batch(
     path: &Path,
     id: u64,
-    recovered: &Recovered,
+    salt: u64,
+    sequence: u64,
     bytes: &[u8],
     position: usize,
 ) -> io::Result<Option<Batch>> {
-    let salt = segment::salt(recovered.salt.unwrap_or_default(), id);
     let mut records = Vec::new();
     let mut record_start = position;
     loop {
         let rest = bytes.get(record_start - position..).unwrap_or_default();
-        let record = match LogRecord::decode(salt, recovered.sequence, rest) {
+        let record = match LogRecord::decode(salt, sequence, rest) {
             Ok(record) => record,
             Err(RecordError::Absent) => {
                 engine::reach!("wal-batch-torn", !records.is_empty());

@@ -220,15 +220,10 @@ fn a_damaged_or_shortened_end_is_refused() {
                 "a short file" => file.truncate(starts[1]).await.expect("truncates"),
                 _ => std::fs::remove_file(segment::path(directory, 1)).expect("removes"),
             }
-            let rest = WalConfig {
-                accepts_lost_end: true,
-                ..config(directory)
-            };
-            let rest = Wal::open(rest, |why| panic!("{why}"))
-                .await
-                .expect("the rest can be read");
-            assert!(!indexes(&rest).await.contains(&2), "{case}");
-            rest.close().await.expect("closes");
+            let paths = engine::io::read_dir(directory).expect("lists");
+            let rest = salvage::SalvagedLog::read(directory, &paths).await;
+            let rest = rest.expect("the rest can be read");
+            assert!(rest.is_damaged && !rest.has_its_end, "{case}");
             let error = open(directory)
                 .await
                 .err()
@@ -249,7 +244,6 @@ fn the_marker_follows_a_sync_without_a_close() {
         let marked = async {
             while marker::Marker::read(directory)
                 .await
-                .expect("reads")
                 .is_none_or(|it| it.next_sequence < 2)
             {
                 engine::io::yield_now().await;

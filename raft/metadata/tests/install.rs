@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use engine::io::oneshot;
 
 use super::*;
-use crate::consensus::applier::{AppliedState, replay};
+use crate::consensus::applier::{AppliedState, Replayer};
+use crate::consensus::durability::Trust;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::snapshot::{Source, export};
 use crate::consensus::types::{Entry, log_id};
@@ -25,7 +26,8 @@ async fn snapshot_of(commands: Vec<CommandKind>) -> (Source, AppliedState) {
             log_id: log_id(1, 1, 1000 + number),
             payload,
         };
-        replay(kv.clone(), &[entry]).await.expect("replays");
+        let mut replayer = Replayer::new(kv.clone()).expect("reads");
+        replayer.apply(&[entry]).await.expect("replays");
     }
     let file = tempfile::tempfile().expect("a file");
     let stream = file.try_clone().expect("another handle");
@@ -77,7 +79,8 @@ fn a_snapshot_invalidates_the_cores_caches() {
                 let deadline = now() + Duration::from_secs(20);
                 barrier(&at, 4).await;
                 if let Some(node) = &node {
-                    let others = [key_of(0), key_of(1)].map(|key| [put(&key, 20), put(&key, 21)]);
+                    let others = [(key_of(0), 20), (key_of(1), 30)]
+                        .map(|(key, number)| [put(&key, number), put(&key, number + 1)]);
                     let commands = [create_bucket()]
                         .into_iter()
                         .chain(others.into_iter().flatten());
@@ -86,13 +89,15 @@ fn a_snapshot_invalidates_the_cores_caches() {
                         .install(source, mark)
                         .await
                         .expect("installs");
+                    // No check accepts these rows, because the log does not continue them.
+                    metadata.0.progress.durability.set_trust(Trust::Sound);
                 }
                 barrier(&at, 6).await;
                 metadata
                     .wait_for_cores()
                     .await
                     .expect("every core catches up");
-                assert_eq!(current().await.version_id, id(21));
+                assert_eq!(current().await.version_id, id(21 + 10 * core as u64));
                 assert_eq!(
                     outcome.await.expect("gets an outcome"),
                     Err(Error::OutcomeLost)

@@ -142,6 +142,7 @@ impl Applier {
             released: Vec::new(),
             dirty_incarnations: Vec::new(),
             requester: None,
+            begins_check: false,
             change_logs: BTreeMap::new(),
         }
     }
@@ -165,6 +166,8 @@ pub struct Session<'a, R> {
     pub(super) dirty_incarnations: Vec<u16>,
     /// The request that has made the command, if its bucket logs changes.
     pub(super) requester: Option<Requester>,
+    /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
+    pub(crate) begins_check: bool,
     /// The change logs that this session has changed, by bucket.
     pub(super) change_logs: BTreeMap<String, ChangeLog>,
 }

@@ -6,11 +6,13 @@
 pub(crate) mod blob;
 pub(crate) mod ca;
 pub mod census;
+pub(crate) mod check;
 pub(crate) mod incarnation;
 pub mod index;
 pub(crate) mod member;
 pub mod outage;
 pub(crate) mod reclaim;
+pub mod recount;
 pub(crate) mod recovery;
 pub(crate) mod settings;
 pub mod topology;

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::{Batch, Kv, Reader, Slice, Visit};
-use crate::Result;
+use crate::{Error, Result};
 
 type Rows = BTreeMap<Slice, Slice>;
 
@@ -21,6 +21,8 @@ struct Contents {
     persisted: Arc<Rows>,
     /// Batches written since `persisted` was taken, oldest first.
     pending: Vec<Batch>,
+    /// Whether writes fail until the rows are replaced.
+    is_damaged: bool,
     /// The rows with the batches that are staged in front of this store, once there have been any.
     #[cfg(sim)]
     staged: Option<Arc<Rows>>,
@@ -30,6 +32,11 @@ impl MemoryKv {
     /// An empty store.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// Makes writes fail until the rows are replaced, as after a compaction that has met a bad sector.
+    pub fn damage(&self) {
+        self.state().is_damaged = true;
     }
 
     /// Number of batches that a crash may lose.
@@ -106,6 +113,9 @@ impl Kv for MemoryKv {
 
     fn write(&self, batch: Batch) -> Result<()> {
         let mut state = self.state();
+        if state.is_damaged {
+            return Err(Error::StoreDamaged("injected fault".to_owned()));
+        }
         apply_batch(&mut state.rows, &batch);
         state.pending.push(batch);
         Ok(())
@@ -140,6 +150,7 @@ impl Kv for MemoryKv {
             .collect();
         let mut state = self.state();
         state.rows = Arc::new(new?);
+        state.is_damaged = false;
         state.persisted = state.rows.clone();
         state.pending.clear();
         Ok(())

@@ -1,16 +1,17 @@
 //! The interface to the key-value store that holds the metadata: an ordered map from bytes to bytes.
 //!
 //! A [`Batch`] is atomic, both in visibility and across crashes. A crash loses only a suffix of the batches written
-//! since the last [`Kv::persist`]. Rows are consistent with each other only when read through one snapshot. After an
-//! I/O error every later write is refused, because the on-disk state is unknown until a restart reads it.
+//! since the last [`Kv::persist`]. Rows are consistent with each other only when read through one snapshot. A damaged
+//! store returns errors, never wrong rows, until [`Kv::replace`] gives it new ones.
 //!
 //! A deleted row leaves a tombstone until compaction drops it, and scans step over tombstones. A tombstone is stored as
 //! an empty value, which no row has, so that a [`ScanBudget`] can count it and pause there.
 //!
 //! One thread writes; any number read. All calls may block, so they belong on OS threads of their own.
 
-mod fjall;
+mod disk;
 mod gaps;
+pub mod legacy;
 mod memory;
 mod write_behind;
 
@@ -20,9 +21,9 @@ mod tests;
 use std::ops::ControlFlow;
 
 /// A row's key or value: reference-counted bytes.
-pub use ::fjall::Slice;
+pub use lsm_tree::Slice;
 
-pub use self::fjall::{FjallKv, StoreMemory};
+pub use self::disk::{DiskKv, StoreMemory};
 pub use self::memory::MemoryKv;
 pub use self::write_behind::{LayeredSnapshot, WriteBehind};
 use crate::Result;
@@ -49,6 +50,16 @@ pub trait Reader {
     /// Like [`Reader::scan`], but also visits tombstones, with an empty value. Replicas differ in their tombstones, so
     /// apply must not use this.
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()>;
+}
+
+impl<R: Reader + ?Sized> Reader for Box<R> {
+    fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
+        (**self).get(key)
+    }
+
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        (**self).scan_with_tombstones(start, end, visit)
+    }
 }
 
 /// Scans `base` as if `changes` had been written to it. They must be sorted by key, and lie between `start` and `end`.
@@ -133,18 +144,34 @@ pub trait Kv: Send + Sync + 'static {
     /// Returns a view of the rows as of the last write. Hold it briefly: it keeps replaced rows alive.
     fn snapshot(&self) -> Self::Snapshot;
 
-    /// Writes a batch atomically. The batch survives a process crash, but a machine crash only after [`Kv::persist`].
+    /// Like [`Kv::snapshot`], for a scan that may take minutes. Its point reads are slower.
+    fn long_snapshot(&self) -> Self::Snapshot {
+        self.snapshot()
+    }
+
+    /// Returns the last applied state row that an earlier process wrote, if it is known. It may be newer than the rows,
+    /// and reveals a log that has gone back in time.
+    fn last_written(&self) -> Option<Slice> {
+        None
+    }
+
+    /// Writes a batch atomically. It is certain to survive a crash only after [`Kv::persist`].
     fn write(&self, batch: Batch) -> Result<()>;
 
     /// Shows the simulator's checks a batch that readers see from now on, and that is written later.
     #[cfg(sim)]
     fn note_staged(&self, _batch: &Batch) {}
 
-    /// Makes all earlier writes survive a machine crash.
+    /// Makes all earlier writes survive a crash. After [`crate::Error::StoreFull`] the store remains usable.
     fn persist(&self) -> Result<()>;
 
-    /// Durably replaces all rows with `rows`. Reads and the next start see either the old rows or the new ones, even if
-    /// this fails. An error from `rows` leaves the store usable.
+    /// Reads all files from the disk, past any cache, and verifies their checksums.
+    fn scrub(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Durably replaces all rows with `rows`, whose keys must ascend. Reads and the next start see either the old rows
+    /// or the new ones, even if this fails. An error from `rows` leaves the store usable.
     fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()>;
 }
 

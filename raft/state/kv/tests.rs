@@ -90,10 +90,10 @@ fn conforms(kv: &impl Kv) {
     })
     .unwrap();
     assert_eq!(seen, 2, "a scan stops where the visitor breaks");
-    let failing = now.scan(&[0], &[0xff], &mut |_, _| Err(Error::Poisoned));
+    let failing = now.scan(&[0], &[0xff], &mut |_, _| Err(Error::StoreFull));
     assert_eq!(
         failing,
-        Err(Error::Poisoned),
+        Err(Error::StoreFull),
         "a visitor's error is propagated"
     );
     kv.persist().unwrap();
@@ -141,13 +141,14 @@ fn the_memory_store_meets_the_contract() {
 #[test]
 fn the_disk_store_meets_the_contract_and_survives_reopening() {
     let directory = tempfile::tempdir().unwrap();
-    let kv = FjallKv::open(directory.path()).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
     conforms(&kv);
     kv.write(batch(&[("ca", Some("last")), ("va", Some("too"))]))
         .unwrap();
     let before = all(&kv.snapshot());
+    kv.persist().unwrap();
     drop(kv);
-    let kv = FjallKv::open(directory.path()).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
     assert_eq!(
         all(&kv.snapshot()),
         before,
@@ -163,7 +164,8 @@ fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
         ]
         .concat()
     });
-    keys.chain([key::APPLIED.to_vec()])
+    std::collections::BTreeSet::from_iter(keys.chain([key::APPLIED.to_vec()]))
+        .into_iter()
         .map(|key| (key, vec![generation]))
         .collect()
 }
@@ -172,7 +174,7 @@ fn numbered(generation: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
 #[test]
 fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
     let directory = tempfile::tempdir().unwrap();
-    let kv = FjallKv::open(directory.path()).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
     let last = 8;
     let done = std::sync::atomic::AtomicBool::new(false);
     kv.replace(&mut numbered(0).into_iter().map(Ok)).unwrap();
@@ -197,14 +199,12 @@ fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
         done.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     drop(kv);
-    let kv = FjallKv::open(directory.path()).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
     assert_eq!(all(&kv.snapshot())[0].1, [last]);
     assert_eq!(
-        std::fs::read_dir(directory.path().join("keyspaces"))
-            .unwrap()
-            .count(),
-        3,
-        "with fjall's own"
+        std::fs::read_dir(directory.path()).unwrap().count(),
+        2,
+        "one tree, and the applied state"
     );
 }
 
@@ -213,7 +213,7 @@ fn reads_see_old_rows_or_new_ones_while_they_are_replaced() {
 fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
     const DIRECTORY: &str = "HAMSTER_TEST_REPLACE";
     if let Some(directory) = std::env::var_os(DIRECTORY) {
-        let kv = FjallKv::open(directory.as_ref()).unwrap();
+        let kv = DiskKv::open(directory.as_ref()).unwrap();
         kv.replace(&mut numbered(1).into_iter().map(Ok)).unwrap();
         let rows = numbered(2).into_iter().map(Ok);
         let end = std::iter::once_with(|| std::process::abort());
@@ -228,22 +228,12 @@ fn a_crash_while_rows_are_replaced_leaves_the_old_ones() {
         .output()
         .unwrap();
     assert!(!output.status.success());
-    let kv = FjallKv::open(directory.path()).unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
     let mut expected = numbered(1);
     expected.sort();
     assert!(all(&kv.snapshot()) == expected);
     kv.replace(&mut numbered(3).into_iter().map(Ok)).unwrap();
     assert_eq!(all(&kv.snapshot())[0].1, [3]);
-}
-
-#[test]
-fn a_store_that_is_open_is_not_opened_twice() {
-    let directory = tempfile::tempdir().unwrap();
-    let _kv = FjallKv::open(directory.path()).unwrap();
-    assert!(matches!(
-        FjallKv::open(directory.path()),
-        Err(Error::Store(_))
-    ));
 }
 
 #[test]
@@ -272,7 +262,7 @@ proptest! {
         (start, end) in ("[bcvuz][ab]{0,2}", "[bcvuz][ab]{0,2}"),
     ) {
         let directory = tempfile::tempdir().unwrap();
-        let disk = FjallKv::open(directory.path()).unwrap();
+        let disk = DiskKv::open(directory.path()).unwrap();
         let memory = MemoryKv::new();
         let mut model = BTreeMap::new();
         for changes in &batches {

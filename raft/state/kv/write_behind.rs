@@ -4,11 +4,13 @@
 //! store in order, several as one. A crash loses them as it loses any unsynced write, and the Raft log restores them.
 //!
 //! Invariant: the store holds a prefix of the batches, and the staged ones include all the others.
+//!
+//! The first error of the store closes it: all reads and writes fail until it is rebuilt and [reopened](WriteBehind::reopen).
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use engine::io::preemption_point;
 use smallvec::SmallVec;
@@ -21,6 +23,8 @@ use crate::{Error, Result};
 
 /// Greater than the key of any row.
 const END_OF_KEYS: [u8; 1] = [u8::MAX];
+
+const CLOSED: Error = Error::Unavailable(crate::error::REBUILDING);
 
 type RowChange = (Slice, Option<Slice>);
 
@@ -68,8 +72,8 @@ struct Staged {
     layers: Arc<VecDeque<Arc<Layer>>>,
     /// The sequence number of the last change of the rows.
     sequence: u64,
-    /// The error after which nothing more is written.
-    failure: Option<Error>,
+    /// Why the store is closed. Snapshots share it, so those from before a rebuild stay closed.
+    damage: Arc<OnceLock<Error>>,
     /// Snapshots share them too.
     gaps: Arc<Gaps>,
     measurement: Measurement,
@@ -102,6 +106,8 @@ impl Staged {
 pub struct WriteBehind<K> {
     store: Arc<K>,
     staged: RwLock<Staged>,
+    /// Held while batches are written to the store.
+    writing: Mutex<()>,
     written: Notify,
     /// The first keys of the long runs of tombstones that scans have met.
     reported_runs: flume::Receiver<Vec<u8>>,
@@ -114,7 +120,7 @@ impl<K: Kv> WriteBehind<K> {
         let staged = Staged {
             layers: Arc::default(),
             sequence: 0,
-            failure: None,
+            damage: Arc::default(),
             gaps: Arc::new(Gaps::new(reports)),
             measurement: Measurement::Idle,
         };
@@ -122,20 +128,58 @@ impl<K: Kv> WriteBehind<K> {
             store,
             staged: RwLock::new(staged),
             reported_runs,
+            writing: Mutex::default(),
             written: Notify::new(),
         }
     }
 
     /// Returns a view of the rows that includes all staged batches.
     pub fn snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
+        self.layers_over(K::snapshot)
+    }
+
+    /// Like [`WriteBehind::snapshot`]; see [`Kv::long_snapshot`].
+    pub fn long_snapshot(&self) -> LayeredSnapshot<K::Snapshot> {
+        self.layers_over(K::long_snapshot)
+    }
+
+    /// Returns the store itself, which may be changed only between [`WriteBehind::close`] and [`WriteBehind::reopen`].
+    pub fn store(&self) -> &Arc<K> {
+        &self.store
+    }
+
+    /// Returns why the store is closed, if it is.
+    pub fn damage(&self) -> Option<Error> {
+        self.read().damage.get().cloned()
+    }
+
+    /// Makes all reads and writes fail. Blocks until no write is in flight.
+    pub fn close(&self, cause: Error) {
+        self.read().damage.get_or_init(|| cause);
+        self.written.notify_waiters();
+        drop(self.writing.lock());
+    }
+
+    /// Discards the staged batches, and serves the rows that the store has now.
+    pub fn reopen(&self) {
+        let mut staged = self.write();
+        staged.layers = Arc::default();
+        staged.damage = Arc::default();
+        staged.sequence += 1;
+        staged.measurement = Measurement::Idle;
+        Arc::make_mut(&mut staged.gaps).clear();
+    }
+
+    fn layers_over(&self, base: impl FnOnce(&K) -> K::Snapshot) -> LayeredSnapshot<K::Snapshot> {
         // The lock keeps the store from getting a batch that is newer than these layers.
         let staged = self.read();
         LayeredSnapshot {
             rows: Layers {
-                base: self.store.snapshot(),
+                base: base(&self.store),
                 layers: staged.layers.clone(),
             },
             gaps: staged.gaps.clone(),
+            damage: staged.damage.clone(),
             sequence: staged.sequence,
         }
     }
@@ -177,8 +221,13 @@ impl<K: Kv> WriteBehind<K> {
     /// Writes all staged batches to the store as one. Blocks.
     ///
     /// # Errors
-    /// The store fails. The batches stay visible, and all waits fail from then on.
+    /// The store is closed, or fails and is closed now.
     pub fn write_staged(&self) -> Result<()> {
+        let _writing = self.writing.lock();
+        if self.damage().is_some() {
+            self.written.notify_waiters();
+            return Err(CLOSED);
+        }
         let layers = self.read().layers.clone();
         if layers.is_empty() {
             return Ok(());
@@ -192,7 +241,9 @@ impl<K: Kv> WriteBehind<K> {
         let mut staged = self.write();
         match &result {
             Ok(()) => drop(Arc::make_mut(&mut staged.layers).drain(..layers.len())),
-            Err(error) => staged.failure = Some(error.clone()),
+            Err(error) => {
+                staged.damage.get_or_init(|| error.clone());
+            }
         }
         drop(staged);
         self.written.notify_waiters();
@@ -215,7 +266,8 @@ impl<K: Kv> WriteBehind<K> {
     /// The store fails.
     pub async fn persist(&self) -> Result<()> {
         self.flush().await?;
-        self.store.persist()
+        let damage = self.read().damage.clone();
+        guarded(&damage, || self.store.persist())
     }
 
     /// Lets `replace` change the store directly, once it has all batches. Only the thread that stages may call this.
@@ -299,8 +351,8 @@ impl<K: Kv> WriteBehind<K> {
     async fn wait_until(&self, is_reached: impl Fn(&Staged) -> bool) -> Result<()> {
         loop {
             let written = self.written.notified();
-            if let Some(error) = &self.read().failure {
-                return Err(error.clone());
+            if self.read().damage.get().is_some() {
+                return Err(CLOSED);
             }
             if is_reached(&self.read()) {
                 return Ok(());
@@ -322,7 +374,22 @@ impl<K: Kv> WriteBehind<K> {
 pub struct LayeredSnapshot<S> {
     rows: Layers<S>,
     gaps: Arc<Gaps>,
+    damage: Arc<OnceLock<Error>>,
     sequence: u64,
+}
+
+/// Uses the store unless it is closed, and closes it if it turns out to be damaged.
+fn guarded<T>(damage: &OnceLock<Error>, access: impl FnOnce() -> Result<T>) -> Result<T> {
+    if damage.get().is_some() {
+        return Err(CLOSED);
+    }
+    match access() {
+        Err(error @ Error::StoreDamaged(_)) => {
+            damage.get_or_init(|| error);
+            Err(CLOSED)
+        }
+        result => result,
+    }
 }
 
 impl<S> LayeredSnapshot<S> {
@@ -334,12 +401,14 @@ impl<S> LayeredSnapshot<S> {
 
 impl<S: Reader> Reader for LayeredSnapshot<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
-        self.rows.get(key)
+        guarded(&self.damage, || self.rows.get(key))
     }
 
     fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         let report = |first_key: &[u8]| self.gaps.report(first_key);
-        self.gaps.scan(&self.rows, start, end, report, visit)
+        guarded(&self.damage, || {
+            self.gaps.scan(&self.rows, start, end, report, visit)
+        })
     }
 }
 

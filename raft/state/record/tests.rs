@@ -406,6 +406,7 @@ fn the_bytes_of_drives_settings_and_scrub_progress_are_frozen() {
         term: 1,
         index: 2,
         nonce: 3,
+        is_automatic: false,
     }];
     assert_golden(
         &RecoveriesRecord { recoveries },

@@ -23,7 +23,7 @@ use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
     Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
-    MemberRole, MemberState, Pending, Raft, Rule, Status, TargetLoad, eta_seconds,
+    MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status, TargetLoad, eta_seconds,
 };
 use crate::health::verdict;
 use crate::telemetry::metrics::JobStats;
@@ -215,6 +215,10 @@ fn build(
         generation: admin.metadata.generation(),
         is_recovering: admin.metadata.settings().is_recovering,
         ca: crate::admin::ca::status(admin),
+        metadata: admin
+            .start
+            .is_open()
+            .then(|| MetadataStatus::of(&raft.durability)),
         raft: Some(Raft {
             state: raft.state.into(),
             term: raft.term,
@@ -248,6 +252,7 @@ fn build(
         status.jobs = all_jobs(&status);
     }
     status.data.tolerates = tolerance::with_quorum(&status, status.data.tolerates);
+    status.data.tolerates = tolerance::with_metadata(&status, status.data.tolerates);
     status.health = verdict(&status);
     status
 }

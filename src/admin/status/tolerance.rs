@@ -109,6 +109,17 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
     tolerates
 }
 
+/// Lowers the tolerated failures of a single node's drives so that a copy of its metadata remains.
+pub fn with_metadata(status: &Status, mut tolerates: Tolerates) -> Tolerates {
+    let members = status.counted_members().filter(|member| !member.detached);
+    if members.count() == 1
+        && let Some(metadata) = &status.metadata
+    {
+        tolerates.drives = tolerates.drives.min(metadata.disks.saturating_sub(1));
+    }
+    tolerates
+}
+
 /// Returns how many of the largest domains together hold at most `spare` voters, given the domain
 /// of each voter.
 fn domains_within<D: Ord>(domains: impl Iterator<Item = D>, mut spare: usize) -> u32 {

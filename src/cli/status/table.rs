@@ -211,14 +211,33 @@ fn write_check(page: &mut Page, check: &Check) {
     page.paragraph("", &format!("next: {}", check.next_step));
 }
 
+/// Writes where the metadata is, and the age of the oldest of the nodes' latest checks.
+fn write_metadata(page: &mut Page, status: &Status) {
+    let reports = status.members.iter().filter_map(|member| status.of(member));
+    let nodes: Vec<_> = reports
+        .filter_map(|report| report.metadata.as_ref())
+        .collect();
+    let mut text = match nodes.len() {
+        0 => return,
+        1 => "in 1 data directory".to_owned(),
+        count => format!("in {count} data directories"),
+    };
+    let drives: usize = nodes.iter().map(|node| node.copies.len()).sum();
+    if drives > 0 {
+        text += &format!(" and on {}", counted(drives as u64, "drive"));
+    }
+    let ages: Option<Vec<u64>> = nodes.iter().map(|node| node.check_age_ms).collect();
+    match ages.and_then(|ages| ages.into_iter().max()) {
+        Some(ms) => text += &format!(", checked {} ago", duration(Duration::from_secs(ms / 1000))),
+        None => text += ", not checked yet",
+    }
+    page.paragraph("metadata", &text);
+}
+
 fn write_data(page: &mut Page, status: &Status) {
     let data = &status.data;
-    let scope = if data.tolerates.drives > 0 {
-        " (drives: of object data, not of metadata)"
-    } else {
-        ""
-    };
-    page.paragraph("tolerates", &format!("{}{scope}", data.tolerates));
+    page.paragraph("tolerates", &data.tolerates.to_string());
+    write_metadata(page, status);
     let used = bytes(data.used_bytes);
     let free = bytes(data.free_bytes);
     let usable = bytes(data.usable_bytes);

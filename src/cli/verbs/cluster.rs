@@ -192,13 +192,13 @@ rate, and waits until it is done. After Ctrl-C the job continues in the backgrou
     Verb {
         name: "scrub",
         group: "operate",
-        summary: "Read and verify every shard now",
+        summary: "Read and verify every shard and the metadata now",
         description: "\
 Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. Without this
 command, a pass is spread over the scrub interval. After Ctrl-C the scrub continues in the
 background.
 
-Exit code: 0 all shards are intact, 1 some are damaged or were not read.",
+Exit code: 0 all is intact, 1 something is damaged or was not read.",
         examples: &[
             "hamster scrub --data-dir /var/lib/hamster",
             "hamster scrub --cancel",

@@ -100,8 +100,8 @@ leave out a change, it fails instead. The cluster logs the bucket's changes for 
         description: "\
 The file is a snapshot of all buckets, object names, versions, locks, settings and shard
 locations. It contains no object data and no private keys. `hamster recover --from` restores it
-for use with the surviving drives. Each node also keeps its four latest backups in `backups/` on
-its drives.",
+for use with the surviving drives. Each node also keeps current copies of the metadata on its
+drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
@@ -116,8 +116,10 @@ Stop all surviving nodes, and run it on one of them. It explains what would be l
 `hamster join --readmit`. Do not use it while the missing nodes may come back: a cluster with a
 quorum needs no recovery.
 
-With an empty data directory, it uses only the drives given with --drive. To test a backup, omit
---drive.",
+It uses whatever is intact in the data directory and in the copies on the drives. With an empty
+data directory, it uses only the drives given with --drive. To test a backup, omit --drive.
+
+It also ends an inconsistency that no rebuild repairs, by keeping the objects that are left.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
             "hamster recover --data-dir /var/lib/hamster --force",
@@ -127,7 +129,7 @@ With an empty data directory, it uses only the drives given with --drive. To tes
         ],
         flags: |command| {
             recover::Flags::augment_args(command).mut_arg("data_dir", |flag| {
-                flag.help("Data directory of the stopped survivor; with --from it may be empty")
+                flag.help("Data directory of the stopped survivor; with --drive or --from it may be empty")
             })
         },
         run: |matches, out| recover::run(&flags(matches)?, out),

@@ -1,8 +1,10 @@
 //! Gives a node's surviving drives to a data directory that is new or older, for `recover` and `join --readmit`.
 //!
-//! Only these two commands claim a drive. The flags of `serve` do not count as consent, because
-//! they come from a service's environment.
+//! The flags of `serve` do not count as consent, because they come from a service's environment. `serve` claims drives
+//! only after it has restored every acknowledged write from them.
 
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use raft::state::record::{DriveRecord, DriveState, MemberRecord};
@@ -15,16 +17,25 @@ use crate::error::{Error, Result, note};
 /// Returns the id of the node whose drives are in these directories; `None` if none holds a drive.
 ///
 /// # Errors
-/// A directory cannot be read, or they belong to different nodes.
+/// They belong to different nodes, or the only ones that may hold a drive cannot be read.
 pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
     let mut owner = None;
+    let mut unreadable = None;
     for (path, marker) in paths
         .iter()
         .zip(probe::for_each(paths.to_vec(), probe::read_marker))
     {
-        let marker = marker
-            .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
-        let Some(marker) = marker else { continue };
+        let marker = match marker {
+            Ok(Some(marker)) => marker,
+            Ok(None) => continue,
+            Err(cause) => {
+                unreadable = Some(Error::refused(format!(
+                    "cannot use {}: {cause}",
+                    path.display()
+                )));
+                continue;
+            }
+        };
         let first_owner = owner.get_or_insert_with(|| marker.node.clone());
         if *first_owner != marker.node {
             return Err(Error::usage(format!(
@@ -33,7 +44,10 @@ pub fn owner(paths: &[PathBuf]) -> Result<Option<Vec<u8>>> {
             )));
         }
     }
-    Ok(owner)
+    match unreadable {
+        Some(error) if owner.is_none() => Err(error),
+        _ => Ok(owner),
+    }
 }
 
 /// Returns the numbers of the drives in these directories. [`owner`] reports the directories that
@@ -46,6 +60,40 @@ pub fn numbers(paths: &[PathBuf]) -> Vec<u32> {
         .flatten()
         .map(|marker| marker.number)
         .collect()
+}
+
+/// Returns those of the directories that hold a drive of the node with this id, by number.
+pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
+    let markers = probe::for_each(paths.to_vec(), probe::read_marker);
+    let mut drives = BTreeMap::new();
+    for (path, marker) in paths.iter().zip(markers) {
+        if let Ok(Some(marker)) = marker
+            && marker.node == node
+        {
+            drives.entry(marker.number).or_insert_with(|| path.clone());
+        }
+    }
+    drives
+}
+
+/// Keeps other nodes from using these directories until the result is dropped. Skips those that cannot be opened.
+///
+/// # Errors
+/// A node uses one of them.
+pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<File>> {
+    let open = |path: &Path| File::open(path).map_err(|error| error.to_string());
+    let mut locks = Vec::new();
+    for (path, directory) in paths.iter().zip(probe::for_each(paths.to_vec(), open)) {
+        let Ok(directory) = directory else { continue };
+        if directory.try_lock().is_err() {
+            return Err(Error::refused(format!(
+                "another process uses the drive {}: stop it, or check --data-dir and --drive",
+                path.display()
+            )));
+        }
+        locks.push(directory);
+    }
+    Ok(locks)
 }
 
 /// Returns the users who own the drives in these directories. [`owner`] reports the directories

@@ -7,9 +7,24 @@ use engine::drives::Device;
 use rustix::fs::{major, minor};
 use sha2::{Digest, Sha256};
 
-/// Describes the device with this number (`st_dev`).
-pub fn describe(number: u64) -> Device {
-    describe_under(Path::new("/"), number)
+use super::Volume;
+
+/// Describes the device of a file system.
+pub fn describe(volume: &Volume) -> Device {
+    Device {
+        disks: volume.disks.iter().copied().collect(),
+        is_rotational: volume.disks.iter().copied().any(is_rotational),
+        ..describe_under(Path::new("/"), volume.device)
+    }
+}
+
+fn is_rotational(disk: u64) -> bool {
+    let path = format!(
+        "/sys/dev/block/{}:{}/queue/rotational",
+        major(disk),
+        minor(disk)
+    );
+    read_text(Path::new(&path)).is_some_and(|text| text.trim() == "1")
 }
 
 fn describe_under(root: &Path, number: u64) -> Device {
@@ -34,6 +49,7 @@ fn describe_under(root: &Path, number: u64) -> Device {
                 .take(8)
                 .fold(0, |id, byte| (id << 8) | u64::from(*byte))
         }),
+        ..Device::default()
     }
 }
 

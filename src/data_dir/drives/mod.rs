@@ -19,7 +19,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 pub(super) use adopt::marker_owners;
-pub use adopt::{numbers, owner};
+pub use adopt::{lock_all, numbers, of_node, owner};
 pub use history::HistoryKeeper;
 pub use ignored::IgnoredFlag;
 pub use matcher::Origin;

@@ -17,7 +17,7 @@ pub struct Volume {
     /// The number of the file system's device. It is equal for directories that share their space, such as subvolumes.
     pub device: u64,
     /// The device numbers of the whole disks.
-    disks: BTreeSet<u64>,
+    pub(super) disks: BTreeSet<u64>,
 }
 
 impl Volume {

@@ -43,8 +43,7 @@ impl fmt::Display for Count {
 /// How many further failures of one kind leave every object readable, in the worst case.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, serde::Deserialize, JsonSchema)]
 pub struct Tolerates {
-    /// Drives. Drives that share a disk count as one. This counts object data only: a node
-    /// also needs the disk of its data directory.
+    /// Drives. Drives that share a disk count as one. The disk of a data directory counts too.
     #[prost(uint32, tag = "1")]
     pub drives: u32,
     /// Nodes. Like hosts and zones, they must also leave a quorum.

@@ -4,10 +4,12 @@
 mod data;
 #[cfg(test)]
 pub(crate) mod examples;
+mod metadata;
 mod targets;
 
 pub(crate) use data::eta_seconds;
 pub use data::{Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates};
+pub use metadata::MetadataStatus;
 use raft::Role;
 use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
@@ -183,6 +185,9 @@ pub struct Status {
     /// The rules of notifications and replication, by bucket. If there are more than 100, those that are furthest behind.
     #[prost(message, repeated, tag = "31")]
     pub rules: Vec<Rule>,
+    /// The copies and the checks of this node's metadata; absent while it starts, and in version 0.3.
+    #[prost(message, optional, tag = "32")]
+    pub metadata: Option<MetadataStatus>,
 }
 
 /// The CA in a status report. Field numbers are frozen.

@@ -49,13 +49,13 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
         return;
     }
     let paused = if status.awaits_readmission() {
-        "repair, garbage collection and automatic backups"
+        "repair and garbage collection are"
     } else {
-        "garbage collection and automatic backups"
+        "garbage collection is"
     };
     findings.add(
         CheckKind::RecoveryUnconfirmed,
-        format!("the cluster was recovered: {paused} are off"),
+        format!("the cluster was recovered: {paused} off"),
         "readmit the surviving nodes, remove the lost ones, check `hamster damaged`, then run \
          `hamster recover --confirm`",
     );
@@ -123,9 +123,8 @@ pub(super) fn check_size(findings: &mut Findings, status: &Status) {
     match staying_members[..] {
         [only] if only.drives.len() > 1 => findings.add(
             CheckKind::SingleNode,
-            "this is a single node: losing the data directory, which holds the metadata, loses \
-             every object",
-            "keep the data directory on mirrored storage, or grow to three nodes",
+            "this is a single node: requests fail while it is down",
+            "to tolerate that too, grow to three nodes",
         ),
         [_] => findings.add(
             CheckKind::SingleDrive,

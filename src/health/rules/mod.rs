@@ -8,6 +8,7 @@
 mod blobs;
 mod cluster;
 mod drives;
+mod metadata;
 mod nodes;
 mod targets;
 
@@ -36,6 +37,9 @@ pub fn verdict(status: &Status) -> Health {
         }
         if let Some(report) = status.of(member) {
             nodes::check_own_report(&mut findings, &member.name, report);
+            if let Some(metadata) = &report.metadata {
+                metadata::check(&mut findings, &member.name, metadata);
+            }
         }
         if is_serving {
             for drive in &member.drives {

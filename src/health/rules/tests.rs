@@ -97,6 +97,28 @@ fn each_warning_has_a_named_check_with_a_next_step() {
 }
 
 #[test]
+fn each_problem_of_the_metadata_has_a_named_check() {
+    assert_finds(Error, "metadata_inconsistent", |status| {
+        report(status, 1)
+            .metadata
+            .get_or_insert_default()
+            .inconsistency = Some("a row is lost".into())
+    });
+    assert_finds(Warn, "checkpoint_failing", |status| {
+        report(status, 1)
+            .metadata
+            .get_or_insert_default()
+            .checkpoint_error = Some("no space".into())
+    });
+    assert_finds(Warn, "metadata_copies", |status| {
+        report(status, 1)
+            .metadata
+            .get_or_insert_default()
+            .wanted_copies = 1
+    });
+}
+
+#[test]
 fn each_note_has_a_named_check_with_a_next_step() {
     assert_finds(Severity::Ok, "other_profile", |status| {
         status.data.other_profile = SOME
@@ -217,7 +239,7 @@ fn a_single_node_is_healthy_and_says_what_it_depends_on() {
     drives.push(drives[0].clone());
     let health = verdict(&status);
     assert!(
-        health.status() == Severity::Ok && health.checks[0].message.contains("the data directory")
+        health.status() == Severity::Ok && health.checks[0].message.contains("while it is down")
     );
     status.waits_for.push("a key".into());
     assert_eq!(verdict(&status).checks[0].name, "no_node_ready");

@@ -49,6 +49,7 @@ pub fn gather(registry: &StatsRegistry, readiness: Readiness) -> Families {
     peers(&mut families, &cores);
     core_resources(&mut families, &cores);
     raft(&mut families, registry);
+    metadata_safety(&mut families, registry);
     raft_log(&mut families, registry);
     keys(&mut families, registry);
     node(&mut families, registry, readiness);
@@ -422,6 +423,29 @@ fn raft(out: &mut Families, registry: &StatsRegistry) {
         &[],
     )
     .sample(&[], longest);
+}
+
+fn metadata_safety(out: &mut Families, registry: &StatsRegistry) {
+    let stats = registry.raft().durability;
+    let help = "Current copies of this node's metadata: in its data directory and on its drives";
+    out.gauge("hamster_metadata_copies", help, &[])
+        .sample(&[], (stats.copies.len() + 1) as f64);
+    let help = "Copies of its metadata that this node should have";
+    out.gauge("hamster_metadata_copies_wanted", help, &[])
+        .sample(&[], (stats.wanted_copies + 1) as f64);
+    let help = "1 while this node's metadata has failed its check";
+    out.gauge("hamster_metadata_inconsistent", help, &[])
+        .sample(&[], f64::from(stats.inconsistency.is_some()));
+    let age_seconds = match stats.checked_ms {
+        Some(ms) => engine::io::unix_ms().saturating_sub(ms) / 1000,
+        None => registry.uptime().as_secs(),
+    };
+    let help = "Time since this node's metadata passed a check; before the first, the uptime";
+    out.gauge("hamster_metadata_check_age_seconds", help, &[])
+        .sample(&[], age_seconds as f64);
+    let help = "Times the running node has rebuilt its damaged metadata store";
+    out.counter("hamster_metadata_rebuilds_total", help, &[])
+        .sample(&[], stats.rebuilds as f64);
 }
 
 fn raft_log(out: &mut Families, registry: &StatsRegistry) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use raft::consensus::wal::{Wal, WalConfig};
 use raft::state::kv::{Kv, MemoryKv};
-use raft::{AppliedState, replay};
+use raft::{AppliedState, Replayer};
 
 use super::{each_row, run_in_process};
 use crate::machine::Machine;
@@ -43,9 +43,11 @@ pub async fn check(machine: &Machine) -> Result<(), String> {
     };
     let mut entries = entries?;
     entries.retain(|entry| entry.log_id.index <= upto);
-    replay(after.clone(), &entries)
-        .await
-        .map_err(|error| format!("the log can't be replayed: {error}"))?;
+    let failed = |error| format!("the log can't be replayed: {error}");
+    let mut replayer = Replayer::new(after.clone()).map_err(failed)?;
+    for entry in entries.chunks(1) {
+        replayer.apply(entry).await.map_err(failed)?;
+    }
     if rows(&before)? != rows(&after)? {
         return Err(format!(
             "replaying the log from {from} to {upto} yields rows that differ from the node's"

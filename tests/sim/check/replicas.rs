@@ -37,6 +37,9 @@ impl Replicas {
     /// # Errors
     /// The node has diverged.
     pub fn observe(&mut self, machine: &Machine) -> Result<(), String> {
+        if machine.is_diverged.get() {
+            return Ok(());
+        }
         let kv = machine.kv();
         self.observe_rows(&kv, machine.number, false)?;
         self.observe_rows(&kv.fork_with_staged(), machine.number, true)

@@ -20,14 +20,15 @@ pub async fn damage_and_check(node: &Machine, random: &mut Random) -> Result<boo
         &format!("member {}, {batches} batches", node.number),
     );
     let config = node.group().wal;
-    let kv = node.kv();
+    let kv = std::sync::Arc::new(node.kv().fork());
     let id = node.number.into();
     let work = async move {
         damage(batches).await.map_err(|error| error.to_string())?;
-        let tail = offline::read_tail(&config, &*kv, id)
-            .await
-            .map_err(|error| error.to_string())?;
-        Ok(tail.is_err())
+        match offline::prepare(&config, &kv, id).await {
+            Ok(_) => Ok(false),
+            Err(raft::Error::Lost(_)) => Ok(true),
+            Err(error) => Err(error.to_string()),
+        }
     };
     run_in_process(node, work)
         .await

@@ -2,21 +2,23 @@
 //! Often that node lags: the others have restarted and stored objects, which the recovery forgets.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
 use hamster::admin::api::{ConfirmRecovery, ConfirmRequest};
-use raft::offline;
+use raft::offline::{self, Sources, Terms};
 use raft::state::command::Join;
-use raft::state::kv::Kv;
+use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::Member;
 
 use super::faults::up_to;
 use super::{CONVERGE_TIMEOUT, Cluster, Node, mistakes, propose};
 use crate::check::availability::RECOVERY;
-use crate::check::{placement, run_in_process, voters};
-use crate::machine::StartHistory;
+use crate::check::{placement, voters};
+use crate::machine::{Machine, StartHistory};
+use crate::metadata;
 use crate::workload::write_to_be_lost;
 
 /// The survivor is not marked out within this time, so none of its shards is rebuilt.
@@ -95,35 +97,22 @@ async fn leave_behind(
 
 /// Takes the steps of `hamster recover` on the log and the store.
 async fn refound(node: &Rc<Node>) -> Result<(), String> {
-    let config = node.group().wal;
-    let kv = node.kv();
-    let id = node.number.into();
-    let apply = async move {
-        // After an interruption the log may be gone, and the store has all of it.
-        offline::read_tail(&config, &*kv, id)
-            .await?
-            .unwrap_or_default()
-            .apply(&kv)
-            .await?;
-        kv.persist()
+    // After an interruption the log may be gone, and the store has all of it.
+    let sources = Sources {
+        stores: vec![Box::new(node.kv().snapshot())],
+        directories: vec![Machine::wal_dir()],
+        ..Sources::default()
     };
-    let failed = |error: raft::Error| format!("the recovery fails: {error}");
-    run_in_process(node, apply)
-        .await
-        .ok_or("the recovery ends its process")?
-        .map_err(failed)?;
+    let kv = Arc::new(MemoryKv::new());
+    let target = kv.clone();
+    metadata::offline_step(
+        node,
+        async move { offline::salvage(sources, &target).await },
+    )
+    .await?;
+    node.set_kv(kv.fork());
     node.delete_log(StartHistory::Deleted);
-    let config = node.group().wal;
-    let kv = node.kv();
-    let own = placement::members(&kv)
-        .into_iter()
-        .find(|member| member.number == node.number)
-        .expect("a member");
-    let write = async move { offline::refound(&config, &*kv, &own).await };
-    run_in_process(node, write)
-        .await
-        .ok_or("the recovery ends its process")?
-        .map_err(failed)
+    metadata::refound(node, Terms::default()).await
 }
 
 async fn readmit(cluster: &Cluster, issuer: &Node, node: Rc<Node>) -> Result<(), String> {

@@ -116,6 +116,8 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
             .eventually(|| voters::check_settled(&cluster.rows(), &machines, None))
             .await?;
         check_reads(cluster).await?;
+    } else if lost.is_none() && random.one_in(3) {
+        super::divergence::run(cluster, random).await?;
     }
     check_final_state(cluster, &machines).await?;
     shut_down(cluster).await
@@ -193,7 +195,7 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
 }
 
 /// Scrubs all nodes that are up, and returns the report.
-async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
+pub(super) async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
     let mut report = cluster
         .demand::<Scrub>(&verbs::job(JobAction::Start))
         .await?;

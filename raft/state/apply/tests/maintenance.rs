@@ -170,9 +170,16 @@ fn a_recovery_detaches_the_other_members_and_skips_their_incarnations_until_they
     world
         .kv
         .write(
-            recovery::refound(&rows, &read::members(&rows).unwrap()[1], 9, (1, 1), 0)
-                .unwrap()
-                .0,
+            recovery::refound(
+                &rows,
+                &read::members(&rows).unwrap()[1],
+                9,
+                (1, 1),
+                0,
+                recovery::Terms::default(),
+            )
+            .unwrap()
+            .0,
         )
         .unwrap();
     world.applier.reset();

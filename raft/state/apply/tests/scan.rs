@@ -5,6 +5,7 @@ use engine::placement::group::{BlobCount, Group};
 use super::*;
 use crate::state::cluster::census::Census;
 use crate::state::cluster::index::{self, ReferencedBlob};
+use crate::state::cluster::recount;
 use crate::state::kv::ScanBudget;
 use crate::state::record::Totals;
 
@@ -78,7 +79,41 @@ pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
         *groups.entry(entry.group.clone()).or_default() += BlobCount::one(blob.size);
         assert_eq!(entry.resolve(reader), Ok((row, blob)));
     }
+    recount::check(reader).unwrap();
     let stored = Census::load(reader).unwrap();
     assert_eq!((&stored.groups, stored.totals), (&groups, totals));
     assert_eq!(applier.derived.census, stored);
+}
+
+#[test]
+fn a_recount_notices_any_lost_row_of_an_object_and_a_new_index_accepts_the_loss() {
+    let mut world = World::with_bucket(Versioning::Enabled);
+    for number in 1..6 {
+        world.put(["a", "b"][number % 2], number as u64);
+    }
+    let hash = recount::check(&world.kv.snapshot()).unwrap();
+    for row in world
+        .all_rows()
+        .into_keys()
+        .filter(|row| row[0] != key::TAG_CENSUS)
+    {
+        let kv = world.kv.fork();
+        let mut batch = crate::state::kv::Batch::default();
+        batch.delete(&row[..]);
+        kv.write(batch).unwrap();
+        let checked = recount::check(&kv.snapshot());
+        if row[0] == key::TAG_CLUSTER {
+            assert_ne!(checked.unwrap(), hash);
+            continue;
+        }
+        assert!(
+            matches!(checked, Err(crate::Error::Inconsistent(_))),
+            "{row:?}"
+        );
+        kv.write(recount::reindex(&kv.snapshot()).unwrap()).unwrap();
+        recount::check(&kv.snapshot()).unwrap();
+        if row[0] == key::TAG_INDEX {
+            assert_eq!(kv.snapshot().get(&row), world.kv.snapshot().get(&row));
+        }
+    }
 }

@@ -15,6 +15,15 @@ use crate::state::{key, read};
 /// The incarnation numbers that a recovery skips. Lost log entries may have used them, and data ids contain them.
 const INCARNATION_GAP: u32 = 1 << 16;
 
+/// What is known about a recovery.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Terms {
+    /// Whether the rows are known to have every acknowledged write, so that nobody needs to confirm the recovery.
+    pub is_lossless: bool,
+    /// The epoch that the node's drives record. The new one is higher.
+    pub epoch_of_drives: u32,
+}
+
 /// Returns the changes, and the survivor's last incarnation, which gets this `nonce`. `end` is the term and the index
 /// of the last log entry in the rows, and `now_ms` the time.
 ///
@@ -26,6 +35,7 @@ pub fn refound(
     nonce: u64,
     end: (u64, u64),
     now_ms: u64,
+    terms: Terms,
 ) -> Result<(Batch, IncarnationRecord)> {
     let mut batch = Batch::default();
     let mut ca = read::ca(rows)?;
@@ -64,17 +74,22 @@ pub fn refound(
     batch.put(
         key::SETTINGS,
         SettingsRecord {
-            is_recovering: true,
+            is_recovering: old.is_recovering || !terms.is_lossless,
             recovered_term,
             recovered_index,
-            epoch: next_epoch(&old, now_ms),
+            epoch: next_epoch(&old, now_ms).max(terms.epoch_of_drives.saturating_add(1)),
             ..old.clone()
         }
         .to_row(),
     );
     let mut recoveries = read::recoveries(rows)?;
     let (term, index) = end;
-    recoveries.push(RecoveryRecord { term, index, nonce });
+    recoveries.push(RecoveryRecord {
+        term,
+        index,
+        nonce,
+        is_automatic: terms.is_lossless,
+    });
     let excess = recoveries
         .len()
         .saturating_sub(RecoveriesRecord::LENGTH_MAX);

@@ -15,6 +15,9 @@ pub struct RecoveryRecord {
     /// same last entry.
     #[prost(fixed64, tag = "3")]
     pub nonce: u64,
+    /// Whether a node restored itself, so that nobody has agreed to the loss of later entries.
+    #[prost(bool, tag = "4")]
+    pub is_automatic: bool,
 }
 
 /// The latest recoveries, whether they were confirmed or not.

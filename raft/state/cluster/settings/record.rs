@@ -141,10 +141,10 @@ impl SettingsRecord {
         }
     }
 
-    /// The time between two backups of the metadata that each node writes to its drives.
+    /// The longest time between two checkpoints of the metadata.
     pub fn backup_interval(&self) -> Duration {
         Duration::from_millis(if self.backup_interval_ms == 0 {
-            3_600_000
+            24 * 3_600_000
         } else {
             self.backup_interval_ms
         })

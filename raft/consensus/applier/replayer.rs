@@ -1,0 +1,69 @@
+//! Applies entries to a store that no running node uses, exactly as the apply thread would.
+
+use std::sync::Arc;
+
+use engine::drives::{DiskSpace, NodeDrives};
+use engine::io::mailbox;
+
+use super::{AppliedState, ApplyThread, GenerationGuard};
+use crate::Result;
+use crate::consensus::feed::Progress;
+use crate::consensus::prefetch::RecentWrites;
+use crate::consensus::types::Entry;
+use crate::state::apply::Applier;
+use crate::state::kv::{Kv, WriteBehind};
+
+/// Applies entries to a store that nothing else writes. Its calls block.
+pub struct Replayer<K>(ApplyThread<K>);
+
+impl<K: Kv> Replayer<K> {
+    /// Continues after the last entry in the store.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub fn new(store: Arc<K>) -> Result<Replayer<K>> {
+        let rows = store.snapshot();
+        let thread = ApplyThread::offline(store, AppliedState::read(&rows)?);
+        thread.progress.digests.load(&rows)?;
+        Ok(Replayer(thread))
+    }
+
+    /// Applies the next entries.
+    ///
+    /// # Errors
+    /// The store fails, or an entry cannot be applied.
+    pub async fn apply(&mut self, mut entries: &[Entry]) -> Result<()> {
+        let kv = self.0.kv.clone();
+        while !entries.is_empty() {
+            let applied = self.0.apply_batch(entries).await;
+            let count = applied.map_err(|error| kv.damage().unwrap_or(error))?;
+            entries = &entries[count..];
+            self.0.progress.durability.lock().pinned = None;
+            kv.write_staged()?;
+        }
+        Ok(())
+    }
+}
+
+impl<K: Kv> ApplyThread<K> {
+    /// Creates the state for applying entries outside a running node. The caller writes the staged batches, and updates for
+    /// the cores are discarded.
+    pub(super) fn offline(store: Arc<K>, applied: AppliedState) -> ApplyThread<K> {
+        let (feed, _) = mailbox(1);
+        let (wake_writer, _) = flume::bounded(1);
+        ApplyThread {
+            prefetcher: None,
+            recent_writes: RecentWrites::default(),
+            wake_writer,
+            // Its path must not take over the threads of any real directory.
+            drives: NodeDrives::single(0, 1, DiskSpace::new("/dev/null")),
+            kv: Arc::new(WriteBehind::new(store)),
+            feeds: vec![feed],
+            progress: Arc::new(Progress::new(1)),
+            applied,
+            applier: Applier::new(),
+            stats: Arc::default(),
+            generation: GenerationGuard::default(),
+        }
+    }
+}

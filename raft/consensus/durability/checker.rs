@@ -1,0 +1,500 @@
+//! Checks the rows, and writes the checkpoints. One pass over the rows does both.
+//!
+//! A check is due when the log has outgrown the last checkpoint, when that is too old, and when a scrub was requested.
+//! The node then asks all members to check their rows at one entry. Without a quorum it checks only its own.
+//!
+//! | result | first time | after a rebuild |
+//! |---|---|---|
+//! | the recount holds, and the others agree or are silent | save the checkpoint | the same |
+//! | a majority has other rows | rebuild | get the metadata from the leader again |
+//! | the recount fails or the members disagree, without a majority | rebuild | report it; delete no shard; refuse requests |
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::drives::NodeDrives;
+use engine::io::{File, Instant, Spool, now, sleep, sync_dir, timeout, unix_ms};
+use engine::limits::METADATA_STORE_RESERVE_BYTES;
+
+use super::checkpoint::{self, Checkpoint};
+use super::rebuild::{Rebuilder, find_base};
+use super::{DurabilityStats, Provenance, Signals, Trust, on_thread};
+use crate::consensus::group::{ProposalResult, RaftHandle};
+use crate::consensus::proposal::Proposal;
+use crate::consensus::reader_pool::{Readers, Snapshot};
+use crate::consensus::snapshot::{Exported, export_and_recount};
+use crate::consensus::wal::Wal;
+use crate::limits::{CHECK_RETRY_DELAY, COMMAND_TIMEOUT, DURABILITY_INTERVAL};
+use crate::state::cluster::check::{Agreement, CheckRecord, compare};
+use crate::state::command::{CheckRows, Command, CommandKind};
+use crate::state::generation::CHECK_GENERATION;
+use crate::state::record::BackupRecord;
+use crate::state::{key, read};
+use crate::{Error, Result};
+
+/// An empty file beside the log, which exists while the rows have failed their last check.
+const SUSPECT_FILE: &str = "suspect";
+/// A follower leaves it to the leader to begin a check for this long, so that they do not begin one each.
+const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
+/// Interval between looks for the beginning of a check, and for the other members' results.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// During an upgrade, this many segments of the log are kept for the store of the earlier version.
+const ROLLBACK_SEGMENTS: usize = 16;
+
+/// The verified checkpoints of the data directory, oldest first.
+pub type Checkpoints = Rc<RefCell<Vec<Checkpoint>>>;
+
+/// The task that checks the rows.
+pub struct Checker {
+    pub raft: RaftHandle,
+    pub rebuilder: Rc<Rebuilder>,
+    pub readers: Readers,
+    pub drives: Arc<NodeDrives>,
+    pub provenance: Provenance,
+    /// See [`crate::GroupConfig::snapshot_every`].
+    pub entries_between: u64,
+    pub checkpoints: Checkpoints,
+    pub state: CheckerState,
+}
+
+/// What a [`Checker`] remembers.
+#[derive(Default)]
+pub struct CheckerState {
+    /// When the checkpoints of earlier processes were verified.
+    loaded_at: Cell<Option<Instant>>,
+    due_since: Cell<Option<Instant>>,
+    /// Until then, only a scrub begins a check.
+    retry_at: Cell<Instant>,
+    /// Until then, doubts begin no check.
+    rested_at: Cell<Instant>,
+    /// Whether a rebuild was tried since the rows last passed a check.
+    has_tried_rebuild: Cell<bool>,
+    stats: RefCell<DurabilityStats>,
+}
+
+/// Whether all members check the same rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Participants {
+    AllMembers,
+    ThisNode,
+}
+
+/// The result of one pass over the rows.
+struct Pass {
+    exported: Exported,
+    scrub_request: u64,
+    /// The checkpoint, which has no name yet, or why it could not be written.
+    file: io::Result<Spool>,
+}
+
+/// Returns how far the rows can be believed at a start.
+pub async fn initial_trust(wal: &Wal) -> io::Result<Trust> {
+    let paths = checkpoint::list_files(&wal.config().directory).await?;
+    let mut indexes = paths.iter().filter_map(|path| checkpoint::index_of(path));
+    let has_base = wal.continues(None) || indexes.any(|index| wal.id_at(index).is_some());
+    let is_suspect = paths.iter().any(|path| path.ends_with(SUSPECT_FILE));
+    if is_suspect {
+        Ok(Trust::Suspect("it failed its last check".to_owned()))
+    } else if has_base {
+        Ok(Trust::Sound)
+    } else {
+        Ok(Trust::Unchecked)
+    }
+}
+
+impl Checker {
+    fn signals(&self) -> &Signals {
+        &self.rebuilder.progress.durability
+    }
+
+    fn directory(&self) -> &Path {
+        &self.raft.wal.config().directory
+    }
+
+    fn suspect_file(&self) -> PathBuf {
+        self.directory().join(SUSPECT_FILE)
+    }
+
+    fn newest(&self) -> Option<Checkpoint> {
+        let newest = self.checkpoints.borrow().last().cloned();
+        newest.filter(|newest| self.raft.wal.continues(Some(newest.last)))
+    }
+
+    fn can_rebuild(&self) -> bool {
+        self.raft.wal.continues(None) || self.newest().is_some()
+    }
+
+    pub fn stats(&self) -> DurabilityStats {
+        let inconsistency = match &self.signals().lock().trust {
+            Trust::Suspect(why) | Trust::Inconsistent(why) => Some(why.clone()),
+            Trust::Unchecked | Trust::Sound => None,
+        };
+        DurabilityStats {
+            can_rebuild: self.can_rebuild(),
+            inconsistency,
+            rebuilds: self.rebuilder.rebuilds.get(),
+            ..self.state.stats.borrow().clone()
+        }
+    }
+
+    /// Returns the index up to which the log may be purged.
+    pub fn purge_limit(&self) -> u64 {
+        let log = self.raft.wal.stats();
+        let may_roll_back = self.signals().lock().settings.generation() < CHECK_GENERATION;
+        let has_failed = self.state.stats.borrow().checkpoint_error.is_some();
+        match &self.checkpoints.borrow()[..] {
+            // Only deletes can free space, and they need the log.
+            _ if log.disk_full && has_failed => self.rebuilder.progress.applied(),
+            [.., newest] if log.disk_full => newest.last.index,
+            _ if may_roll_back && log.segments <= ROLLBACK_SEGMENTS => 0,
+            [older, _] => older.last.index,
+            _ => 0,
+        }
+    }
+
+    /// Runs until Raft stops.
+    pub async fn run(self: Rc<Self>) {
+        if let Err(error) = self.load().await {
+            tracing::error!(%error, "cannot list the checkpoints of the metadata");
+        }
+        self.state.loaded_at.set(Some(now()));
+        while self.raft.is_running() {
+            let began = now();
+            match self.step().await {
+                Ok(()) => {}
+                Err(Error::Unavailable(why)) => tracing::debug!(why, "a check was interrupted"),
+                Err(error) => self.note_failure(&error, began),
+            }
+            sleep(DURABILITY_INTERVAL).await;
+        }
+    }
+
+    fn note_failure(&self, error: &dyn std::fmt::Display, began: Instant) {
+        tracing::error!(%error, "cannot write a checkpoint of the metadata");
+        self.state.stats.borrow_mut().checkpoint_error = Some(error.to_string());
+        self.state.retry_at.set(after_a_rest(began));
+    }
+
+    /// Verifies the two newest checkpoints that earlier processes have left.
+    async fn load(&self) -> io::Result<()> {
+        let indexes = checkpoint::list(self.directory()).await?;
+        for index in indexes.into_iter().rev().take(2) {
+            let path = checkpoint::path(self.directory(), index);
+            match Checkpoint::verify(&path).await {
+                Ok(found)
+                    if found.last.index == index && self.raft.wal.continues(Some(found.last)) =>
+                {
+                    self.checkpoints.borrow_mut().insert(0, found);
+                }
+                Ok(_) => {}
+                Err(error) => {
+                    tracing::error!(%error, "replacing {}, which is damaged", path.display());
+                    self.signals().lock().wants_check = true;
+                }
+            }
+        }
+        if let Some(newest) = self.newest() {
+            self.drives.set_checkpoint_bytes(newest.bytes);
+            let mut stats = self.state.stats.borrow_mut();
+            stats.checked_ms = Some(newest.description.taken_ms);
+            stats.scrub_request = newest.scrub_request;
+        }
+        Ok(())
+    }
+
+    fn is_due(&self) -> bool {
+        let shared = self.signals().lock();
+        let stats = self.state.stats.borrow();
+        let settings = &shared.settings;
+        if settings.scrub_request > stats.scrub_request && !settings.is_scrub_cancelled {
+            return true;
+        }
+        if now() < self.state.retry_at.get() {
+            return false;
+        }
+        let interval = settings.backup_interval();
+        let is_old = match (stats.checked_ms, self.state.loaded_at.get()) {
+            (Some(ms), _) => Duration::from_millis(unix_ms().abs_diff(ms)) >= interval,
+            (None, loaded_at) => {
+                loaded_at.is_some_and(|at| at.elapsed() >= interval.min(CHECK_RETRY_DELAY))
+            }
+        };
+        let is_doubted = shared.wants_check && now() >= self.state.rested_at.get();
+        is_old
+            || is_doubted
+            || shared.trust != Trust::Sound
+            || stats.checkpoint_error.is_some()
+            || !self.can_rebuild()
+            || self.is_outgrown()
+    }
+
+    fn is_outgrown(&self) -> bool {
+        let wal = &self.raft.wal;
+        let (index, bytes) = self
+            .newest()
+            .map_or((0, 0), |newest| (newest.last.index, newest.bytes));
+        let log_bytes = wal.bytes_after(index);
+        let entries = self.rebuilder.progress.applied().saturating_sub(index);
+        let log = wal.stats();
+        if log.disk_full && log.segments > 1 {
+            engine::reach!("early-snapshot");
+            return entries > 0;
+        }
+        let is_long = log_bytes >= wal.config().segment_bytes || entries >= self.entries_between;
+        is_long && log_bytes >= bytes && entries > 0
+    }
+
+    async fn step(&self) -> Result<()> {
+        let mut pinned = self.signals().lock().pinned.take();
+        if pinned.is_none() {
+            if self.rebuilder.applier.damage().is_some() || !self.is_due() {
+                self.state.due_since.set(None);
+                return Ok(());
+            }
+            let due_since = self.state.due_since.get().unwrap_or_else(now);
+            self.state.due_since.set(Some(due_since));
+            if self.raft.leader() != Some(self.raft.id) && due_since.elapsed() < FOLLOWER_DELAY {
+                return Ok(());
+            }
+            pinned = self.begin_on_all_members().await;
+        }
+        self.state.due_since.set(None);
+        match pinned {
+            Some(rows) => self.check(rows, Participants::AllMembers).await,
+            None => {
+                self.check(self.rebuilder.applier.rows().await?, Participants::ThisNode)
+                    .await
+            }
+        }
+    }
+
+    /// Returns whether the command was committed in time.
+    async fn propose(&self, result: Option<CheckRecord>) -> bool {
+        let node = self.raft.id as u32;
+        let command = Command::new([0; 16], CommandKind::CheckRows(CheckRows { node, result }));
+        let proposed = self.raft.propose(Proposal::of(unix_ms(), vec![command]));
+        let result = timeout(COMMAND_TIMEOUT, proposed).await;
+        result.is_ok_and(|result| result == ProposalResult::Committed)
+    }
+
+    fn can_compare(&self) -> bool {
+        let generation = self.signals().lock().settings.generation();
+        generation >= CHECK_GENERATION && !self.other_members().is_empty()
+    }
+
+    /// Asks all members to check their rows, and returns this node's at that entry.
+    async fn begin_on_all_members(&self) -> Option<Snapshot> {
+        // On a full disk every entry makes a check due, so the check must not write one.
+        let is_full = self.raft.wal.stats().disk_full;
+        if is_full || !self.can_compare() || !self.propose(None).await {
+            return None;
+        }
+        let began = now();
+        while self.signals().lock().pinned.is_none() && began.elapsed() < COMMAND_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
+        }
+        self.signals().lock().pinned.take()
+    }
+
+    fn other_members(&self) -> Vec<u16> {
+        let members = self.signals().lock().members.clone();
+        members
+            .iter()
+            .filter(|member| member.record.is_counted() && !member.record.is_detached)
+            .map(|member| member.number)
+            .filter(|number| u64::from(*number) != self.raft.id)
+            .collect()
+    }
+
+    async fn check(&self, rows: Snapshot, participants: Participants) -> Result<()> {
+        let began = now();
+        self.signals().lock().wants_check = false;
+        engine::reach!("checkpoint-begun");
+        let pass = self.export(rows).await?;
+        let index = pass.exported.applied.last_index();
+        let hash = pass.exported.hash.as_ref().ok().copied();
+        let agreement = match participants {
+            Participants::AllMembers => self.compare(index, hash, began.elapsed()).await?,
+            Participants::ThisNode if self.can_compare() => Agreement::Unopposed,
+            Participants::ThisNode => Agreement::Confirmed,
+        };
+        self.state.rested_at.set(after_a_rest(began));
+        let trust = self.signals().lock().trust.clone();
+        let failure = match (pass.exported.hash, agreement, &trust) {
+            (Err(Error::Inconsistent(why)), ..) => Some(why),
+            (Err(error), ..) => return Err(error),
+            (_, Agreement::Outvoted | Agreement::Disputed, _) => Some(format!(
+                "it differs from that of other members at log entry {index}"
+            )),
+            // Silence does not clear rows that have failed before.
+            (_, Agreement::Unopposed, Trust::Suspect(why) | Trust::Inconsistent(why)) => {
+                Some(why.clone())
+            }
+            _ => None,
+        };
+        if let Some(why) = failure {
+            self.signals().set_trust(Trust::Suspect(why.clone()));
+            self.signals().lock().failed_checks += 1;
+            self.remember_failure().await;
+            let cause = Error::Inconsistent(why.clone());
+            let is_first = !self.state.has_tried_rebuild.replace(true);
+            if is_first && find_base(&self.raft.wal, &cause).await.is_ok() {
+                self.state.retry_at.set(now());
+                self.rebuilder.applier.close(cause).await?;
+                return self.rebuilder.heal().await.map(drop);
+            }
+            if agreement == Agreement::Outvoted {
+                (self.rebuilder.on_lost)(&cause.to_string());
+            }
+            tracing::error!("{cause}, and a rebuild does not help: see `hamster status`");
+            self.signals().set_trust(Trust::Inconsistent(why));
+            self.state.retry_at.set(after_a_rest(began));
+        } else {
+            self.state.has_tried_rebuild.set(false);
+            self.state.stats.borrow_mut().checked_ms = Some(unix_ms());
+            match self.accept(pass.file, index).await {
+                Ok(()) => self.state.stats.borrow_mut().checkpoint_error = None,
+                Err(error) => self.note_failure(&error, began),
+            }
+        }
+        let answered_request = self.state.stats.borrow().scrub_request;
+        if pass.scrub_request > answered_request {
+            self.rebuilder.scrub().await?;
+        }
+        self.state.stats.borrow_mut().scrub_request = pass.scrub_request;
+        Ok(())
+    }
+
+    /// Keeps a restart from deleting shards before it has checked the rows again.
+    async fn remember_failure(&self) {
+        let created = async {
+            File::create(&self.suspect_file()).await?.close().await?;
+            sync_dir(self.directory()).await
+        };
+        if let Err(error) = created.await {
+            tracing::error!(%error, "cannot create {}", self.suspect_file().display());
+        }
+    }
+
+    /// Creates the file of a checkpoint, if the disk has room for one.
+    async fn create_file(&self) -> io::Result<Spool> {
+        let wal = &self.raft.wal;
+        let mut kept = self.checkpoints.borrow().clone();
+        kept.retain(|checkpoint| wal.continues(Some(checkpoint.last)));
+        let bytes = self
+            .checkpoints
+            .borrow()
+            .last()
+            .map_or(0, |newest| newest.bytes);
+        let needed = bytes + bytes.min(METADATA_STORE_RESERVE_BYTES);
+        if self.drives.system.measure().await < needed {
+            // The older checkpoint is only a spare.
+            kept.drain(..kept.len().saturating_sub(1));
+            checkpoint::retain(self.directory(), &kept).await?;
+            self.checkpoints.replace(kept);
+            if self.drives.system.measure().await < needed {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+        }
+        Spool::create(self.directory()).await
+    }
+
+    /// Reads all rows. They are checked even if no checkpoint can be written.
+    async fn export(&self, rows: Snapshot) -> Result<Pass> {
+        let file = self.create_file().await;
+        let description = BackupRecord {
+            cluster: self.provenance.cluster.clone(),
+            cluster_name: self.provenance.cluster_name.clone(),
+            taken_ms: unix_ms(),
+        };
+        let pass = on_thread("checkpoint", async move || {
+            let written = file.and_then(|file| {
+                let exported =
+                    export_and_recount(&rows, Some(&description), Box::new(file.clone()));
+                Ok((exported.map_err(io::Error::other)?, file))
+            });
+            let (exported, file) = match written {
+                Ok((exported, file)) => (exported, Ok(file)),
+                Err(error) => (
+                    export_and_recount(&rows, None, Box::new(io::sink()))?,
+                    Err(error),
+                ),
+            };
+            Ok(Pass {
+                exported,
+                scrub_request: read::settings(&rows)?.scrub_request,
+                file,
+            })
+        });
+        pass.await
+    }
+
+    /// Commits this node's hash, and waits for those of the others in proportion to the `duration` of its own pass.
+    async fn compare(
+        &self,
+        index: u64,
+        hash: Option<u64>,
+        duration: Duration,
+    ) -> Result<Agreement> {
+        if let Some(hash) = hash {
+            self.propose(Some(CheckRecord { index, hash })).await;
+        }
+        let deadline = now() + 2 * (COMMAND_TIMEOUT + duration);
+        loop {
+            let members = self.other_members();
+            let read = self.readers.read(move |view| {
+                let latest = |member| read::record::<CheckRecord>(view, &key::check(member));
+                members.into_iter().map(latest).collect::<Result<Vec<_>>>()
+            });
+            let (_, records) = read.await?;
+            let at_index = |record: &Option<CheckRecord>| {
+                record
+                    .filter(|record| record.index == index)
+                    .map(|record| record.hash)
+            };
+            let agreement = compare(hash, &Vec::from_iter(records.iter().map(at_index)));
+            let has_majority = matches!(agreement, Agreement::Confirmed | Agreement::Outvoted);
+            let have_all_reported = records
+                .iter()
+                .all(|record| record.is_some_and(|record| record.index >= index));
+            if has_majority || have_all_reported || now() >= deadline {
+                return Ok(agreement);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Trusts the rows at `index`, and lets their checkpoint replace the oldest one.
+    async fn accept(&self, file: io::Result<Spool>, index: u64) -> io::Result<()> {
+        let wal = &self.raft.wal;
+        // A snapshot from the leader may have replaced those rows meanwhile.
+        if wal.id_at(index).is_some() || wal.stats().disk_full {
+            self.signals().set_trust(Trust::Sound);
+            checkpoint::remove_if_present(&self.suspect_file()).await?;
+        }
+        // A follower applies entries before they are durable in its own log.
+        wal.flush().await?;
+        let _no_rebuild = self.rebuilder.lock.acquire(1).await;
+        let new = Checkpoint::save(&file?, self.directory(), index).await?;
+        engine::reach!("checkpoint-written");
+        self.drives.set_checkpoint_bytes(new.bytes);
+        let old = self.checkpoints.take();
+        let older = old
+            .into_iter()
+            .rfind(|old| old.last.index < index && wal.continues(Some(old.last)));
+        let kept = Vec::from_iter(older.into_iter().chain([new]));
+        self.checkpoints.replace(kept.clone());
+        checkpoint::retain(self.directory(), &kept).await?;
+        let persisting = self.raft.group.trigger().snapshot().await;
+        persisting.map_err(io::Error::other)
+    }
+}
+
+/// Returns the end of the pause after work that `began` then, so that repeating it takes a tenth of the time at most.
+fn after_a_rest(began: Instant) -> Instant {
+    now() + CHECK_RETRY_DELAY.max(10 * began.elapsed())
+}

@@ -1,0 +1,134 @@
+//! Checkpoint files: backup streams that lie beside a log, and are named after the index of their last entry.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use engine::io::{Spool, list_inodes, remove_file, rename, sync_dir};
+
+use super::on_thread;
+use crate::consensus::applier::AppliedState;
+use crate::consensus::snapshot::{self, Source};
+use crate::consensus::types::LogId;
+use crate::state::kv::Kv;
+use crate::state::read;
+use crate::state::record::BackupRecord;
+
+const SUFFIX: &str = ".checkpoint";
+/// The name of a checkpoint until it is verified.
+const DRAFT_NAME: &str = "checkpoint.new";
+const COPY_BYTES: usize = 1 << 20;
+
+/// A checkpoint that was read back from its disk.
+#[derive(Clone)]
+pub struct Checkpoint {
+    pub path: PathBuf,
+    /// The last entry that its rows include.
+    pub last: LogId,
+    pub bytes: u64,
+    pub description: BackupRecord,
+    /// The latest request for a scrub in its rows.
+    pub scrub_request: u64,
+    /// The epoch in its rows, which each recovery raises.
+    pub epoch: u32,
+}
+
+/// Returns the path of the checkpoint at a log index.
+pub fn path(directory: &Path, index: u64) -> PathBuf {
+    directory.join(format!("{index:016x}{SUFFIX}"))
+}
+
+/// Returns the log index in the name of a checkpoint.
+pub fn index_of(path: &Path) -> Option<u64> {
+    let name = path.file_name()?.to_str()?;
+    u64::from_str_radix(name.strip_suffix(SUFFIX)?, 16).ok()
+}
+
+/// Lists a directory in the order of the names; one that does not exist is empty.
+pub async fn list_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let entries = match list_inodes(directory).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        listed => listed?,
+    };
+    let mut paths: Vec<PathBuf> = entries
+        .iter()
+        .map(|(name, _)| directory.join(name))
+        .collect();
+    paths.sort();
+    Ok(paths)
+}
+
+/// Returns the log indexes of the checkpoints in a directory, oldest first.
+pub async fn list(directory: &Path) -> io::Result<Vec<u64>> {
+    let paths = list_files(directory).await?;
+    Ok(paths.iter().filter_map(|path| index_of(path)).collect())
+}
+
+/// Removes the checkpoints of a directory, except those that are `kept`.
+pub async fn retain(directory: &Path, kept: &[Checkpoint]) -> io::Result<()> {
+    for index in list(directory).await? {
+        if kept.iter().all(|kept| kept.last.index != index) {
+            remove_if_present(&path(directory, index)).await?;
+        }
+    }
+    Ok(())
+}
+
+pub async fn remove_if_present(path: &Path) -> io::Result<()> {
+    match remove_file(path).await {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+impl Checkpoint {
+    /// Reads and verifies a whole file.
+    pub async fn verify(path: &Path) -> io::Result<Checkpoint> {
+        let file = Spool::open(path).await?;
+        let bytes = file.len().await?;
+        let path = path.to_owned();
+        let verified = on_thread("checkpoint", async move || {
+            let mut source: Source = Box::new(file);
+            let rows = snapshot::summary(&mut source)?.snapshot();
+            let last = AppliedState::read(&rows)?.last;
+            let settings = read::settings(&rows)?;
+            Ok(Checkpoint {
+                path,
+                last: last.ok_or(crate::error::corrupt("checkpoint", "it is empty"))?,
+                bytes,
+                description: read::backup(&rows)?.unwrap_or_default(),
+                scrub_request: settings.scrub_request,
+                epoch: settings.epoch,
+            })
+        });
+        verified.await.map_err(io::Error::other)
+    }
+
+    /// Durably saves a new file of `directory` as the checkpoint at `index`, and verifies it.
+    pub async fn save(file: &Spool, directory: &Path, index: u64) -> io::Result<Checkpoint> {
+        let draft = directory.join(DRAFT_NAME);
+        remove_if_present(&draft).await?;
+        file.save(&draft).await?;
+        let verified = Checkpoint::verify(&draft).await;
+        if verified.is_err() {
+            remove_if_present(&draft).await?;
+        }
+        let saved = Checkpoint {
+            path: path(directory, index),
+            ..verified?
+        };
+        rename(&draft, &saved.path).await?;
+        sync_dir(directory).await?;
+        Ok(saved)
+    }
+
+    /// Copies this checkpoint into another directory.
+    pub async fn copy_to(&self, directory: &Path) -> io::Result<Checkpoint> {
+        let source = Spool::open(&self.path).await?;
+        let target = Spool::create(directory).await?;
+        for offset in (0..self.bytes).step_by(COPY_BYTES) {
+            let bytes = source.read_at(offset, COPY_BYTES).await?;
+            target.write_at(offset, bytes).await?;
+        }
+        Checkpoint::save(&target, directory, self.last.index).await
+    }
+}

@@ -1,0 +1,169 @@
+//! Keeps the metadata as safe as the objects.
+//!
+//! The truth is a [checkpoint] and every later entry of the Raft log. The metadata store is only a cache of
+//! those, and any damage to it leads to a [rebuild]. Writing a checkpoint is also the scrub of the metadata
+//! ([checker]). The drives hold [copies] of the checkpoint and the log, and a [roster] says which of them are current.
+//!
+//! Invariants:
+//! - The log is purged only up to the older of two verified checkpoints, unless its disk is full.
+//! - Rows that fail a check displace no checkpoint, and no shard is deleted on their word.
+//! - The only voter applies an entry only when it is in every copy that the roster lists.
+//! - A shard is deleted only when the entry that released it is in those copies.
+
+pub(crate) mod checker;
+pub(crate) mod checkpoint;
+pub(crate) mod copies;
+mod follower;
+pub(crate) mod rebuild;
+pub(crate) mod roster;
+pub(crate) mod survey;
+
+use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use engine::io::spawn_worker;
+use tokio::sync::{Notify, oneshot};
+
+use super::feed::Watermark;
+use super::reader_pool::Snapshot;
+use crate::state::record::{Member, SettingsRecord};
+use crate::{Error, Result};
+
+/// What a node writes into its checkpoints and rosters, so that a recovery can tell whose they are.
+#[derive(Clone, Debug, Default)]
+pub struct Provenance {
+    /// The cluster's id, 16 bytes.
+    pub cluster: Vec<u8>,
+    /// The cluster's name.
+    pub cluster_name: String,
+    /// The number that the last recovery drew, or 0. Each lineage has its own copies.
+    pub lineage: u64,
+    /// The node's description of itself, without secrets; at most 2 KiB.
+    pub node: Vec<u8>,
+}
+
+/// How safe this node's metadata is.
+#[derive(Clone, Debug, Default)]
+pub struct DurabilityStats {
+    /// Whether the log and the checkpoints of the data directory suffice for a rebuild.
+    pub can_rebuild: bool,
+    /// The numbers of the drives that hold a current copy.
+    pub copies: Vec<u16>,
+    /// How many drives should hold one.
+    pub wanted_copies: usize,
+    /// On how many different disks the data directory and the copies are.
+    pub disks: usize,
+    /// When the rows last passed a check, milliseconds since 1970.
+    pub checked_ms: Option<u64>,
+    /// The last request for a scrub that a check has answered.
+    pub scrub_request: u64,
+    /// What the last check found wrong.
+    pub inconsistency: Option<String>,
+    /// Why the last checkpoint could not be written.
+    pub checkpoint_error: Option<String>,
+    /// How often the store was rebuilt since the node began to serve.
+    pub rebuilds: u64,
+}
+
+/// Whether the rows can be believed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// They came from another node or version, and have not been checked here.
+    #[default]
+    Unchecked,
+    /// They have passed a check, or follow from rows that have.
+    Sound,
+    /// They have failed a check, and are checked again after a rebuild.
+    Suspect(String),
+    /// A rebuild has not helped.
+    Inconsistent(String),
+}
+
+/// What the apply thread, the cores and the tasks of this module tell each other.
+#[derive(Default)]
+pub(crate) struct Signals {
+    shared: Mutex<Shared>,
+    /// Follows [`Shared::trust`], so that requests take no lock.
+    has_failed_check: AtomicBool,
+    /// The last log index that is in all current copies.
+    pub copied: Watermark,
+    /// Notified when someone waits for `copied`.
+    pub copy_now: Notify,
+}
+
+/// The part of [`Signals`] that is behind a lock.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub trust: Trust,
+    pub failed_checks: u64,
+    /// The rows at the latest entry that began a check, until the checker takes them.
+    pub pinned: Option<Snapshot>,
+    /// Whether something has cast doubt on the rows, the log or a checkpoint.
+    pub wants_check: bool,
+    pub is_rebuilding: bool,
+    pub members: Arc<Vec<Member>>,
+    pub settings: SettingsRecord,
+}
+
+impl Signals {
+    pub fn set_trust(&self, trust: Trust) {
+        let mut shared = self.lock();
+        let has_failed = matches!(trust, Trust::Suspect(_) | Trust::Inconsistent(_));
+        self.has_failed_check.store(has_failed, Ordering::Relaxed);
+        shared.trust = trust;
+    }
+
+    pub fn has_failed_check(&self) -> bool {
+        self.has_failed_check.load(Ordering::Relaxed)
+    }
+
+    pub fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl std::fmt::Debug for Signals {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Signals")
+    }
+}
+
+/// Starts blocking work on a thread of its own, and returns a future of its result.
+pub(crate) fn on_thread<T: Send + 'static, F: Future<Output = Result<T>> + 'static>(
+    name: &'static str,
+    work: impl FnOnce() -> F + Send + 'static,
+) -> impl Future<Output = Result<T>> {
+    let (reply, response) = oneshot::channel();
+    let started = spawn_worker(name, async move || {
+        // A send fails only if the caller has stopped waiting.
+        let _ = reply.send(work().await);
+    });
+    async move {
+        started.map_err(|error| Error::thread(name, error))?;
+        let stopping = Error::Unavailable(crate::error::STOPPING);
+        response.await.map_err(|_| stopping)?
+    }
+}
+
+/// Whether the disk has lost what was to be read.
+fn is_unreadable(error: &io::Error) -> bool {
+    /// `EIO`, and `EBADMSG` and `EUCLEAN`, with which file systems report their own corruption.
+    const DAMAGE: [i32; 3] = [5, 74, 117];
+    error
+        .raw_os_error()
+        .is_some_and(|code| DAMAGE.contains(&code))
+}
+
+/// Converts an error of reading the log or a file beside it. Damage becomes [`Error::Lost`].
+pub(crate) fn log_error(error: io::Error) -> Error {
+    if error.kind() == io::ErrorKind::InvalidData {
+        let message = error.to_string();
+        let cause = message.trim_end_matches(crate::RESTORE_ADVICE);
+        Error::Lost(cause.trim_end_matches(": ").to_owned())
+    } else if is_unreadable(&error) {
+        Error::Lost(format!("cannot read the Raft log: {error}"))
+    } else {
+        Error::Store(format!("cannot access the Raft log: {error}"))
+    }
+}

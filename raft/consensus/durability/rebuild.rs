@@ -1,0 +1,214 @@
+//! Rebuilds the metadata store from the newest intact checkpoint and the log.
+//!
+//! The log and the vote stay, so a rebuild needs no quorum. A running node rebuilds up to the entry that it had applied,
+//! and refuses requests meanwhile. After a crash, the store holds the old rows or the new ones as of some entry.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::io::{Permit, Receiver, Semaphore, Spool, mailbox, now, sleep};
+use futures_lite::future::BoxedLocal;
+
+use super::checkpoint::{self, Checkpoint};
+use super::{is_unreadable, log_error, on_thread};
+use crate::consensus::applier::{AppliedState, ApplierHandle, OnFatal, Replayer};
+use crate::consensus::feed::Progress;
+use crate::consensus::group::RaftHandle;
+use crate::consensus::snapshot::{self, Source};
+use crate::consensus::types::{Entry, LogId};
+use crate::consensus::wal::Wal;
+use crate::limits::DURABILITY_INTERVAL;
+use crate::state::kv::Kv;
+use crate::{Error, Result};
+
+/// A store of any type. Its operations begin at once, on threads of their own.
+pub trait Store: Send + Sync {
+    /// Replaces all rows with those of a verified checkpoint, or with none.
+    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>>;
+
+    /// Applies entries until their sender is dropped.
+    fn replay(self: Arc<Self>, entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>>;
+
+    /// See [`Kv::scrub`].
+    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>>;
+}
+
+impl<K: Kv> Store for K {
+    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("store-scrub", async move || self.scrub()))
+    }
+
+    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("rebuild", async move || {
+            // This frees the space of the old rows first.
+            self.replace(&mut std::iter::empty())?;
+            checkpoint.map_or(Ok(()), |mut source| snapshot::restore(&*self, &mut source))
+        }))
+    }
+
+    fn replay(self: Arc<Self>, mut entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("rebuild", async move || {
+            let mut replayer = Replayer::new(self)?;
+            while let Some(entries) = entries.recv().await {
+                replayer.apply(&entries).await?;
+            }
+            Ok(())
+        }))
+    }
+}
+
+/// Returns the index of the entry after `last`.
+pub fn next_index(last: Option<LogId>) -> u64 {
+    last.map_or(0, |last| last.index + 1)
+}
+
+/// Applies the entries after `last`, up to `target`, to a store that nothing else uses.
+pub async fn replay(
+    wal: &Wal,
+    store: Arc<dyn Store>,
+    last: Option<LogId>,
+    target: Option<LogId>,
+) -> Result<()> {
+    let (sender, receiver) = mailbox(2);
+    let replayed = store.replay(receiver);
+    let mut next = next_index(last);
+    let end = next_index(target);
+    while next < end {
+        let entries = wal.read_some(next, end).await.map_err(log_error)?;
+        next += entries.len() as u64;
+        if sender.send(entries).await.is_err() {
+            break;
+        }
+    }
+    drop(sender);
+    replayed.await
+}
+
+/// Finds the newest intact checkpoint that the log continues; `None` if the log is complete without one.
+///
+/// # Errors
+/// [`Error::Lost`] if there is no such checkpoint, or the log after it is damaged.
+pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
+    let directory = &wal.config().directory;
+    let mut indexes = checkpoint::list(directory).await.map_err(log_error)?;
+    let mut base = None;
+    while base.is_none()
+        && let Some(index) = indexes.pop()
+    {
+        let path = checkpoint::path(directory, index);
+        match Checkpoint::verify(&path).await {
+            Ok(found) => base = wal.continues(Some(found.last)).then_some(found),
+            // Lack of permission or of file descriptors is no damage.
+            Err(error) if error.raw_os_error().is_some() && !is_unreadable(&error) => {
+                return Err(log_error(error));
+            }
+            Err(error) => tracing::error!(%error, "cannot use {}", path.display()),
+        }
+    }
+    let last = base.as_ref().map(|base| base.last);
+    if !wal.continues(last) {
+        return Err(Error::Lost(format!(
+            "{cause}, and {} has no intact checkpoint to rebuild it from",
+            directory.display()
+        )));
+    }
+    let mut next = next_index(last);
+    let end = next_index(wal.committed());
+    while next < end {
+        next += wal.read_some(next, end).await.map_err(log_error)?.len() as u64;
+    }
+    Ok(base)
+}
+
+/// Rebuilds a store that nothing else uses, at least up to `target`.
+///
+/// # Errors
+/// As for [`find_base`], which leaves the store unchanged; or the disk fails.
+pub async fn rebuild(
+    wal: &Wal,
+    store: Arc<dyn Store>,
+    target: Option<LogId>,
+    cause: &Error,
+) -> Result<()> {
+    engine::reach!("store-rebuilt");
+    let began = now();
+    let base = find_base(wal, cause).await?;
+    tracing::warn!("{cause}: rebuilding it from the checkpoint and the log");
+    let source: Option<Source> = match &base {
+        Some(base) => Some(Box::new(Spool::open(&base.path).await.map_err(log_error)?)),
+        None => None,
+    };
+    store.clone().restore(source).await?;
+    let last = base.map(|base| base.last);
+    replay(wal, store, last, target).await?;
+    let seconds = began.elapsed().as_secs_f64();
+    tracing::info!("rebuilt the metadata store in {seconds:.1} s");
+    Ok(())
+}
+
+/// Rebuilds the store of a running node.
+pub struct Rebuilder {
+    pub wal: Wal,
+    pub applier: ApplierHandle,
+    pub progress: Arc<Progress>,
+    /// See [`crate::GroupConfig::on_lost`].
+    pub on_lost: OnFatal,
+    pub on_fatal: OnFatal,
+    /// Has one unit, which whoever replaces the rows or the checkpoints holds.
+    pub lock: Semaphore,
+    pub rebuilds: Cell<u64>,
+}
+
+impl Rebuilder {
+    /// Rebuilds the store up to the committed entry, before Raft starts.
+    pub async fn rebuild_at_start(&self, cause: Error) -> Result<AppliedState> {
+        self.applier.close(cause.clone()).await?;
+        let target = self.wal.committed();
+        rebuild(&self.wal, self.applier.store(), target, &cause).await?;
+        self.applier.reopen().await
+    }
+
+    /// Rebuilds the store if it is damaged, and ends the process if that fails. No other rebuild begins until the
+    /// result is dropped.
+    pub async fn heal(&self) -> Result<Permit> {
+        let permit = self.lock.acquire(1).await;
+        let Some(cause) = self.applier.damage() else {
+            return Ok(permit);
+        };
+        self.progress.durability.lock().is_rebuilding = true;
+        let rebuilt = async {
+            let applied = self.applier.close(cause.clone()).await?;
+            rebuild(&self.wal, self.applier.store(), applied.last, &cause).await?;
+            self.applier.reopen().await
+        };
+        if let Err(error) = rebuilt.await {
+            match &error {
+                Error::Lost(why) => (self.on_lost)(why),
+                other => (self.on_fatal)(&format!("cannot rebuild the metadata store: {other}")),
+            }
+            return Err(error);
+        }
+        self.rebuilds.update(|count| count + 1);
+        self.progress.durability.lock().is_rebuilding = false;
+        Ok(permit)
+    }
+
+    /// Heals the damage that caches hide from reads.
+    pub async fn scrub(&self) -> Result<()> {
+        match self.applier.store().scrub_files().await {
+            Err(cause @ Error::StoreDamaged(_)) => {
+                self.applier.close(cause).await?;
+                self.heal().await.map(drop)
+            }
+            result => result,
+        }
+    }
+
+    /// Heals the damage that reads find, until Raft stops.
+    pub async fn watch(self: Rc<Self>, raft: RaftHandle) {
+        while raft.is_running() && self.heal().await.is_ok() {
+            sleep(DURABILITY_INTERVAL).await;
+        }
+    }
+}

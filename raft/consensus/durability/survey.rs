@@ -1,0 +1,97 @@
+//! Reads what the drives of a stopped node say about its metadata, and judges whether they hold all of it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use engine::io::timeout;
+use engine::limits::DISK_TIMEOUT;
+
+use super::roster::{self, Roster};
+use crate::consensus::salvage::Findings;
+
+/// The rosters and the copies on a node's drives.
+#[derive(Default)]
+pub struct DriveSurvey {
+    /// The newest roster.
+    pub roster: Option<Roster>,
+    /// The drives that have any roster, by number.
+    pub witnesses: BTreeMap<u32, PathBuf>,
+    /// The copies of each lineage: the number of the drive, and the directory.
+    copies: BTreeMap<u64, Vec<(u32, PathBuf)>>,
+}
+
+impl DriveSurvey {
+    /// Reads the drives with these numbers and directories. One that cannot be read counts as absent.
+    pub async fn read(drives: BTreeMap<u32, PathBuf>) -> DriveSurvey {
+        let mut survey = DriveSurvey::default();
+        for (number, path) in drives {
+            let read = async { (Roster::read(&path).await, roster::lineages(&path).await) };
+            let Ok((roster, Ok(lineages))) = timeout(DISK_TIMEOUT, read).await else {
+                tracing::warn!("cannot read the metadata on {}", path.display());
+                continue;
+            };
+            for lineage in lineages {
+                let copy = (number, roster::copy_directory(&path, lineage));
+                survey.copies.entry(lineage).or_default().push(copy);
+            }
+            if roster.is_some() {
+                survey.witnesses.insert(number, path);
+            }
+            let both = [survey.roster.take(), roster].into_iter().flatten();
+            survey.roster = both.max_by_key(|roster| roster.number);
+        }
+        survey
+    }
+
+    /// Returns the directories of the copies, current or not, by lineage.
+    pub fn directories(&self) -> BTreeMap<u64, Vec<PathBuf>> {
+        let mut directories = BTreeMap::new();
+        for (lineage, copies) in &self.copies {
+            directories.insert(
+                *lineage,
+                copies.iter().map(|(_, path)| path.clone()).collect(),
+            );
+        }
+        directories
+    }
+
+    /// Returns why a store may lack acknowledged writes; `None` if the drives prove that it has them all.
+    pub fn doubt(&self, findings: &Findings) -> Option<String> {
+        let Some(roster) = self.roster.as_ref().filter(|roster| roster.is_only_voter) else {
+            return Some("the drives hold no copy that is known to be current".to_owned());
+        };
+        // A newer roster reached more than half of the drives that worked then.
+        let present = roster
+            .drives
+            .iter()
+            .filter(|drive| self.witnesses.contains_key(drive))
+            .count();
+        if 2 * present <= roster.drives.len() {
+            return Some(format!(
+                "only {present} of its {} drives were found, and the others may have newer metadata",
+                roster.drives.len()
+            ));
+        }
+        let mut copies = self.copies.get(&roster.lineage).into_iter().flatten();
+        if !copies
+            .any(|(drive, path)| roster.copies.contains(drive) && findings.exhausted.contains(path))
+        {
+            return Some(match roster.copies.first() {
+                Some(drive) => format!(
+                    "the current copy of the metadata, on drive {drive}, is missing or damaged"
+                ),
+                None => "no drive had a current copy of the metadata".to_owned(),
+            });
+        }
+        if findings.last_index < roster.applied_index {
+            return Some(format!(
+                "the copies end at log entry {}, but the node had reached entry {}",
+                findings.last_index, roster.applied_index
+            ));
+        }
+        findings
+            .inconsistency
+            .as_ref()
+            .map(|why| format!("the metadata is inconsistent ({why})"))
+    }
+}

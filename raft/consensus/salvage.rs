@@ -1,0 +1,294 @@
+//! Puts together the latest metadata that the remains of a stopped node allow, for a recovery.
+//!
+//! Any intact store, checkpoint or backup can be the base. The intact parts of all logs continue it, so one log can bridge
+//! a bad sector in another. All sources must be of one lineage, because only there do equal entry ids mean equal entries.
+
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use engine::io::Spool;
+
+use super::applier::{AppliedState, Replayer};
+use super::durability::checkpoint::{self, Checkpoint};
+use super::durability::log_error;
+use super::reader_pool::Snapshot;
+use super::snapshot::{self, Source};
+use super::types::{LogId, Payload};
+use super::wal::RecordLocation;
+use super::wal::salvage::{Run, SalvagedLog};
+use crate::state::cluster::recount;
+use crate::state::command::CommandKind;
+use crate::state::kv::{Batch, Kv, Reader};
+use crate::state::read;
+use crate::state::record::BackupRecord;
+use crate::{Error, Result};
+
+/// Rows per batch while a store is copied.
+const COPY_ROWS: usize = 1024;
+
+/// Where to look for metadata.
+#[derive(Default)]
+pub struct Sources {
+    /// The rows of metadata stores.
+    pub stores: Vec<Snapshot>,
+    /// Directories with a log and its checkpoints.
+    pub directories: Vec<PathBuf>,
+    /// How far the node is known to have applied its log.
+    pub applied: AppliedState,
+    /// A backup that must be the base.
+    pub backup: Option<Source>,
+}
+
+/// What a salvage has found.
+#[derive(Clone, Debug, Default)]
+pub struct Findings {
+    /// The index of the last log entry in the result.
+    pub last_index: u64,
+    /// The parts that could not be used, and why.
+    pub damage: Vec<String>,
+    /// The commands that were applied although they were not known to be committed. Their clients may have received an
+    /// error.
+    pub revived: Vec<CommandKind>,
+    /// The directories whose logs have nothing, and have lost nothing, that the result lacks.
+    pub exhausted: Vec<PathBuf>,
+    /// The description in one of the checkpoints, which names the cluster.
+    pub description: Option<BackupRecord>,
+    /// What was wrong with the rows before their index was made anew. Objects may then be missing.
+    pub inconsistency: Option<String>,
+}
+
+impl Findings {
+    /// Notes whether a log has, or had, entries after `end`.
+    fn note_end(&mut self, log: &SalvagedLog, end: Option<LogId>) {
+        let path = log.directory.display();
+        let log_end = log.runs.iter().filter_map(Run::last).max();
+        if let Some(log_end) = log_end.filter(|log_end| Some(*log_end) > end) {
+            self.damage.push(format!(
+                "the log in {path} reaches entry {}, but earlier entries are missing",
+                log_end.index
+            ));
+        } else if log.has_its_end {
+            self.exhausted.push(log.directory.clone());
+        } else if log.is_damaged {
+            self.damage.push(format!(
+                "the end of the log is damaged or missing in {path}"
+            ));
+        }
+    }
+}
+
+/// Rows to start from.
+struct Base {
+    last: Option<LogId>,
+    is_consistent: bool,
+    rows: BaseRows,
+}
+
+enum BaseRows {
+    Empty,
+    Store(Snapshot),
+    Stream(Source),
+}
+
+/// Consecutive entries of one log.
+type Link<'a> = (&'a SalvagedLog, &'a [(LogId, RecordLocation)]);
+
+/// Fills an empty store with the latest metadata that the sources allow, which may be none. It blocks its core, and
+/// changes no source.
+///
+/// # Errors
+/// The store fails, a backup that must be used is damaged, or an entry cannot be applied.
+pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Findings> {
+    let mut findings = Findings::default();
+    let mut logs = Vec::new();
+    let mut files = Vec::new();
+    for directory in &sources.directories {
+        let read = async {
+            let paths = checkpoint::list_files(directory).await?;
+            files.extend_from_slice(&paths);
+            SalvagedLog::read(directory, &paths).await
+        };
+        match read.await {
+            Ok(log) => logs.push(log),
+            Err(error) => findings
+                .damage
+                .push(format!("cannot read {}: {error}", directory.display())),
+        }
+    }
+    let bases = match sources.backup {
+        Some(mut backup) => {
+            let rows = snapshot::summary(&mut backup)?.snapshot();
+            let epochs = epochs(&sources.stores, &files).await;
+            if !epochs.is_empty() && !epochs.contains(&read::settings(&rows)?.epoch) {
+                // A recovery lies between them, so equal entry ids prove nothing.
+                logs.clear();
+            }
+            vec![Base {
+                last: AppliedState::read(&rows)?.last,
+                is_consistent: true,
+                rows: BaseRows::Stream(backup),
+            }]
+        }
+        None => find_bases(sources.stores, &files, &mut findings).await?,
+    };
+    // Of two bases that lead equally far, a checkpoint is better, because it has passed a check against the other members.
+    let rank = |base: &Base| {
+        let (_, end) = chain(&logs, base.last);
+        let is_store = matches!(base.rows, BaseRows::Store(_));
+        (end, base.is_consistent, !is_store, base.last)
+    };
+    let Some(base) = bases.into_iter().max_by_key(rank) else {
+        return Ok(findings);
+    };
+    match base.rows {
+        BaseRows::Empty => {}
+        BaseRows::Store(rows) => copy_rows(&rows, &**target)?,
+        BaseRows::Stream(mut source) => snapshot::restore(&**target, &mut source)?,
+    }
+    let (links, end) = chain(&logs, base.last);
+    findings.last_index = end.map_or(0, |end| end.index);
+    let committed = logs.iter().filter_map(|log| log.committed).max();
+    let committed = committed.max(sources.applied.last);
+    findings.revived = replay(links, committed, target).await?;
+    for log in &logs {
+        findings.note_end(log, end);
+    }
+    if sources.applied.last > end {
+        let index = sources.applied.last_index();
+        findings
+            .damage
+            .push(format!("the node had applied entry {index}, which is lost"));
+        findings.exhausted.clear();
+    }
+    match recount::check(&target.long_snapshot()) {
+        Ok(_) => {}
+        Err(Error::Inconsistent(why)) => {
+            findings.inconsistency = Some(why);
+            target.write(recount::reindex(&target.snapshot())?)?;
+        }
+        Err(error) => return Err(error),
+    }
+    target.persist()?;
+    Ok(findings)
+}
+
+/// Returns the epochs of the intact stores that have rows, and of the intact checkpoints among `files`.
+async fn epochs(stores: &[Snapshot], files: &[PathBuf]) -> Vec<u32> {
+    let mut epochs = Vec::new();
+    for rows in stores {
+        if AppliedState::read(rows).is_ok_and(|applied| applied.last.is_some()) {
+            epochs.extend(read::settings(rows).map(|settings| settings.epoch));
+        }
+    }
+    for path in files {
+        if checkpoint::index_of(path).is_some() {
+            epochs.extend(Checkpoint::verify(path).await.map(|found| found.epoch));
+        }
+    }
+    epochs
+}
+
+/// Verifies the stores, and the checkpoints among `files`.
+async fn find_bases(
+    stores: Vec<Snapshot>,
+    files: &[PathBuf],
+    findings: &mut Findings,
+) -> Result<Vec<Base>> {
+    let mut bases = vec![Base {
+        last: None,
+        is_consistent: true,
+        rows: BaseRows::Empty,
+    }];
+    for rows in stores {
+        match (AppliedState::read(&rows), recount::check(&rows)) {
+            (Ok(applied), checked @ (Ok(_) | Err(Error::Inconsistent(_)))) => bases.push(Base {
+                last: applied.last,
+                is_consistent: checked.is_ok(),
+                rows: BaseRows::Store(rows),
+            }),
+            (Err(error), _) | (_, Err(error)) => findings.damage.push(error.to_string()),
+        }
+    }
+    for path in files
+        .iter()
+        .filter(|path| checkpoint::index_of(path).is_some())
+    {
+        match Checkpoint::verify(path).await {
+            Ok(found) => {
+                findings.description = Some(found.description);
+                bases.push(Base {
+                    last: Some(found.last),
+                    is_consistent: true,
+                    rows: BaseRows::Stream(Box::new(Spool::open(path).await.map_err(log_error)?)),
+                });
+            }
+            Err(error) => findings
+                .damage
+                .push(format!("cannot use {}: {error}", path.display())),
+        }
+    }
+    Ok(bases)
+}
+
+/// Returns the entries that continue rows which end at `last`, and the last of all.
+fn chain(logs: &[SalvagedLog], mut last: Option<LogId>) -> (Vec<Link<'_>>, Option<LogId>) {
+    let mut links = Vec::new();
+    loop {
+        let mut best = None;
+        let previous = last;
+        for log in logs {
+            for run in &log.runs {
+                let entries = run.following(previous);
+                let end = entries.last().map(|(id, _)| *id);
+                if end > last {
+                    last = end;
+                    best = Some((log, entries));
+                }
+            }
+        }
+        match best {
+            Some(link) => links.push(link),
+            None => return (links, last),
+        }
+    }
+}
+
+fn copy_rows(rows: &impl Reader, target: &impl Kv) -> Result<()> {
+    let mut batch = Batch::default();
+    rows.scan(&[0], &[0xff], &mut |key, value| {
+        batch.put(key, value);
+        if batch.changes.len() == COPY_ROWS {
+            target.write(std::mem::take(&mut batch))?;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    target.write(batch)
+}
+
+/// Applies the entries, and returns the commands of those after `committed`.
+async fn replay<K: Kv>(
+    links: Vec<Link<'_>>,
+    committed: Option<LogId>,
+    target: &Arc<K>,
+) -> Result<Vec<CommandKind>> {
+    let mut revived = Vec::new();
+    let mut replayer = Replayer::new(target.clone())?;
+    for (log, mut slots) in links {
+        while !slots.is_empty() {
+            let entries = log.entries(slots).await.map_err(log_error)?;
+            slots = &slots[entries.len()..];
+            for entry in entries
+                .iter()
+                .filter(|entry| Some(entry.log_id) > committed)
+            {
+                if let Payload::Normal(proposal) = &entry.payload {
+                    let commands = proposal.take_commands()?.commands;
+                    revived.extend(commands.into_iter().filter_map(|command| command.kind));
+                }
+            }
+            replayer.apply(&entries).await?;
+        }
+    }
+    Ok(revived)
+}

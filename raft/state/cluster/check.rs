@@ -1,0 +1,135 @@
+//! The consistency check of the replicas, as in CockroachDB: all members hash their rows at one log entry, and commit
+//! the hashes (`s/check` rows).
+
+use std::collections::BTreeMap;
+
+use crate::Result;
+use crate::state::apply::{Change, Session};
+use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
+use crate::state::generation::CHECK_GENERATION;
+use crate::state::key;
+use crate::state::kv::Reader;
+use crate::state::record::Record;
+
+/// The result of a member's latest check.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct CheckRecord {
+    /// The log entry after which the rows were hashed.
+    #[prost(uint64, tag = "1")]
+    pub index: u64,
+    /// See [`super::recount::Recount::finish`].
+    #[prost(fixed64, tag = "2")]
+    pub hash: u64,
+}
+
+impl Record for CheckRecord {
+    const NAME: &'static str = "check record";
+}
+
+/// Begins a check, or reports its result. Both are harmless if they are repeated or late.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct CheckRows {
+    /// The proposer's number.
+    #[prost(uint32, tag = "1")]
+    pub node: u32,
+    /// Its result; `None` makes every member check the rows that it has after this entry.
+    #[prost(message, optional, tag = "2")]
+    pub result: Option<CheckRecord>,
+}
+
+impl CommandSpec for CheckRows {
+    fn generation(&self) -> u32 {
+        CHECK_GENERATION
+    }
+
+    fn scope(&self) -> Scope<'_> {
+        Scope::Cluster
+    }
+
+    fn describe(&self) -> Option<String> {
+        None
+    }
+
+    fn apply<R: Reader>(
+        self,
+        session: &mut Session<'_, R>,
+        _: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(node) = u16::try_from(self.node) else {
+            return Ok(Outcome::InvalidRecord);
+        };
+        match self.result {
+            Some(result) => session.rows.put(key::check(node), result.to_row()),
+            None => session.begins_check = true,
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn is_s3_write(&self) -> bool {
+        false
+    }
+
+    fn is_known(&self) -> bool {
+        true
+    }
+
+    without_new_blob!();
+}
+
+/// How a member's rows compare with those of the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Agreement {
+    /// A majority of all members has the same rows.
+    Confirmed,
+    /// A majority of all members has other rows.
+    Outvoted,
+    /// There is no majority yet, and no other hash has as many members.
+    Unopposed,
+    /// There is no majority yet, and another hash has as many members.
+    Disputed,
+}
+
+/// Compares this member's hash, unless its recount has failed, with the hash of each other member, if it has reported.
+pub fn compare(own: Option<u64>, others: &[Option<u64>]) -> Agreement {
+    let members = others.len() + 1;
+    let mut counts = BTreeMap::new();
+    for hash in others.iter().chain([&own]).flatten() {
+        *counts.entry(*hash).or_insert(0) += 1;
+    }
+    let agreeing = own.and_then(|own| counts.remove(&own)).unwrap_or(0);
+    let opposing = counts.into_values().max().unwrap_or(0);
+    if 2 * agreeing > members {
+        Agreement::Confirmed
+    } else if 2 * opposing > members {
+        Agreement::Outvoted
+    } else if agreeing > opposing {
+        Agreement::Unopposed
+    } else {
+        Agreement::Disputed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_of_all_members_decides() {
+        let [a, b] = [Some(1), Some(2)];
+        assert_eq!(compare(a, &[]), Agreement::Confirmed);
+        assert_eq!(compare(a, &[a, b]), Agreement::Confirmed);
+        assert_eq!(compare(a, &[b, b]), Agreement::Outvoted);
+        assert_eq!(compare(None, &[b, b]), Agreement::Outvoted);
+        assert_eq!(compare(a, &[None, None]), Agreement::Unopposed);
+        assert_eq!(compare(a, &[b, None]), Agreement::Disputed);
+        assert_eq!(compare(a, &[a, b, b]), Agreement::Disputed);
+        assert_eq!(compare(None, &[]), Agreement::Disputed);
+    }
+
+    #[test]
+    fn the_bytes_are_frozen() {
+        let result = Some(CheckRecord { index: 7, hash: 9 });
+        let bytes = prost::Message::encode_to_vec(&CheckRows { node: 2, result });
+        assert_eq!(hex::encode(bytes), "0802120b0807110900000000000000");
+    }
+}

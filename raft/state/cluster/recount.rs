@@ -1,0 +1,161 @@
+//! Hashes all rows, and recounts the versions and their blobs against the placement index and the census.
+//!
+//! Apply changes those three in one batch, so a lost or an outdated row makes them disagree. That reveals damage
+//! without another replica. The memory depends on the placement groups, not on the rows.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use engine::placement::group::{BlobCount, Group};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::census::Census;
+use super::index::IndexEntry;
+use crate::state::key::{self, RowKey, TAG_CENSUS, TAG_INDEX};
+use crate::state::kv::{Batch, Reader};
+use crate::state::record::{BlobRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord};
+use crate::{Error, Result};
+
+/// The state of one pass over all rows.
+#[derive(Default)]
+pub struct Recount {
+    hash: u64,
+    /// The sum of the hashes of the index's keys, minus those of the keys that the blobs should have.
+    index_balance: u64,
+    groups: BTreeMap<Group, BlobCount>,
+    totals: Totals,
+}
+
+impl Recount {
+    /// Counts the next row.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if it cannot be decoded.
+    pub fn add(&mut self, row: &[u8], value: &[u8]) -> Result<()> {
+        if row != key::BACKUP {
+            self.hash = xxh3_64_with_seed(value, xxh3_64_with_seed(row, self.hash));
+        }
+        self.count(row, value).map(drop).map_err(inconsistent)
+    }
+
+    /// Returns the blobs that the row references.
+    fn count(&mut self, row: &[u8], value: &[u8]) -> Result<Vec<BlobRecord>> {
+        let mut blobs = Vec::new();
+        if row.first() == Some(&TAG_INDEX) {
+            self.index_balance = self.index_balance.wrapping_add(xxh3_64(row));
+            return Ok(blobs);
+        }
+        match key::decode(row)? {
+            RowKey::Bucket(_) => self.totals.buckets += 1,
+            RowKey::Newest(_) | RowKey::Version(..) => {
+                let version = VersionRecord::from_row(value)?;
+                self.totals.objects += u64::from(!version.is_delete_marker());
+                self.totals.object_bytes += version.size;
+                blobs = version.blobs;
+            }
+            RowKey::VersionPart(..) => blobs.push(BlobRecord::from_row(value)?),
+            RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
+            _ => {}
+        }
+        for blob in &blobs {
+            let Some(group) = blob.group() else { continue };
+            let hash = xxh3_64(&key::index(&group, blob.data_id));
+            self.index_balance = self.index_balance.wrapping_sub(hash);
+            *self.groups.entry(group).or_default() += BlobCount::one(blob.size);
+        }
+        Ok(blobs)
+    }
+
+    /// Compares the counts with the census in `rows`. Returns the hash of all rows, whose definition is frozen.
+    ///
+    /// # Errors
+    /// [`Error::Inconsistent`] if they differ, or the store fails.
+    pub fn finish(self, rows: &impl Reader) -> Result<u64> {
+        let census = Census::load(rows).map_err(inconsistent)?;
+        let difference = if census.totals.objects != self.totals.objects {
+            format!(
+                "it has {} objects, but should have {}",
+                self.totals.objects, census.totals.objects
+            )
+        } else if census.totals != self.totals || census.groups != self.groups {
+            "its buckets and objects do not match their totals".to_owned()
+        } else if self.index_balance != 0 {
+            "its objects do not match the index of their shards".to_owned()
+        } else {
+            return Ok(self.hash);
+        };
+        Err(Error::Inconsistent(difference))
+    }
+}
+
+fn inconsistent(error: Error) -> Error {
+    match error {
+        Error::Corrupt { .. } => Error::Inconsistent(error.to_string()),
+        other => other,
+    }
+}
+
+/// Recounts all rows, and returns their hash. Blocks.
+///
+/// # Errors
+/// As for [`Recount::finish`].
+pub fn check(rows: &impl Reader) -> Result<u64> {
+    let mut recount = Recount::default();
+    rows.scan(&[0], &[0xff], &mut |row, value| {
+        recount.add(row, value).map(ControlFlow::Continue)
+    })?;
+    recount.finish(rows)
+}
+
+/// Returns the changes that make the index and the census match the versions. That accepts the loss of versions, so only
+/// a recovery does it. Blocks.
+///
+/// # Errors
+/// The store fails, or a row cannot be decoded.
+pub fn reindex(rows: &impl Reader) -> Result<Batch> {
+    let mut batch = Batch::default();
+    let mut recount = Recount::default();
+    rows.scan(&[0], &[0xff], &mut |row, value| {
+        if row[0] == TAG_CENSUS || (row[0] == TAG_INDEX && is_dangling(rows, row, value)?) {
+            batch.delete(row);
+        }
+        for blob in recount.count(row, value)? {
+            let Some(group) = blob.group() else { continue };
+            let owner = match key::decode(row)? {
+                RowKey::Newest(name) => name.version(VersionRecord::from_row(value)?.version_id),
+                _ => row.to_vec(),
+            };
+            let index_row = key::index(&group, blob.data_id);
+            let record = IndexRecord {
+                owner,
+                size: blob.size,
+                stored_as: blob.stored_as,
+            };
+            if rows.get(&index_row)? != Some(record.to_row().into()) {
+                batch.put(index_row, record.to_row());
+            }
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    let mut census = Census::default();
+    census.totals = recount.totals;
+    census.groups.clone_from(&recount.groups);
+    for (row, value) in census.rows_for(&Vec::from_iter(recount.groups)) {
+        batch.put(row, value);
+    }
+    Ok(batch)
+}
+
+fn is_dangling(rows: &impl Reader, row: &[u8], value: &[u8]) -> Result<bool> {
+    let (group, data_id) = key::decode_index(row)?;
+    let entry = IndexEntry {
+        group,
+        data_id,
+        record: IndexRecord::from_row(value)?,
+    };
+    match entry.resolve(rows) {
+        Ok((_, blob)) => Ok(blob.group() != Some(entry.group)),
+        Err(Error::Corrupt { .. }) => Ok(true),
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,245 @@
+//! The on-disk key-value store: one LSM tree without a journal. The Raft log is its only journal.
+//!
+//! The tree is fjall's `lsm-tree`. fjall's own journal is cut silently at a bad sector, and one failed flush ends all
+//! its writes. Here the files always hold the rows as of one batch, every block has a checksum, and any error but lack
+//! of space is [`Error::StoreDamaged`], which lasts until all rows are replaced.
+//!
+//! | name | contents |
+//! |---|---|
+//! | `rows-N/` | a tree; each replacement of all rows makes the next one |
+//! | `rows-N/complete` | empty; the latest tree that has this file is the store |
+//! | `applied` | see [`Kv::last_written`]: CRC-32C (4 bytes), length (4), the row; overwritten with each batch |
+
+mod checksums;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use engine::hash::crc32c;
+use lsm_tree::Cache;
+pub use tree::DiskSnapshot;
+use tree::Tree;
+
+use super::{Batch, Kv, Slice};
+use crate::state::key::APPLIED;
+use crate::{Error, Result};
+
+const MIB: u64 = 1024 * 1024;
+/// The largest write buffer. Larger ones make a start after a crash slower.
+const WRITE_BUFFER_BYTES: u64 = 16 * MIB;
+/// The number of write buffers in the memory budget: one is active, and one is being flushed.
+const WRITE_BUFFERS: u64 = 2;
+const TREE_PREFIX: &str = "rows-";
+const COMPLETE_FILE: &str = "complete";
+const APPLIED_FILE: &str = "applied";
+
+/// The memory of the store, bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreMemory {
+    cache: u64,
+    write_buffer: u64,
+}
+
+impl StoreMemory {
+    /// Divides `bytes` between the write buffers and the block cache.
+    pub fn within(bytes: u64) -> StoreMemory {
+        let write_buffer = (bytes / 3 / WRITE_BUFFERS).min(WRITE_BUFFER_BYTES);
+        StoreMemory {
+            cache: bytes - WRITE_BUFFERS * write_buffer,
+            write_buffer,
+        }
+    }
+
+    /// Returns the sum of the cache and the write buffers.
+    pub fn total(&self) -> u64 {
+        self.cache + WRITE_BUFFERS * self.write_buffer
+    }
+}
+
+impl Default for StoreMemory {
+    /// Enough for offline work, which reads each row once.
+    fn default() -> StoreMemory {
+        StoreMemory::within(48 * MIB)
+    }
+}
+
+/// The store on disk. The caller keeps other processes out of its directory.
+pub struct DiskKv {
+    directory: PathBuf,
+    cache: Arc<Cache>,
+    write_buffer_bytes: u64,
+    /// The tree, or why it cannot be opened.
+    tree: RwLock<Result<Arc<Tree>>>,
+    applied: File,
+}
+
+impl DiskKv {
+    /// Like [`DiskKv::open_with`], with little memory.
+    pub fn open(directory: &Path) -> Result<Self> {
+        Self::open_with(directory, StoreMemory::default())
+    }
+
+    /// Opens the store in `directory`, or creates it there. A damaged store opens too, and fails every read.
+    ///
+    /// # Errors
+    /// The directory cannot be listed or written.
+    pub fn open_with(directory: &Path, memory: StoreMemory) -> Result<Self> {
+        std::fs::create_dir_all(directory).map_err(io_error)?;
+        let kv = DiskKv {
+            directory: directory.to_owned(),
+            cache: Arc::new(Cache::with_capacity_bytes(memory.cache)),
+            write_buffer_bytes: memory.write_buffer,
+            tree: RwLock::new(Err(Error::StoreDamaged("it has no tree".to_owned()))),
+            applied: open_applied_file(&directory.join(APPLIED_FILE)).map_err(io_error)?,
+        };
+        let mut paths: Vec<PathBuf> = kv.numbers()?.into_iter().map(|n| kv.path(n)).collect();
+        let is_complete = |path: &PathBuf| path.join(COMPLETE_FILE).exists();
+        let Some(latest) = paths.iter().rposition(is_complete) else {
+            kv.replace(&mut std::iter::empty())?;
+            return Ok(kv);
+        };
+        let path = paths.remove(latest);
+        for path in paths {
+            remove_tree(&path);
+        }
+        let tree = checksums::verify(&path).and_then(|()| kv.open_tree(&path));
+        *kv.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        Ok(kv)
+    }
+
+    /// Returns the numbers of the trees in the directory, in ascending order.
+    fn numbers(&self) -> Result<Vec<u64>> {
+        let number_of = |path: &PathBuf| {
+            let name = path.file_name()?.to_str()?;
+            name.strip_prefix(TREE_PREFIX)?.parse().ok()
+        };
+        let paths = engine::io::read_dir(&self.directory).map_err(io_error)?;
+        let mut numbers: Vec<u64> = paths.iter().filter_map(number_of).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    fn path(&self, number: u64) -> PathBuf {
+        self.directory.join(format!("{TREE_PREFIX}{number}"))
+    }
+
+    fn open_tree(&self, path: &Path) -> Result<Arc<Tree>> {
+        Tree::open(path, self.cache.clone(), self.write_buffer_bytes).map(Arc::new)
+    }
+
+    fn tree(&self) -> Result<Arc<Tree>> {
+        let tree = self.tree.read().unwrap_or_else(PoisonError::into_inner);
+        tree.clone()
+    }
+
+    fn mark_complete(&self, path: &Path) -> io::Result<()> {
+        File::create(path.join(COMPLETE_FILE))?.sync_all()?;
+        File::open(path)?.sync_all()?;
+        File::open(&self.directory)?.sync_all()
+    }
+
+    fn note_applied(&self, row: &[u8]) -> Result<()> {
+        let length = (row.len() as u32).to_le_bytes();
+        let bytes = [&crc32c(row).to_le_bytes(), &length, row].concat();
+        match self.applied.write_all_at(&bytes, 0).map_err(io_error) {
+            // The file is only a lower bound, and deletes must go on.
+            Err(Error::StoreFull) => Ok(()),
+            result => result,
+        }
+    }
+}
+
+/// Opens the file, or replaces it if it cannot be read: a write of a part of a page would fail too.
+fn open_applied_file(path: &Path) -> io::Result<File> {
+    if let Err(error) = std::fs::read(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "replacing {}, which cannot be read", path.display());
+        std::fs::remove_file(path)?;
+    }
+    let mut options = File::options();
+    options.write(true).create(true).truncate(false).open(path)
+}
+
+fn remove_tree(path: &Path) {
+    if let Err(error) = std::fs::remove_dir_all(path)
+        && error.kind() != io::ErrorKind::NotFound
+    {
+        tracing::warn!(%error, "cannot remove {}; the next start tries again", path.display());
+    }
+}
+
+fn io_error(error: io::Error) -> Error {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => Error::StoreFull,
+        _ => Error::StoreDamaged(error.to_string()),
+    }
+}
+
+impl Kv for DiskKv {
+    type Snapshot = DiskSnapshot;
+
+    fn snapshot(&self) -> DiskSnapshot {
+        match &*self.tree.read().unwrap_or_else(PoisonError::into_inner) {
+            Ok(tree) => tree.snapshot(),
+            Err(error) => DiskSnapshot::failed(error.clone()),
+        }
+    }
+
+    fn long_snapshot(&self) -> DiskSnapshot {
+        self.snapshot().detach()
+    }
+
+    fn write(&self, batch: Batch) -> Result<()> {
+        let applied = batch.changes.iter().rfind(|(key, _)| key[..] == *APPLIED);
+        if let Some((_, Some(row))) = applied {
+            self.note_applied(row)?;
+        }
+        self.tree()?.write(batch)
+    }
+
+    fn persist(&self) -> Result<()> {
+        self.tree()?.persist()
+    }
+
+    fn scrub(&self) -> Result<()> {
+        self.tree()?.scrub()
+    }
+
+    fn last_written(&self) -> Option<Slice> {
+        let bytes = std::fs::read(self.directory.join(APPLIED_FILE)).ok()?;
+        let (crc, rest) = bytes.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let row = rest.get(..u32::from_le_bytes(*length) as usize)?;
+        (crc32c(row) == u32::from_le_bytes(*crc)).then(|| row.into())
+    }
+
+    fn replace(&self, rows: &mut dyn Iterator<Item = Result<(Vec<u8>, Vec<u8>)>>) -> Result<()> {
+        let old_numbers = self.numbers()?;
+        let path = self.path(old_numbers.last().map_or(1, |last| last + 1));
+        let new = self.open_tree(&path)?;
+        let filled = new.ingest(rows);
+        if let Err(error) = filled.and_then(|()| self.mark_complete(&path).map_err(io_error)) {
+            new.remove_when_unused();
+            return Err(error);
+        }
+        let mut tree = self.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let old = std::mem::replace(&mut *tree, Ok(new));
+        drop(tree);
+        match old {
+            Ok(old) => old.remove_when_unused(),
+            Err(_) => {
+                for number in old_numbers {
+                    remove_tree(&self.path(number));
+                }
+            }
+        }
+        Ok(())
+    }
+}

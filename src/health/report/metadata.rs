@@ -1,0 +1,52 @@
+//! The part of a node's report that says how safe its metadata is.
+
+use raft::DurabilityStats;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+/// The copies and the checks of one node's metadata. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct MetadataStatus {
+    /// The numbers of the drives that hold a current copy, besides the data directory.
+    #[prost(uint32, repeated, tag = "1")]
+    pub copies: Vec<u32>,
+    /// How many drives should hold one.
+    #[prost(uint32, tag = "2")]
+    pub wanted_copies: u32,
+    /// On how many different disks the data directory and those copies are.
+    #[prost(uint32, tag = "3")]
+    pub disks: u32,
+    /// The time since the metadata last passed a check, milliseconds; absent before the first.
+    #[prost(uint64, optional, tag = "4")]
+    pub check_age_ms: Option<u64>,
+    /// What the last check found wrong. The node refuses S3 requests and deletes no shard while this lasts.
+    #[prost(string, optional, tag = "5")]
+    pub inconsistency: Option<String>,
+    /// Why the last checkpoint could not be written.
+    #[prost(string, optional, tag = "6")]
+    pub checkpoint_error: Option<String>,
+    /// How often the running node has rebuilt its metadata store after damage.
+    #[prost(uint64, tag = "7")]
+    pub rebuilds: u64,
+    /// The last request for a scrub that a check has answered.
+    #[prost(uint64, tag = "8")]
+    #[serde(skip)]
+    pub scrub_request: u64,
+}
+
+impl MetadataStatus {
+    /// Describes this node's metadata now.
+    pub fn of(stats: &DurabilityStats) -> MetadataStatus {
+        let age = |checked_ms| engine::io::unix_ms().saturating_sub(checked_ms);
+        MetadataStatus {
+            copies: stats.copies.iter().copied().map(u32::from).collect(),
+            wanted_copies: stats.wanted_copies as u32,
+            disks: stats.disks as u32,
+            check_age_ms: stats.checked_ms.map(age),
+            inconsistency: stats.inconsistency.clone(),
+            checkpoint_error: stats.checkpoint_error.clone(),
+            rebuilds: stats.rebuilds,
+            scrub_request: stats.scrub_request,
+        }
+    }
+}

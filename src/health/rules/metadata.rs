@@ -1,0 +1,47 @@
+//! Checks the copies and the consistency of each node's metadata.
+
+use super::Findings;
+use crate::health::CheckKind;
+use crate::health::report::MetadataStatus;
+use crate::text::counted;
+
+/// Reports the problems with the metadata of the node called `name`.
+pub(super) fn check(findings: &mut Findings, name: &str, metadata: &MetadataStatus) {
+    if let Some(why) = &metadata.inconsistency {
+        findings.add(
+            CheckKind::MetadataInconsistent,
+            format!(
+                "the metadata of {name} has failed its check: {why}. The node refuses S3 requests"
+            ),
+            "start all members, and run `hamster scrub`; if this lasts, see `hamster help recover`",
+        );
+    }
+    if let Some(error) = &metadata.checkpoint_error {
+        findings.add(
+            CheckKind::CheckpointFailing,
+            format!("{name} cannot write a checkpoint of its metadata: {error}"),
+            "check the disk of its data directory, and its free space",
+        );
+    }
+    if metadata.copies.len() < metadata.wanted_copies as usize {
+        findings.add(
+            CheckKind::MetadataCopies,
+            format!(
+                "{name} has a current copy of its metadata on {}, and should have one on {}",
+                counted(metadata.copies.len() as u64, "drive"),
+                metadata.wanted_copies
+            ),
+            "wait; if this lasts, make sure that enough of its drives work and have room",
+        );
+    }
+    if metadata.rebuilds > 0 {
+        findings.add(
+            CheckKind::MetadataRebuilt,
+            format!(
+                "{name} has rebuilt its damaged metadata store {} since it started",
+                counted(metadata.rebuilds, "time")
+            ),
+            "check the disk of its data directory, and the machine's memory",
+        );
+    }
+}
