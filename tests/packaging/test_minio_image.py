@@ -266,16 +266,19 @@ def test_several_directories_become_drives(minio):
     assert [drive["path"] for drive in member["drives"]] == [
         f"/{name}/.hamster-drive" for name in ("disk09", "disk10", "other")
     ]
-    assert "metadata in one place, /disk09/.hamster" in warnings(node)[0]
     node.s3().create_bucket(Bucket="photos")
     objects = fill(node.s3(), "photos")
     assert node.kill("TERM") == 0
-    # Without its first volume, the node must not start again as an empty one.
+    # Without its first volume, the node restores its metadata from the others.
     node.volume.rename(node.folder / "unmounted")
-    assert "no directory holds the metadata" in refusal(node) and os.listdir(node.volume) == []
+    check(serving(node).s3(), "photos", objects)
+    node.s3().create_bucket(Bucket="later")
+    assert node.kill("TERM") == 0
+    shutil.rmtree(node.volume)
     (node.folder / "unmounted").rename(node.volume)
     shutil.rmtree(node.volumes["/other"])
     check(serving(node).s3(), "photos", objects)
+    node.s3().head_bucket(Bucket="later")
 
 
 def test_without_a_command_the_data_goes_to_the_volume_of_bitnamis_image(minio):
