@@ -416,7 +416,6 @@ def test_a_backup_is_taken_and_tested_beside_the_running_node(site):
         assert_shown(page, run_section(site, page, "Take a backup", on=["node-1"]), "the metadata of 1 bucket")
         run_section(site, page, "Save the secrets too", on=["node-1"])
         assert "hamster/secret-access-key" in site["node-1"].run("tar -tf hamster-secrets.tar")
-        assert_shown(page, run_section(site, page, "Find the automatic backups", on=["node-1"]), "metadata-")
         assert_shown(page, run_section(site, page, "Test a backup", on=["node-1"]), "recovered 1 bucket")
     site.wait_healthy()
     assert_objects_intact(site)
@@ -451,7 +450,7 @@ def wait_undamaged(servers, page):
     assert_shown(page, servers.run(damaged), "no object is unavailable or lost")
 
 
-def test_the_cluster_recovers_from_a_lost_quorum_and_from_a_backup(site):
+def test_the_cluster_recovers_from_a_lost_quorum_and_from_its_drives(site):
     with Page("how-to/disasters.md") as page:
         site.destroy("node-3")
         lose_data_directory(site["node-2"])
@@ -478,12 +477,10 @@ def test_the_cluster_recovers_from_a_lost_quorum_and_from_a_backup(site):
         site.wait_healthy()
         site["node-2"].run("test -d /var/lib/hamster/replaced/raft")
 
-        run_section(site, Page("how-to/backups.md"), "Take a backup", on=["node-1"])
-        for name in NODES:
+        # The node that stops last has the longest log.
+        for name in reversed(NODES):
             lose_data_directory(site[name])
-        find, restore = page.blocks("Recover from a backup")
-        assert_shown(page, site.run(find, code=3), "/backups/metadata-")
-        site.run(restore)
+        run_section(site, page, "Recover from the drives")
         site["node-1"].wait_ready()
         readmit = page.blocks("If the data directory is lost")[1]
         site.run(readmit)

@@ -32,7 +32,7 @@ MEMORY_GROWTH_MIB = 96
 DESCRIPTOR_GROWTH = 16
 THREAD_GROWTH = 2
 SPACE_FACTOR = 2
-# Space kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/fjall.rs: per core four free log segments, the next
+# Space kept for reuse, according to engine/limits.rs, raft/consensus/wal and raft/state/kv/disk: per core four free log segments, the next
 # and the active one, of 64 MiB each, 512 MiB of free extents and one step of growth; per node eight segments of the Raft
 # log, of 64 MiB each, and 256 MiB of the metadata store's journal and tables.
 KEPT_MIB = {"core": 6 * 64 + 512 + 64, "node": 8 * 64 + 256}

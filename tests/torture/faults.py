@@ -4,6 +4,7 @@ A cluster of three nodes must keep serving through any one of them, except for `
 
 import contextlib
 import math
+import pathlib
 import random
 import time
 
@@ -36,6 +37,30 @@ def kill(cluster, node):
 
 @restarting
 def power_cut(cluster, node):
+    cut_power([node])
+    yield
+    power_on([node])
+
+
+@restarting
+def damaged_metadata(cluster, node):
+    """Damages some files of the store and the newer checkpoint. The scrub finds what the start does not."""
+    node.kill()
+    files = [path for path in (node.data_dir / "meta").rglob("*") if path.is_file() and path.stat().st_size]
+    for path in random.sample(files, random.randint(1, len(files))):
+        random.choice([disk.flip_bit, pathlib.Path.unlink])(path)
+    for path in sorted(node.data_dir.glob("raft/*.checkpoint"))[1:2]:
+        disk.flip_bit(path)
+    yield
+    node.start()
+    code, said = node.verb("scrub")
+    assert code in (0, 1) and "inconsistent" not in said, said
+
+
+@restarting
+def power_cut_during_a_checkpoint(cluster, node):
+    node.does("scrub", "--no-wait")
+    time.sleep(random.random())
     cut_power([node])
     yield
     power_on([node])

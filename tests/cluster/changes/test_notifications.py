@@ -245,7 +245,7 @@ def test_a_recovery_from_a_backup_is_reported_and_sequencers_still_increase(lab,
     node.fill("lost", 5, 10)
     greatest = sequencer(receiver.wait_for(10)[-1])
     node.kill()
-    node.does("recover", "--force", "--from", backup)
+    node.does("recover", "--force", "--from", backup, "--discard-log")
     receiver.records = []
     node.start()
     node.fill("new", 1, 10)

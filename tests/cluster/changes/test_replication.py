@@ -381,7 +381,7 @@ def test_after_a_recovery_from_a_backup_the_replica_has_everything(lab, remote, 
     source.put_object(Bucket=BOX, Key="after the backup", Body=b"x")
     caught_up(node)
     victim.kill()
-    victim.does("recover", "--force", "--from", backup)
+    victim.does("recover", "--force", "--from", backup, "--discard-log")
     victim.start()
     source.put_object(Bucket=BOX, Key="new", Body=b"new")
     until(lambda: current_keys(replica) == ["after the backup", "new", "old"], 90)

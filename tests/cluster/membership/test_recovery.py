@@ -1,7 +1,6 @@
 """Disasters: a lost quorum, lost or damaged metadata, and the procedures of the operator's guide for them."""
 
 import contextlib
-import itertools
 import os
 import pathlib
 import re
@@ -15,12 +14,9 @@ from botocore.exceptions import ClientError
 
 from support.clients.traffic import DataSet, Load
 from support.faults import disk
+from support.faults.metadata import PURGE_SECONDS, age
 from support.nodes.lab import BUCKET, start_together, until
 from support.nodes.server import binary, temp_dir
-
-# A node takes a snapshot when its Raft log has more segments than this: see raft/consensus/compaction.rs.
-MAX_LOG_SEGMENTS = 4
-LOG_SEGMENT_MIB = 64
 
 
 def mixed(node, prefix="k"):
@@ -148,7 +144,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     assert code == 3 and "other members are running" in said, said
     for node in (first, second):
         node.kill()
-    assert "own metadata is newer" in recover(first, "--from", file)
+    assert "own metadata is newer" in recover(first, "--from", file, "--discard-log")
     assert "older than `hamster recover`" in second.refuses("join", "--readmit", "--force", "--token", old_token)
     token = first.cli("token", "--data-dir", first.data_dir).split()[-1]
     said = second.refuses("join", "--readmit", "--token", token)
@@ -162,7 +158,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
 
     for node in (first, second):
         node.kill()
-    first.does("recover", "--force", "--from", file)
+    first.does("recover", "--force", "--from", file, "--discard-log")
     for name in ("raft", "meta"):
         shutil.rmtree(first.data_dir / name)
         (first.data_dir / "replaced.1" / name).rename(first.data_dir / name)
@@ -260,7 +256,7 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
         file.write_bytes(broken)
         assert "cannot use the backup" in node.verb("recover", "--force", "--from", file, *drives)[1]
     file.write_bytes(whole)
-    assert "10 objects" in recover(node, "--from", file, *drives)
+    assert "10 objects" in recover(node, "--from", file, "--discard-log", *drives)
     objects |= mixed(node, "new")
     node.check(objects)
     node.restart()
@@ -307,38 +303,27 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
     real.check(objects)
 
 
-def stored_backups(node):
-    """Returns the backups on a node's drives, the oldest first."""
-    return sorted(node.stored("backups/*.backup"), key=lambda path: path.name)
-
-
-def test_all_data_directories_are_lost_and_the_drives_have_a_backup(lab):
-    nodes = lab.cluster(3)
+def test_a_cluster_that_has_lost_all_data_directories_recovers_from_its_drives(lab):
+    """Regression: it went back to the last hourly backup, whose objects had been deleted or moved since."""
+    objects = mixed(lab.add())
+    lab.cluster(2)
+    nodes = lab.nodes
     kept = DataSet(nodes[1])
     kept.add(nodes[1], "a")
-    deleted = nodes[0].fill("deleted", 1, 300_000)
-    lab.follower().does("tune", "--backup-interval", "1s")
-
-    def backups():
-        return stored_backups(nodes[2])
-
-    first = until(backups)[0]
-    until(lambda: not first.exists() and len(backups()) == 4)
-    nodes[0].does("tune", "--backup-interval", "default")
-    time.sleep(2)
-    nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
+    objects |= age(nodes[0])
+    lab.healed()
+    # In a cluster, the copies on the drives trail by up to a second.
     time.sleep(3)
     for node in nodes:
         node.kill()
         shutil.rmtree(node.data_dir)
-    said = nodes[2].verb("recover", *nodes[2].drive_flags())[1]
-    latest = re.search(r"the latest backup on this node's drives is (\S+)", said)[1]
-    recover(nodes[2], "--from", latest, *nodes[2].drive_flags())
-    for node in nodes[:2]:
-        node.readmit(nodes[2], *node.drive_flags())
+    best = max(nodes, key=lambda node: advertised_entry(node, *node.drive_flags()))
+    recover(best, *best.drive_flags())
+    for node in nodes:
+        if node is not best:
+            node.readmit(best, *node.drive_flags())
     lab.settle()
-    until(lambda: damaged(nodes[0]) == dict.fromkeys(deleted, "lost"))
-    nodes[0].s3().delete_object(Bucket=BUCKET, Key="deleted0")
+    nodes[0].check(objects)
     nodes[0].does("recover", "--confirm", "--yes")
     lab.healed()
     with lab.without(nodes[2]) as survivor:
@@ -354,29 +339,24 @@ def test_a_backup_under_load_at_a_follower_with_a_node_down_is_consistent(lab):
             assert lab.follower().report("backup", file)["objects"] >= 10
     for node in lab.nodes:
         node.kill()
-    recover(lab.nodes[0], "--from", file)
+    recover(lab.nodes[0], "--from", file, "--discard-log")
     for node in lab.nodes[1:]:
         node.readmit(lab.nodes[0], "--force")
     kept.finish(lab.nodes[1])
 
 
 def overwrite_log(node):
-    disk.rot(sorted((node.data_dir / "raft").glob("*.*"))[0], range(4096, 40_000, 4096))
+    disk.rot(sorted((node.data_dir / "raft").glob("*.wal"))[0], range(4096, 40_000, 4096))
 
 
 DAMAGE = {
     "log": overwrite_log,
     "no-log": lambda node: shutil.rmtree(node.data_dir / "raft"),
-    "store": lambda node: disk.overwrite(
-        [path for path in (node.data_dir / "meta").rglob("*") if path.is_file() and path.stat().st_size < 1 << 20]
-    ),
 }
 
 
-@pytest.mark.parametrize(
-    "kind, index", [pytest.param("log", 0, marks=pytest.mark.ci), ("no-log", 1), ("store", 0), ("store", 2)]
-)
-def test_a_node_with_damaged_metadata_resynchronises_and_keeps_its_shards(lab, kind, index):
+@pytest.mark.parametrize("kind, index", [pytest.param("log", 0, marks=pytest.mark.ci), ("no-log", 1)])
+def test_a_node_with_a_damaged_log_resynchronises_and_keeps_its_shards(lab, kind, index):
     nodes = lab.cluster(3)
     objects, node, other = mixed(nodes[0]), nodes[index], nodes[index - 1]
     until(lambda: b"node3" in (node.data_dir / "identity/node").read_bytes())
@@ -391,7 +371,7 @@ def test_a_node_with_damaged_metadata_resynchronises_and_keeps_its_shards(lab, k
         node.check(objects | mixed(node, "later"))
 
 
-def test_two_of_three_nodes_with_damaged_metadata_wait_for_a_recovery(lab):
+def test_two_of_three_nodes_with_damaged_logs_wait_for_a_recovery(lab):
     nodes = lab.cluster(3)
     objects = mixed(nodes[0])
     until(lambda: all(b"node3" in (node.data_dir / "identity/node").read_bytes() for node in nodes))
@@ -435,28 +415,6 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
         lost.check(objects)
 
 
-def test_a_re_encoding_is_followed_by_a_backup_that_names_the_new_shards(lab):
-    first = lab.add()
-    objects = mixed(first)
-
-    def backups():
-        return stored_backups(first)
-
-    first.does("tune", "--backup-interval", "1s")
-    until(backups)
-    first.does("tune", "--backup-interval", "default")
-    second = lab.add()
-    lab.settle()
-    lab.healed()
-    # The job waits up to ten seconds.
-    time.sleep(13)
-    for node in (first, second):
-        node.kill()
-        shutil.rmtree(node.data_dir)
-    recover(first, "--from", backups()[-1], *first.drive_flags())
-    first.check(objects)
-
-
 def has_temporary_file(node):
     """Whether a node has an unnamed file open, as it does while it receives a snapshot."""
     for descriptor in pathlib.Path(f"/proc/{node.pid}/fd").iterdir():
@@ -469,38 +427,23 @@ def has_temporary_file(node):
 def test_a_stalled_snapshot_transfer_finishes_although_the_leader_takes_new_snapshots(lab):
     lab.cluster(3)
     leader, late = lab.leader(), lab.follower()
-    s3, absent = leader.s3(6), {"Objects": [{"Key": f"{n:01000}"} for n in range(1000)], "Quiet": True}
-    megabytes = itertools.count()
 
-    def append_megabyte():
-        assert next(megabytes) < 4096, "the leader's snapshot is overdue"
-        s3.delete_objects(Bucket=BUCKET, Delete=absent)
-
-    def fill_log():
-        """Appends entries until the leader takes a snapshot, after which it purges its log."""
-        before = leader.metric("hamster_raft_snapshot_index")
-        while leader.metric("hamster_raft_snapshot_index") == before:
-            append_megabyte()
-        time.sleep(2)
-
-    def segments():
-        return leader.metric("hamster_raft_log_segments")
+    def purge_log():
+        """Each scrub writes a checkpoint. It exits with 1, because a node is down."""
+        leader.wait_down(late)
+        for _ in range(2):
+            leader.refuses("scrub")
+        time.sleep(3 * PURGE_SECONDS)
 
     late.kill()
     objects = mixed(leader)
-    fill_log()
-    until(lambda: segments() < MAX_LOG_SEGMENTS, what="the purge of the log")
-    # The leader gives up a transfer that stalls for a minute, so only half a segment is left to write during the stall.
-    while segments() < MAX_LOG_SEGMENTS:
-        append_megabyte()
-    for _ in range(LOG_SEGMENT_MIB // 2):
-        append_megabyte()
+    purge_log()
     late.spawn()
     deadline = time.monotonic() + 30
     while not has_temporary_file(late):
         assert time.monotonic() < deadline, "no snapshot was sent"
     late.process.send_signal(signal.SIGSTOP)
-    fill_log()
+    purge_log()
     objects |= mixed(leader, "later")
     late.process.send_signal(signal.SIGCONT)
     late.wait_ready()

@@ -13,7 +13,7 @@ def test_the_shards_of_all_nodes_are_counted_and_kept_until_the_operator_agrees(
     lab.healed()
     for node in nodes:
         node.kill()
-    first.does("recover", "--force", "--from", backup)
+    first.does("recover", "--force", "--from", backup, "--discard-log")
     first.start()
     second.readmit(first, "--force")
     assert f"may delete more on {third.name}" in first.refuses("recover", "--confirm")

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import time
 
@@ -13,6 +14,7 @@ from support.clients.admin import call
 from support.clients.changes import history, root, versioned
 from support.clients.traffic import DataSet, Load
 from support.clients.values import value
+from support.faults import disk
 from support.nodes import previous_release
 from support.nodes.lab import MIB, Member, until
 from support.nodes.server import ROOT, binary, temp_dir
@@ -285,6 +287,38 @@ def form_cluster(lab, program):
         node.does(command, "--node", node.name, "--drive", "1", "--yes")
     node.drives.pop(0)
     return kept
+
+
+@pytest.mark.parametrize("has_cut_journal", [False, True])
+def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab, has_cut_journal):
+    node = lab.node(drives=3)
+    node.binary = node.cli_binary = previous_release.build()
+    node.start()
+    node.set_up()
+    objects = node.fill("early", 50, 100)
+    node.stop()
+    # A recovery purges the whole log.
+    node.does("recover", "--force")
+    node.start()
+    node.does("recover", "--confirm")
+    backup = node.data_dir.with_name("backup")
+    node.does("backup", backup)
+    objects |= node.fill("late", 5, 300_000)
+    node.kill()
+    node.binary = node.cli_binary = binary()
+    if has_cut_journal:
+        disk.rot(min(node.data_dir.glob("meta/*.jnl")), [8192])
+        assert "hamster recover" in node.refusal()
+        node.does("recover", "--force", "--from", backup)
+    node.start()
+    node.check(objects)
+    node.does("scrub")
+    node.restart()
+    assert not list(node.data_dir.glob("meta/*.jnl"))
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    node.start()
+    node.check(objects)
 
 
 def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollback(lab):

@@ -1,0 +1,236 @@
+"""The drives hold copies of the metadata, so a node survives the loss of its data directory."""
+
+import contextlib
+import datetime
+import re
+import shutil
+
+import pytest
+from botocore.exceptions import ClientError
+
+from support.faults import disk
+from support.faults.metadata import age
+from support.nodes.lab import until
+
+RESTORED = "with every acknowledged write"
+
+
+def holders(node):
+    """Waits until the node has all its copies, and returns their drives."""
+
+    def numbers():
+        metadata = node.status()["metadata"]
+        return len(metadata["copies"]) == metadata["wanted_copies"] and metadata["copies"]
+
+    return [node.drives[number - 1] for number in until(numbers, 60, "all copies of the metadata")]
+
+
+def serve(node):
+    """Starts a node without `init`."""
+    node.spawn()
+    node.wait_ready()
+
+
+def refusal(node):
+    node.spawn()
+    assert node.process.wait(60) == 3
+    return node.log_tail(1)
+
+
+@contextlib.contextmanager
+def unmounted(*paths):
+    """Puts empty directories in the place of these."""
+    for path in paths:
+        path.rename(path.with_suffix(".away"))
+        path.mkdir()
+    yield
+    for path in paths:
+        shutil.rmtree(path)
+        path.with_suffix(".away").rename(path)
+
+
+def drive_flags(node):
+    return [f"--drive={path}" for path in node.drives]
+
+
+def on_disks(lab, count):
+    """Starts a single node whose drives are file systems of their own."""
+    node = lab.node(drives=0)
+    node.drives = [disk.mounted(900) for _ in range(count)]
+    node.start()
+    node.set_up()
+    return node
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("is_aged", [False, True])
+def test_the_drives_alone_bring_back_every_acknowledged_object(lab, is_aged):
+    """Regression: all writes since the hourly backup were lost, and overwritten keys had neither version."""
+    node = lab.add(drives=4)
+    objects = age(node) if is_aged else {}
+    s3 = node.s3()
+    s3.create_bucket(Bucket="vault", ObjectLockEnabledForBucket=True)
+    end = datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=30)
+    locked = s3.put_object(
+        Bucket="vault", Key="k", Body=b"x", ObjectLockMode="COMPLIANCE", ObjectLockRetainUntilDate=end
+    )
+    for loss in range(2):
+        objects |= node.fill("rewritten", 3, 300_000) | node.fill(f"new{loss}-", 3, 100)
+        node.kill()
+        shutil.rmtree(node.data_dir)
+        node.drives = [path.rename(path.with_name(f"{path.name}-moved")) for path in reversed(node.drives)]
+        serve(node)
+        node.check(objects)
+    assert node.log().count(RESTORED) == 2
+    with pytest.raises(ClientError, match="AccessDenied"):
+        node.s3().delete_object(Bucket="vault", Key="k", VersionId=locked["VersionId"])
+    node.shows(lambda status: status["health"]["status"] == "OK")
+    node.does("scrub")
+    for path in node.stored("metadata/**/*"):
+        assert path.is_dir() or (b"PRIVATE KEY" not in path.read_bytes() and path.stat().st_mode & 0o077 == 0)
+
+
+@pytest.mark.ci
+def test_a_directory_that_was_only_unmounted_does_not_bring_back_its_old_state(lab):
+    node = lab.add(drives=3)
+    objects = node.fill("k", 3, 5000)
+    node.stop()
+    with unmounted(node.data_dir):
+        serve(node)
+        objects |= node.fill("k", 6, 5000)
+        node.kill()
+    serve(node)
+    node.does("scrub")
+    node.check(objects)
+
+
+def test_the_drives_of_a_running_node_are_not_taken_over(lab):
+    node = lab.add(drives=3)
+    other = lab.node(drives=0)
+    other.drives = node.drives
+    assert "another process uses the drive" in refusal(other)
+    assert other.verb("recover", "--force", *drive_flags(other))[0] == 3
+    assert not (other.data_dir / "identity").exists()
+
+
+def test_half_of_the_drives_prove_nothing(lab):
+    node = lab.add(drives=4)
+    node.stop()
+    with unmounted(node.data_dir, *node.drives[2:]):
+        assert "only 2 of its 4 drives" in refusal(node)
+
+
+def test_a_history_that_a_restoration_overlooked_is_not_dropped(lab):
+    """Regression: late mounts alone lost acknowledged writes."""
+    node = lab.add(drives=3)
+    node.stop()
+    with unmounted(*node.drives):
+        node.spawn()
+        until(lambda: node.verb("tune", "--backup-interval=7h")[0] == 0, what="a write without drives")
+        node.stop()
+    with unmounted(node.data_dir):
+        serve(node)
+        node.stop()
+    assert "two histories" in refusal(node)
+    history = re.search(r"--history (\d+)", str(node.verb("recover")))[1]
+    node.does("recover", "--force", "--history", history)
+    serve(node)
+    assert re.search(r"backup-interval +7 ?h", node.does("tune"))
+
+
+def test_a_drive_that_was_absent_during_a_restoration_is_used_again(lab):
+    node = lab.add(drives=4)
+    objects = node.fill("k", 6, 5000)
+    late = next(path for path in node.drives if path not in holders(node))
+    node.stop()
+    shutil.rmtree(node.data_dir)
+    with unmounted(late):
+        serve(node)
+        node.stop()
+    serve(node)
+    node.shows(lambda status: status["health"]["status"] == "OK")
+    node.check(objects)
+
+
+def test_the_history_that_a_rollback_has_abandoned_does_not_come_back(lab):
+    node = lab.add(drives=3)
+    backup = node.data_dir.with_name("backup")
+    node.does("backup", backup)
+    node.fill("discarded", 20, 100)
+    node.stop()
+    node.does("recover", "--from", backup, "--discard-log", "--force")
+    serve(node)
+    objects = node.fill("kept", 2, 100)
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    serve(node)
+    node.check(objects)
+
+
+def test_a_copy_that_has_gone_back_in_time_is_not_believed(lab):
+    node = lab.add(drives=3)
+    (holder,) = holders(node)
+    node.stop()
+    older = shutil.copytree(holder / "metadata", node.data_dir.with_name("older"))
+    serve(node)
+    node.fill("later", 3, 100)
+    node.restart()
+    node.stop()
+    shutil.rmtree(holder / "metadata")
+    older.rename(holder / "metadata")
+    shutil.rmtree(node.data_dir)
+    assert "but the node had reached entry" in refusal(node)
+
+
+def test_one_log_bridges_a_bad_sector_in_the_other(lab):
+    node = lab.add(drives=3)
+    objects = node.fill("k", 40, 100)
+    (holder,) = holders(node)
+    node.kill()
+    disk.rot(min(node.data_dir.glob("raft/*.wal")), [20 * 4096])
+    disk.rot(min(holder.glob("metadata/*/*.wal")), [30 * 4096])
+    serve(node)
+    assert RESTORED in node.log()
+    node.check(objects)
+
+
+@pytest.mark.root
+def test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed(lab):
+    node = on_disks(lab, 3)
+    objects = age(node)
+    (left_behind,) = holders(node)
+    node.shows(lambda status: status["data"]["tolerates"]["drives"] == 1)
+    assert "in 1 data directory and on 1 drive, checked" in node.screen()
+    with disk.frozen(left_behind):
+        objects |= node.fill("during", 5, 5000)
+        until(lambda: left_behind not in holders(node), 60, "the move of the copy")
+        (current,) = holders(node)
+        objects |= node.fill("after", 5, 5000)
+        node.process.kill()
+    node.process.wait(60)
+    shutil.rmtree(node.data_dir)
+    drives = node.drives
+    node.drives = [left_behind]
+    assert "only 1 of its 3 drives" in refusal(node)
+    node.drives = [path for path in drives if path != current]
+    assert "the current copy of the metadata" in refusal(node)
+    node.drives = drives
+    serve(node)
+    node.check(objects)
+    until(lambda: len({path.parent for path in node.stored("metadata/*/*.wal")}) == 1, what="the removal of old copies")
+
+
+@pytest.mark.root
+def test_a_node_without_a_copy_says_so_and_promises_nothing(lab):
+    node = on_disks(lab, 3)
+    (holder,) = holders(node)
+    node.stop()
+    shutil.rmtree(holder / "metadata")
+    ballasts = [disk.fill(path, 20 * disk.MIB) for path in node.drives]
+    node.start()
+    assert "metadata_copies" in node.checks()
+    assert node.status()["data"]["tolerates"]["drives"] == 0
+    node.wait_for_metric("hamster_metadata_copies", 1)
+    for ballast in ballasts:
+        ballast.unlink()
+    node.wait_for_metric("hamster_metadata_copies", 2)
