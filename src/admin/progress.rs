@@ -170,6 +170,9 @@ pub struct NodeScrub {
     /// What the check of the node's metadata found wrong, and could not repair.
     #[prost(string, optional, tag = "9")]
     pub inconsistency: Option<String>,
+    /// How often the running node has rebuilt its metadata store after damage.
+    #[prost(uint64, tag = "10")]
+    pub rebuilds: u64,
 }
 
 /// The response of [`super::api::Scrub`]. Field numbers are frozen.
@@ -412,6 +415,7 @@ pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<Scrub
             Some(metadata) => {
                 node.finished &= metadata.scrub_request >= settings.scrub_request;
                 node.inconsistency.clone_from(&metadata.inconsistency);
+                node.rebuilds = metadata.rebuilds;
             }
             None => node.finished &= member.generation < CHECK_GENERATION,
         }
@@ -473,5 +477,6 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
         damaged: findings.damaged,
         skipped: findings.skipped,
         inconsistency: None,
+        rebuilds: 0,
     }
 }

@@ -133,7 +133,20 @@ pub fn scrub(flags: &Flags, out: Out<'_>) -> Result<()> {
             problems.join("; ")
         )));
     }
-    remote.say(out, "the scrub found no damage")
+    let has_rebuilt = |node: &&NodeScrub| {
+        let mut before = initial_report.nodes.iter();
+        before.any(|before| before.name == node.name && before.rebuilds < node.rebuilds)
+    };
+    let rebuilt = report.nodes.iter().filter(has_rebuilt);
+    let names: Vec<&str> = rebuilt.map(|node| node.name.as_str()).collect();
+    if names.is_empty() {
+        return remote.say(out, "the scrub found no damage");
+    }
+    let text = format!(
+        "the metadata store of {} was damaged, and has been rebuilt: check its disk",
+        names.join(", ")
+    );
+    remote.say(out, &text)
 }
 
 fn node_line(node: &NodeScrub) -> String {

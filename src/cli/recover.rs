@@ -123,6 +123,8 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
         "This makes {} the only voter of the cluster {}.",
         node.node_name, node.cluster_name
     )];
+    let is_complete =
+        recovery.doubt().is_none() && recovery.others().is_empty() && !position.is_unconfirmed();
     match &recovery.source {
         Source::Backup(file, backup, end) if *end == position => {
             let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
@@ -160,7 +162,7 @@ fn explain(recovery: &Recovery<'_>) -> Vec<String> {
             );
             lines.extend(explain_position(&position));
         }
-        Source::Local if recovery.doubt().is_none() => {
+        Source::Local if is_complete => {
             lines.push(format!(
                 "- The metadata has every acknowledged write, up to {}.",
                 position.end
@@ -201,9 +203,23 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     for damage in &findings.damage {
         lines.push(format!("- Only the intact part of it is used: {damage}."));
     }
+    if matches!(recovery.source, Source::Local)
+        && let Some(doubt) = recovery.doubt_of_drives()
+    {
+        lines.push(format!("- WARNING: writes may be lost, because {doubt}."));
+    }
+    if let Some(own_position) = &recovery.own_position
+        && own_position.recoveries != recovery.summary.recoveries
+    {
+        lines.push(
+            "- WARNING: this node went through other recoveries than the backup. What it has written \
+             since is lost."
+                .to_owned(),
+        );
+    }
     for (history, summary) in &recovery.rivals {
         lines.push(format!(
-            "- WARNING: the node has written another history on other disks. It has {}; this one has {}.",
+            "- WARNING: the disks hold another history too. It has {}; this one has {}.",
             describe_contents(summary),
             describe_contents(&recovery.summary)
         ));
@@ -316,8 +332,8 @@ fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
             join_paths(&unclaimed)
         ));
         lines.push(
-            "  `hamster serve` does not use them, even with --drive. Unless this is a test, name \
-             them here."
+            "  `hamster serve` does not use them, even with --drive. Unless this is a test, mount \
+             and name them here."
                 .to_owned(),
         );
     }

@@ -106,17 +106,28 @@ impl Position {
         self.rank() > other.rank()
     }
 
-    /// Whether `other` has entries that this copy lacks, although no operator has chosen between the two.
+    /// Whether the copy comes from a recovery that may have lost writes, and that nobody has confirmed.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.fork.is_some_and(|fork| !fork.is_confirmed)
+    }
+
+    /// Whether `other` has entries that this copy lacks, although no operator has confirmed their loss.
     pub fn has_overlooked(&self, other: &Position) -> bool {
-        let shared = self
-            .recoveries
-            .iter()
-            .rposition(|own| other.recoveries.contains(own));
-        let since = &self.recoveries[shared.map_or(0, |index| index + 1)..];
-        since.iter().all(|recovery| recovery.is_automatic)
-            && since
-                .first()
-                .is_some_and(|fork| other.end > LogEntry::kept_by(fork))
+        let forks = self.recoveries_since_parting(other);
+        let was_chosen = forks.iter().any(|recovery| !recovery.is_automatic);
+        if was_chosen && !self.is_unconfirmed() {
+            return false;
+        }
+        let has_own_fork = !other.recoveries_since_parting(self).is_empty();
+        let last_kept = forks.first().map_or(self.end, LogEntry::kept_by);
+        has_own_fork || other.end > last_kept
+    }
+
+    /// Returns the recoveries after the last one that `other` has been through too.
+    fn recoveries_since_parting(&self, other: &Position) -> &[RecoveryRecord] {
+        let mut recoveries = self.recoveries.iter();
+        let shared = recoveries.rposition(|own| other.recoveries.contains(own));
+        &self.recoveries[shared.map_or(0, |index| index + 1)..]
     }
 
     /// The entries by which copies are compared, the most significant first.

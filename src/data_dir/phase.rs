@@ -25,6 +25,8 @@ const FOUNDING: &str = "founding";
 const MARKERS: [&str; 4] = [RECOVERING, RESYNC_REQUESTED, RESYNCING, FOUNDING];
 /// The contents of [`RESYNC_REQUESTED`] for [`StartHistory::Keep`].
 const KEEPS_HISTORY: &[u8] = b"keep the history\n";
+/// The contents of [`RECOVERING`] for [`Phase::Restoring`].
+const AUTOMATIC: &[u8] = b"automatic\n";
 
 /// The phase of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,6 +41,8 @@ pub enum Phase {
     Resyncing,
     /// `recover` has begun and not finished. The node must not start.
     Recovering,
+    /// The node has begun to restore itself from its drives. The next start repeats that.
+    Restoring,
 }
 
 /// What a resynchronisation does with the history of starts, by which a node detects that its
@@ -54,7 +58,11 @@ pub enum StartHistory {
 impl Phase {
     /// Reads the phase of a data directory.
     pub fn read(data_dir: &Path) -> Result<Phase> {
-        if data_dir.join(RECOVERING).exists() {
+        let recovering = data_dir.join(RECOVERING);
+        if recovering.exists() {
+            if read_marker(&recovering)?.as_deref() == Some(AUTOMATIC) {
+                return Ok(Phase::Restoring);
+            }
             return Ok(Phase::Recovering);
         }
         let request = data_dir.join(RESYNC_REQUESTED);
@@ -80,8 +88,12 @@ impl Phase {
         let marker = self.marker();
         if let Some(name) = marker {
             let path = data_dir.join(name);
-            let keeps_history = self == Phase::ResyncRequested(StartHistory::Keep);
-            files::replace_secret(&path, if keeps_history { KEEPS_HISTORY } else { b"" })?;
+            let contents = match self {
+                Phase::ResyncRequested(StartHistory::Keep) => KEEPS_HISTORY,
+                Phase::Restoring => AUTOMATIC,
+                _ => b"",
+            };
+            files::replace_secret(&path, contents)?;
             if self == Phase::Founding {
                 write_own_identity(&path).map_err(|error| files::cannot("write", &path, &error))?;
             }
@@ -96,13 +108,18 @@ impl Phase {
         Ok(())
     }
 
+    /// Whether the log and the store may be half replaced.
+    pub fn is_recovery(self) -> bool {
+        matches!(self, Phase::Recovering | Phase::Restoring)
+    }
+
     fn marker(self) -> Option<&'static str> {
         match self {
             Phase::Normal => None,
             Phase::Founding => Some(FOUNDING),
             Phase::ResyncRequested(_) => Some(RESYNC_REQUESTED),
             Phase::Resyncing => Some(RESYNCING),
-            Phase::Recovering => Some(RECOVERING),
+            Phase::Recovering | Phase::Restoring => Some(RECOVERING),
         }
     }
 }
@@ -157,13 +174,14 @@ fn holds_own_identity(path: &Path) -> Result<bool> {
 mod tests {
     use super::*;
 
-    const PHASES: [Phase; 6] = [
+    const PHASES: [Phase; 7] = [
         Phase::Normal,
         Phase::Founding,
         Phase::ResyncRequested(StartHistory::Keep),
         Phase::ResyncRequested(StartHistory::Discard),
         Phase::Resyncing,
         Phase::Recovering,
+        Phase::Restoring,
     ];
 
     #[test]

@@ -9,6 +9,7 @@
 //! | R2 | `Resyncing`       | the node has not caught up with the cluster yet | go on; further damage leaves `replaced/` as it is |
 //! | R3 | either            | the other members never came                    | `recover` moves the log and the store back first  |
 //! | R4 | `Recovering`      | `recover` was interrupted                       | `serve` refuses; `recover` starts over            |
+//! | R5 | `Restoring`       | a restoration from the drives was interrupted   | `serve` starts it over                            |
 
 use std::path::{Path, PathBuf};
 
@@ -54,7 +55,7 @@ impl DataDir {
     /// A recovery was interrupted, or a file cannot be moved.
     pub fn prepare_start(&self) -> Result<Phase> {
         match Phase::read(&self.path)? {
-            Phase::Recovering => Err(Error::refused(format!(
+            Phase::Recovering | Phase::Restoring => Err(Error::refused(format!(
                 "a recovery of {} was interrupted: run `hamster recover --force` with the same flags \
                  as before. If the node began it by itself, give its --data-dir and --drive flags",
                 self.path.display()
@@ -107,8 +108,8 @@ impl DataDir {
         }
     }
 
-    /// Undoes a resynchronisation that has not ended, and keeps the node from starting until [`DataDir::end_recovery`].
-    pub fn begin_recovery(&self) -> Result<()> {
+    /// Undoes a resynchronisation that has not ended, and puts the directory into `phase` until [`DataDir::end_recovery`].
+    pub fn begin_recovery(&self, phase: Phase) -> Result<()> {
         for name in [METADATA_DIR, LOG_DIR] {
             let before = self.before_resync(name)?;
             let current = self.path.join(name);
@@ -117,10 +118,10 @@ impl DataDir {
                 files::rename(&before, &current)?;
             }
         }
-        if Phase::read(&self.path)? != Phase::Recovering {
+        if !Phase::read(&self.path)?.is_recovery() {
             archive(&self.path)?;
         }
-        Phase::Recovering.write(&self.path)
+        phase.write(&self.path)
     }
 
     /// Lets the node start again.

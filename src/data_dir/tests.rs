@@ -287,7 +287,7 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
     assert_eq!(data.prepare_start(), Ok(Phase::Resyncing));
     assert_eq!(holds("replaced"), ["first"; 2], "R2: damaged again");
     write_metadata(&data, "partial");
-    data.begin_recovery().unwrap();
+    data.begin_recovery(Phase::Recovering).unwrap();
     assert_eq!(holds(""), ["first"; 2], "R3: the other members are lost");
     data.set_aside(LOG_DIR).unwrap();
     assert!(
@@ -297,14 +297,14 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
             .contains("hamster recover"),
         "R4: interrupted"
     );
-    data.begin_recovery()
+    data.begin_recovery(Phase::Recovering)
         .and_then(|()| data.end_recovery())
         .unwrap();
     assert_eq!(
         (data.prepare_start(), &holds("replaced")[0][..]),
         (Ok(Phase::Normal), "first")
     );
-    data.begin_recovery().unwrap();
+    data.begin_recovery(Phase::Recovering).unwrap();
     assert_eq!(
         names(&dir.path().join("replaced.1").join(LOG_DIR)).unwrap(),
         ["first"],

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use engine::ids::{DataId, Origin};
-use engine::io::{Instant, now};
+use engine::io::{Instant, now, unix_ms};
 use engine::placement::group::BlobCount;
 
 use super::{Context, Job, JobError, Next};
@@ -23,7 +23,10 @@ use crate::telemetry::metrics::JobProgress;
 impl Context {
     /// Whether shards that the metadata does not name must stay, because the metadata may be wrong.
     pub(super) fn keeps_orphans(&self) -> bool {
-        self.metadata.settings().is_recovering || !self.metadata.is_trusted()
+        let settings = self.metadata.settings();
+        settings.is_recovering
+            || unix_ms() < settings.keeps_orphans_until_ms
+            || !self.metadata.is_trusted()
     }
 
     /// Returns the subset of `ids` that no command can newly reference from now on. Leaves out those whose writers are down.

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use engine::ids::NodeId;
-use engine::io::random_u64;
+use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
 use raft::offline::{self, DriveSurvey, Findings, Roster, Terms};
@@ -36,6 +36,9 @@ use crate::data_dir::phase::Phase;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::{self, Identity, NodeRecord};
+
+/// How long a node that has restored itself keeps the shards that its metadata does not name.
+const ORPHAN_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// The operator's choices.
 #[derive(Default)]
@@ -130,7 +133,7 @@ pub struct Recovery<'a> {
     store: PathBuf,
     _scratch: Scratch,
     _drive_locks: Vec<File>,
-    /// Other lineages with entries that an automatic restoration has overlooked, because their disks were absent.
+    /// Other lineages with entries that this one lacks, and whose loss nobody has confirmed.
     pub rivals: Vec<(u64, Summary)>,
     /// What was found while that store was built.
     pub findings: Findings,
@@ -237,8 +240,9 @@ impl<'a> Recovery<'a> {
         let mut recovery = Recovery::gather(data, options)?;
         recovery.own_position = own_position;
         if recovery.summary.end.is_none() {
-            let cause = recovery.findings.damage.first();
-            return Err(recovery.needs_backup(cause.map_or("it holds no metadata", String::as_str)));
+            let damage = recovery.findings.damage.first().cloned();
+            let cause = recovery.doubt_of_drives().or(damage);
+            return Err(recovery.needs_backup(cause.as_deref().unwrap_or("it holds no metadata")));
         }
         if let Source::Backup(_, backup, _) = &recovery.source {
             recovery.identify(&backup.clone(), options.node)?;
@@ -256,10 +260,11 @@ impl<'a> Recovery<'a> {
     fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
         checks::choose_io(IoMode::Auto, 1)?;
         checks::file_access(data.path())?;
-        let drive_locks = drives::lock_all(options.drives)?;
+        let paths = [options.drives, &data.drive_paths()].concat();
+        let drive_locks = drives::lock_all(&paths)?;
         let identity = identity::salvage(data.path())?;
         let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
-        let survey = sources::survey(&[options.drives, &data.drive_paths()].concat(), &id)?;
+        let survey = sources::survey(&paths, &id)?;
         let node = identity.as_ref().map(|identity| identity.record.clone());
         let node = node
             .or_else(|| sources::node_record(&survey))
@@ -291,7 +296,7 @@ impl<'a> Recovery<'a> {
             source,
             summary: best.summary,
             own_position: None,
-            was_interrupted: Phase::read(data.path())? == Phase::Recovering,
+            was_interrupted: Phase::read(data.path())?.is_recovery(),
         })
     }
 
@@ -312,10 +317,18 @@ impl<'a> Recovery<'a> {
         self.survey.doubt(&self.findings)
     }
 
+    /// Returns why the drives of a single node do not vouch for the metadata.
+    pub fn doubt_of_drives(&self) -> Option<String> {
+        if !self.survey.roster.as_ref()?.is_only_voter {
+            return None;
+        }
+        self.survey.doubt(&self.findings)
+    }
+
     fn needs_backup(&self, cause: &str) -> Error {
         Error::refused(format!(
             "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
-             `hamster join --readmit`. Otherwise give all of the node's drives with --drive, use \
+             `hamster join --readmit`. Otherwise mount all of the node's drives and give them with --drive, use \
              another member, or give a backup with --from",
             self.data.path().display()
         ))
@@ -368,9 +381,9 @@ impl<'a> Recovery<'a> {
     /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
     pub fn claimed_drives(&self) -> Vec<PathBuf> {
         let mut paths = self.data.drive_paths();
-        for path in self.drives {
-            if !paths.contains(path) {
-                paths.push(path.clone());
+        for path in drives::of_node(self.drives, &self.node.node).into_values() {
+            if !paths.contains(&path) {
+                paths.push(path);
             }
         }
         paths
@@ -438,7 +451,10 @@ impl<'a> Recovery<'a> {
         let mut survivor = self.survivor()?;
         let data = self.data;
         let store = self.data.path().join(METADATA_DIR);
-        data.begin_recovery()?;
+        data.begin_recovery(match confirmation {
+            Confirmation::Required => Phase::Recovering,
+            Confirmation::Unnecessary => Phase::Restoring,
+        })?;
         let record = NodeRecord {
             lineage: random_u64().max(1),
             members: BTreeMap::new(),
@@ -460,6 +476,10 @@ impl<'a> Recovery<'a> {
         let terms = Terms {
             is_lossless: confirmation == Confirmation::Unnecessary,
             epoch_of_drives: self.survey.roster.as_ref().map_or(0, |roster| roster.epoch),
+            keeps_orphans_until_ms: match confirmation {
+                Confirmation::Required => 0,
+                Confirmation::Unnecessary => unix_ms() + ORPHAN_GRACE_MS,
+            },
         };
         let log = log_at(&data.path().join(LOG_DIR));
         offline_work(offline::refound(&log, &kv, &survivor, terms))?;

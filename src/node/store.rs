@@ -38,6 +38,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
         }
         epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node)?;
     }
+    let mut has_late_drive = false;
     opened = opened.and_then(|kv| {
         if epoch_of_copies > Some(raft::state::read::settings(&kv.snapshot())?.epoch) {
             let path = data.path().display();
@@ -49,6 +50,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
             && let Some(path) =
                 automatic::late_drive(data, &plan.config.drives, &record, &kv.snapshot())?
         {
+            has_late_drive = true;
             let path = path.display();
             return Err(raft::Error::Lost(format!(
                 "{path} was absent when the metadata was restored"
@@ -67,7 +69,11 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
             phase = data.prepare_start()?;
             opened = open_and_prepare(data, id, memory);
         } else if epoch_of_copies.is_some() {
-            automatic::restore(data, &plan.config.drives, damage)?;
+            if has_late_drive {
+                automatic::take_in_late_drive(data, &plan.config.drives, damage)?;
+            } else {
+                automatic::restore(data, &plan.config.drives, damage)?;
+            }
             let restored = identity::load(data.path())?;
             plan.identity.record = restored.record.clone();
             plan.identity.cluster_tls.update(|_| Ok(restored.clone()))?;

@@ -211,6 +211,7 @@ async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String
     let terms = Terms {
         is_lossless: true,
         epoch_of_drives,
+        keeps_orphans_until_ms: 0,
     };
     refound(machine, terms).await?;
     Ok(None)

@@ -288,9 +288,10 @@ impl Checker {
 
     /// Asks all members to check their rows, and returns this node's at that entry.
     async fn begin_on_all_members(&self) -> Option<Snapshot> {
-        // On a full disk every entry makes a check due, so the check must not write one.
-        let is_full = self.raft.wal.stats().disk_full;
-        if is_full || !self.can_compare() || !self.propose(None).await {
+        // On a full disk every entry makes a check due, so the check must not write one. But only the other members
+        // can clear rows that have failed.
+        let must_not_write = self.raft.wal.stats().disk_full && !self.signals().has_failed_check();
+        if must_not_write || !self.can_compare() || !self.propose(None).await {
             return None;
         }
         let began = now();

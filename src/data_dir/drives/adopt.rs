@@ -3,8 +3,9 @@
 //! The flags of `serve` do not count as consent, because they come from a service's environment. `serve` claims drives
 //! only after it has restored every acknowledged write from them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use raft::state::record::{DriveRecord, DriveState, MemberRecord};
@@ -81,10 +82,20 @@ pub fn of_node(paths: &[PathBuf], node: &[u8]) -> BTreeMap<u32, PathBuf> {
 /// # Errors
 /// A node uses one of them.
 pub fn lock_all(paths: &[PathBuf]) -> Result<Vec<File>> {
-    let open = |path: &Path| File::open(path).map_err(|error| error.to_string());
+    let open = |path: &Path| {
+        let directory = File::open(path).map_err(|error| error.to_string())?;
+        let metadata = directory.metadata().map_err(|error| error.to_string())?;
+        Ok((directory, (metadata.dev(), metadata.ino())))
+    };
+    let mut inodes = BTreeSet::new();
     let mut locks = Vec::new();
-    for (path, directory) in paths.iter().zip(probe::for_each(paths.to_vec(), open)) {
-        let Ok(directory) = directory else { continue };
+    for (path, opened) in paths.iter().zip(probe::for_each(paths.to_vec(), open)) {
+        let Ok((directory, inode)) = opened else {
+            continue;
+        };
+        if !inodes.insert(inode) {
+            continue;
+        }
         if directory.try_lock().is_err() {
             return Err(Error::refused(format!(
                 "another process uses the drive {}: stop it, or check --data-dir and --drive",

@@ -151,7 +151,11 @@ pub fn examine(
         };
     };
     if marker.node != node {
-        return Err("it holds a drive of another node".to_owned());
+        return Err(
+            "it holds a drive of another node. If that node has lost its data directory, start it \
+                    with an empty one, without `hamster init`"
+                .to_owned(),
+        );
     }
     check(marker.number)?;
     let opened = open(path)?;

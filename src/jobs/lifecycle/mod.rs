@@ -199,7 +199,7 @@ impl Job for Lifecycle {
     const NAME: &'static str = "lifecycle";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        if !self.group.is_leader() {
+        if !self.group.is_leader() || self.metadata.has_failed_check() {
             self.passes = VecDeque::new();
             self.planned = None;
             return Ok(Next::Idle);

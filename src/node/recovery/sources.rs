@@ -12,7 +12,7 @@ use super::{RecoveryOptions, Summary, failed};
 use crate::data_dir::phase::Phase;
 use crate::data_dir::replaced::REPLACED_DIR;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
-use crate::error::{Result, note};
+use crate::error::{Error, Result, note};
 use crate::identity::NodeRecord;
 use crate::node::store::offline_work;
 
@@ -87,6 +87,11 @@ pub fn best(
     }
     if let Some(chosen) = options.history {
         groups.retain(|lineage, _| *lineage == chosen);
+        if groups.is_empty() {
+            return Err(Error::usage(format!(
+                "these disks hold no history {chosen}: check --history, --data-dir and --drive"
+            )));
+        }
     }
     let mut candidates = Vec::new();
     for (lineage, mut sources) in groups {
@@ -140,7 +145,7 @@ fn local_sources(data: &DataDir, scratch: &Scratch, damage: &mut Vec<String>) ->
     let mut sources = Sources::default();
     let mut stores = vec![data.before_resync(METADATA_DIR)?];
     sources.directories.push(data.before_resync(LOG_DIR)?);
-    if Phase::read(data.path())? == Phase::Recovering {
+    if Phase::read(data.path())?.is_recovery() {
         let replaced = data.path().join(REPLACED_DIR);
         stores.push(replaced.join(METADATA_DIR));
         sources.directories.push(replaced.join(LOG_DIR));

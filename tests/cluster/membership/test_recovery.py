@@ -162,7 +162,8 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     for name in ("raft", "meta"):
         shutil.rmtree(first.data_dir / name)
         (first.data_dir / "replaced.1" / name).rename(first.data_dir / name)
-    recover(first)
+    history = re.search(r"--history (\d+)", first.verb("recover")[1])[1]
+    recover(first, "--history", history)
     second.readmit(first, "--force")
     lab.settle()
     second.check(objects)
@@ -385,7 +386,7 @@ def test_two_of_three_nodes_with_damaged_logs_wait_for_a_recovery(lab):
     assert not any(node.is_ready() for node in nodes)
     for node in nodes:
         node.stop()
-    assert "Only the intact part" in recover(nodes[0])
+    assert "Only the intact part" not in recover(nodes[0]), "the copies on its drives mend the log"
     for node in nodes[1:]:
         node.readmit(nodes[0], "--force")
     nodes[2].check(objects)
@@ -395,7 +396,10 @@ def test_a_node_that_has_lost_its_data_directory_returns_with_its_drives_while_a
     nodes = lab.cluster(5)
     objects, lost, away = mixed(nodes[0]), nodes[0], nodes[4]
     token = lost.cli("token", "--data-dir", nodes[1].data_dir).split()[-1]
-    copy = ["--data-dir", lost.data_dir.with_name("second"), *lost.drive_flags(), "--token", token]
+    cloned_drive = lost.data_dir.with_name("cloned")
+    cloned_drive.mkdir()
+    shutil.copy(lost.drives[0] / "drive", cloned_drive)
+    copy = ["--data-dir", lost.data_dir.with_name("second"), "--drive", cloned_drive, "--token", token]
     assert "still up" in subprocess.run([binary(), "join", "--readmit", *copy], capture_output=True, text=True).stderr
     # A write does not wait for a node that stalls, and leaves its shard to repair.
     lab.healed()

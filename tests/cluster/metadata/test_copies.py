@@ -4,6 +4,7 @@ import contextlib
 import datetime
 import re
 import shutil
+import time
 
 import pytest
 from botocore.exceptions import ClientError
@@ -51,6 +52,12 @@ def unmounted(*paths):
 
 def drive_flags(node):
     return [f"--drive={path}" for path in node.drives]
+
+
+def recover_other_history(node):
+    history = re.search(r"--history (\d+)", node.verb("recover", *drive_flags(node))[1])[1]
+    node.does("recover", "--force", "--history", history, *drive_flags(node))
+    serve(node)
 
 
 def on_disks(lab, count):
@@ -111,6 +118,10 @@ def test_the_drives_of_a_running_node_are_not_taken_over(lab):
     assert "another process uses the drive" in refusal(other)
     assert other.verb("recover", "--force", *drive_flags(other))[0] == 3
     assert not (other.data_dir / "identity").exists()
+    node.stop()
+    shutil.copytree(node.data_dir, other.data_dir, dirs_exist_ok=True)
+    serve(node)
+    assert "another process uses the drive" in other.verb("recover", "--force")[1]
 
 
 def test_half_of_the_drives_prove_nothing(lab):
@@ -132,10 +143,107 @@ def test_a_history_that_a_restoration_overlooked_is_not_dropped(lab):
         serve(node)
         node.stop()
     assert "two histories" in refusal(node)
-    history = re.search(r"--history (\d+)", str(node.verb("recover")))[1]
-    node.does("recover", "--force", "--history", history)
-    serve(node)
+    recover_other_history(node)
     assert re.search(r"backup-interval +7 ?h", node.does("tune"))
+
+
+def test_a_later_start_of_the_old_directory_does_not_hide_the_restored_history(lab):
+    node = lab.add(drives=3)
+    assert holders(node) == node.drives[:1]
+    node.stop()
+    with unmounted(node.data_dir, node.drives[2]):
+        serve(node)
+        objects = node.fill("later", 3, 5000)
+        node.stop()
+    with unmounted(*node.drives[:2]):
+        serve(node)
+        node.stop()
+    shutil.rmtree(node.data_dir)
+    assert "two histories" in refusal(node)
+    recover_other_history(node)
+    node.check(objects)
+
+
+def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
+    node = lab.add(drives=4)
+    assert holders(node) == node.drives[:1]
+    node.stop()
+    with unmounted(node.drives[0]):
+        serve(node)
+        objects = node.fill("later", 3, 5000)
+        (holder,) = holders(node)
+        node.stop()
+    shutil.rmtree(node.data_dir)
+    with unmounted(holder):
+        assert "WARNING: writes may be lost" in node.does("recover", "--force", *drive_flags(node))
+        serve(node)
+        node.stop()
+    assert "every acknowledged write" not in node.verb("recover", *drive_flags(node))[1]
+    recover_other_history(node)
+    node.check(objects)
+
+
+def test_a_restoration_keeps_the_shards_that_only_the_old_directory_names(lab):
+    node = lab.add(drives=3)
+    node.stop()
+    older = {path: shutil.copytree(path / "metadata", path.with_suffix(".older")) for path in node.drives}
+    serve(node)
+    objects = node.fill("later", 3, 5000)
+    node.stop()
+    for path, copy in older.items():
+        shutil.rmtree(path / "metadata")
+        copy.rename(path / "metadata")
+    with unmounted(node.data_dir):
+        serve(node)
+        node.does("scrub")
+        until(lambda: "drive_unverified" not in node.checks(), what="the inventory")
+        node.stop()
+    assert "two histories" in refusal(node)
+    recover_other_history(node)
+    node.check(objects)
+
+
+def test_drives_that_were_added_without_a_flag_are_restored_too(lab):
+    node = lab.add(drives=1)
+    for number in range(3):
+        path = node.data_dir.with_name(f"added{number}")
+        path.mkdir()
+        node.does("drive", "add", path, "--yes")
+    objects = node.fill("k", 6, 300_000)
+    node.stop()
+    shutil.rmtree(node.data_dir)
+    serve(node)
+    node.check(objects)
+
+
+def test_an_interrupted_restoration_is_repeated_by_the_next_start(lab):
+    node = lab.add(drives=3)
+    objects = age(node)
+    for name in ("recovering", "identity", "drives", "meta", "raft"):
+        node.kill()
+        shutil.rmtree(node.data_dir)
+        node.spawn()
+        while not (node.data_dir / name).exists():
+            assert node.process.poll() is None
+            time.sleep(0.001)
+        node.kill()
+        serve(node)
+        node.check(objects)
+        assert "recovery_unconfirmed" not in node.checks()
+
+
+def test_a_drive_that_returns_while_another_is_missing_does_not_stop_the_node(lab):
+    node = lab.add(drives=3)
+    node.stop()
+    shutil.rmtree(node.data_dir)
+    with unmounted(node.drives[2]):
+        serve(node)
+        node.stop()
+    with unmounted(node.drives[1]):
+        serve(node)
+        node.stop()
+    serve(node)
+    node.shows(lambda status: status["health"]["status"] == "OK")
 
 
 def test_a_drive_that_was_absent_during_a_restoration_is_used_again(lab):
@@ -160,6 +268,7 @@ def test_the_history_that_a_rollback_has_abandoned_does_not_come_back(lab):
     node.stop()
     node.does("recover", "--from", backup, "--discard-log", "--force")
     serve(node)
+    node.does("recover", "--confirm", "--yes")
     objects = node.fill("kept", 2, 100)
     node.kill()
     shutil.rmtree(node.data_dir)
@@ -196,7 +305,7 @@ def test_one_log_bridges_a_bad_sector_in_the_other(lab):
 
 @pytest.mark.root
 def test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed(lab):
-    node = on_disks(lab, 3)
+    node = on_disks(lab, 4)
     objects = age(node)
     (left_behind,) = holders(node)
     node.shows(lambda status: status["data"]["tolerates"]["drives"] == 1)
@@ -209,12 +318,10 @@ def test_a_copy_moves_off_a_hung_drive_and_the_one_left_behind_is_not_believed(l
         node.process.kill()
     node.process.wait(60)
     shutil.rmtree(node.data_dir)
-    drives = node.drives
-    node.drives = [left_behind]
-    assert "only 1 of its 3 drives" in refusal(node)
-    node.drives = [path for path in drives if path != current]
-    assert "the current copy of the metadata" in refusal(node)
-    node.drives = drives
+    with unmounted(*(path / "metadata" for path in node.drives if path != left_behind)):
+        assert "only 1 of its 4 drives" in refusal(node)
+    with unmounted(current / "metadata"):
+        assert "the current copy of the metadata" in refusal(node)
     serve(node)
     node.check(objects)
     until(lambda: len({path.parent for path in node.stored("metadata/*/*.wal")}) == 1, what="the removal of old copies")

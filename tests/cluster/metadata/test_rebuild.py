@@ -55,8 +55,7 @@ def test_a_scrub_finds_damage_that_the_cache_hides(lab):
     node.does("scrub")
     assert REBUILT not in node.log()
     disk.overwrite(tables(node))
-    node.does("scrub")
-    assert REBUILT in node.log()
+    assert "has been rebuilt" in node.does("scrub")
     node.check(objects)
 
 
@@ -139,7 +138,7 @@ def test_a_bad_sector_early_in_the_only_log_costs_nothing(lab):
 def test_an_older_copy_of_the_whole_log_is_noticed_although_the_store_was_not_flushed(lab):
     node = lab.add(drives=0)
     log = node.data_dir / "raft"
-    older = shutil.copytree(log, node.data_dir.with_name("older"))
+    older = shutil.copytree(log, node.data_dir.with_name("older"), ignore=shutil.ignore_patterns("*.tmp"))
     node.fill("later", 5, 5000)
     node.kill()
     shutil.copytree(older, log, dirs_exist_ok=True)

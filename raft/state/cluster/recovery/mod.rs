@@ -22,6 +22,8 @@ pub struct Terms {
     pub is_lossless: bool,
     /// The epoch that the node's drives record. The new one is higher.
     pub epoch_of_drives: u32,
+    /// See [`SettingsRecord::keeps_orphans_until_ms`].
+    pub keeps_orphans_until_ms: u64,
 }
 
 /// Returns the changes, and the survivor's last incarnation, which gets this `nonce`. `end` is the term and the index
@@ -77,6 +79,7 @@ pub fn refound(
             is_recovering: old.is_recovering || !terms.is_lossless,
             recovered_term,
             recovered_index,
+            keeps_orphans_until_ms: terms.keeps_orphans_until_ms,
             epoch: next_epoch(&old, now_ms).max(terms.epoch_of_drives.saturating_add(1)),
             ..old.clone()
         }

@@ -108,6 +108,10 @@ pub struct SettingsRecord {
     /// Rises with each recovery, which may forget changes that consumers have seen. It is 0 before the first.
     #[prost(uint32, tag = "18")]
     pub epoch: u32,
+    /// Orphans are kept until then, milliseconds since 1970. A node that restores itself sets it, in case its old data
+    /// directory returns with later writes.
+    #[prost(uint64, tag = "19")]
+    pub keeps_orphans_until_ms: u64,
 }
 
 impl SettingsRecord {
