@@ -411,7 +411,8 @@ impl Copies {
         let failed_at =
             |drive: &NodeDrive| self.failed_at.borrow().get(&drive.id.number()).copied();
         let checkpoint_bytes = self.newest_checkpoint().map_or(0, |newest| newest.bytes);
-        let needed_bytes = checkpoint_bytes + 2 * self.segment_bytes() + METADATA_RESERVE_BYTES;
+        let copy_bytes = checkpoint_bytes + 2 * self.segment_bytes();
+        let needed_bytes = copy_bytes + METADATA_RESERVE_BYTES;
         let is_candidate = |drive: &&NodeDrive| match follower_on(drive) {
             Some(follower) => !follower.is_stopped.get(),
             None => {
@@ -438,9 +439,13 @@ impl Copies {
                     .parent()
                     .is_some_and(|parent| disk.path().starts_with(parent));
                 let is_new = follower_on(drive).is_none();
+                let room = self.drives.status(drive).room_bytes;
+                let takes_room_of_repair =
+                    is_new && !is_listed(drive) && room.is_some_and(|room| room < copy_bytes);
                 (
                     shares_a_disk,
                     shares_a_disk && is_beside_data_dir,
+                    takes_room_of_repair,
                     is_leaving,
                     is_sick,
                     disk.device().is_some_and(|device| device.is_rotational),
