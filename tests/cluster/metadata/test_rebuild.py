@@ -12,7 +12,7 @@ REBUILT = "rebuilt the metadata store"
 
 
 def spoil_rows(node):
-    """Damages the last rows in the largest table of a stopped node. They are versions, which no start reads."""
+    """Damages the last rows in the largest table. They are versions, which no start puts into the cache."""
     table = max(tables(node), key=lambda path: path.stat().st_size)
     disk.flip_bit(table, table.read_bytes().rindex(b"n" * 100))
 
@@ -31,9 +31,8 @@ def test_a_running_node_rebuilds_a_damaged_table(lab, finder):
     """Regression: a flipped bit gave 500s under health OK, and then a crash at each start."""
     node = lab.add(drives=0)
     objects = age(node) | fill_with_notes(node)
-    node.stop()
+    node.restart()
     spoil_rows(node)
-    node.start()
     if finder == "write":
         objects |= fill_with_notes(node)
     elif finder == "scrub":

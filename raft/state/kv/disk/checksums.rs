@@ -8,6 +8,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use lsm_tree::{AbstractTree, AnyTree};
 use rustix::fs::{Advice, fadvise};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
 
@@ -32,11 +33,13 @@ pub fn verify(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Reads a whole table from the disk, and compares its XXH3 with the one in the manifest.
-pub fn verify_table(path: &Path, checksum: u128) -> Result<()> {
-    if hash_on_disk(path).map_err(io_error)? != checksum {
-        let cause = format!("{} has a wrong checksum", path.display());
-        return Err(Error::StoreDamaged(cause));
+/// Reads each table from the disk, and compares its XXH3 with the one in the manifest.
+pub fn verify_tables(tree: &AnyTree) -> Result<()> {
+    for table in tree.current_version().iter_tables() {
+        if hash_on_disk(&table.path).map_err(io_error)? != table.checksum().into_u128() {
+            let cause = format!("{} has a wrong checksum", table.path.display());
+            return Err(Error::StoreDamaged(cause));
+        }
     }
     Ok(())
 }
@@ -45,7 +48,7 @@ fn hash_on_disk(path: &Path) -> io::Result<u128> {
     let mut file = File::open(path)?;
     fadvise(&file, 0, None, Advice::DontNeed)?;
     let mut hasher = Xxh3Default::new();
-    let mut buffer = vec![0; 1 << 20];
+    let mut buffer = vec![0; 128 << 10];
     loop {
         let length = file.read(&mut buffer)?;
         if length == 0 {

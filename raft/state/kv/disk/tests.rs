@@ -148,3 +148,20 @@ fn a_damaged_store_refuses_everything_until_its_rows_are_replaced() {
     assert_eq!(all(&kv.snapshot()).unwrap().len(), 3);
     assert_eq!(kv.numbers(), Ok(vec![2]));
 }
+
+#[test]
+fn a_table_with_the_contents_of_an_older_one_is_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = DiskKv::open(directory.path()).unwrap();
+    for value in [b"old", b"new"] {
+        fill(&kv, 3, value);
+        kv.persist().unwrap();
+    }
+    assert_eq!(kv.scrub(), Ok(()));
+    let tables = directory.path().join("rows-1/tables");
+    std::fs::copy(tables.join("0"), tables.join("1")).unwrap();
+    assert!(matches!(kv.scrub(), Err(Error::StoreDamaged(_))));
+    drop(kv);
+    let kv = DiskKv::open(directory.path()).unwrap();
+    assert!(matches!(all(&kv.snapshot()), Err(Error::StoreDamaged(_))));
+}

@@ -137,6 +137,8 @@ impl Tree {
         let seqno = SequenceNumberCounter::default();
         let config = config(path, seqno.clone(), cache);
         let tree = config.open().map_err(tree_error)?;
+        // The checksums of its blocks do not show that a table is the right one.
+        checksums::verify_tables(&tree)?;
         seqno.set(tree.get_highest_seqno().unwrap_or(0) + 1);
         let files = Arc::new(Files {
             tree,
@@ -252,11 +254,7 @@ impl Tree {
     }
 
     pub fn scrub(&self) -> Result<()> {
-        let version = self.state.files.tree.current_version();
-        for table in version.iter_tables() {
-            checksums::verify_table(&table.path, table.checksum().into_u128())?;
-        }
-        Ok(())
+        checksums::verify_tables(&self.state.files.tree)
     }
 
     /// Durably fills an empty tree with rows whose keys ascend.
