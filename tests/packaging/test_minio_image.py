@@ -276,6 +276,8 @@ def test_several_directories_become_drives(minio):
     assert node.kill("TERM") == 0
     shutil.rmtree(node.volume)
     (node.folder / "unmounted").rename(node.volume)
+    serving(node)
+    assert node.kill("TERM") == 0
     shutil.rmtree(node.volumes["/other"])
     check(serving(node).s3(), "photos", objects)
     node.s3().head_bucket(Bucket="later")
