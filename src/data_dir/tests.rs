@@ -297,6 +297,11 @@ fn the_log_and_the_store_from_before_a_resynchronisation_survive_every_interrupt
             .contains("hamster recover"),
         "R4: interrupted"
     );
+    data.begin_recovery(Phase::Restoring).unwrap();
+    assert!(
+        data.prepare_start().is_err(),
+        "R5: no start without another restoration"
+    );
     data.begin_recovery(Phase::Recovering)
         .and_then(|()| data.end_recovery())
         .unwrap();
