@@ -13,6 +13,7 @@ use std::time::Duration;
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, spawn, timeout};
+use engine::limits::DISK_TIMEOUT;
 use hamster::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
 use raft::offline::{self, DriveSurvey, Sources, Terms};
 use raft::state::key;
@@ -123,12 +124,19 @@ async fn inject(machine: &Machine, random: &mut Random) -> Result<(), String> {
         }
         2 | 3 => {
             let is_hung = random.one_in(2);
-            let duration = Duration::from_millis(random.between(300, 6000));
+            let awaits_the_move = is_hung && random.one_in(2);
+            let mut duration = Duration::from_millis(random.between(300, 6000));
+            if awaits_the_move {
+                duration += 2 * DISK_TIMEOUT;
+            }
             let end = now() + duration;
             if is_hung {
                 control::hang_disk(drive.disk, duration);
             } else {
                 drive.detach(Attachment::Unplugged);
+            }
+            if awaits_the_move {
+                let _ = timeout(duration, control::reached("metadata-copy-given-up")).await;
             }
             let _ = timeout(duration, wait_for_a_moment(random)).await;
             machine.power_off(random);
