@@ -29,6 +29,11 @@ FULL_TOLERANCE = "tolerates the loss of 2 drives, 1 node, 1 host"
 pytestmark = pytest.mark.timeout(3600)
 
 
+@pytest.fixture(autouse=True)
+def cleanup_after_test():
+    """Overrides the cleanup after each test, because later tests use the machines and disks that earlier ones add."""
+
+
 @pytest.fixture(scope="module")
 def packages():
     require(*TOOLS, "apt-get", "dpkg-deb", "readelf", "losetup", "ip", "ssh", "jq", "openssl", "aws", root=True)
