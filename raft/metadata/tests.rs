@@ -351,10 +351,14 @@ fn a_restart_finds_everything_acknowledged_even_if_the_store_lost_what_was_not_p
         for writer in writers {
             writer.await.expect("ends");
         }
+        // A checkpoint is due after 20 entries, and the first has the index 0.
+        let began = engine::io::now();
+        while node.stats().snapshot < 19 {
+            assert!(began.elapsed().as_secs() < 60, "{:?}", node.stats());
+            engine::io::sleep(Duration::from_millis(10)).await;
+        }
         node.stop().await.expect("stops");
         let stats = node.stats();
-        // A snapshot is due after 20 entries, and the first has the index 0.
-        assert!(stats.snapshot >= 19, "{stats:?}");
         assert!(
             stats.apply_batches < 501 && stats.proposals < 501,
             "{stats:?}"
