@@ -383,7 +383,7 @@ def test_a_node_whose_log_has_lost_its_end_resynchronises_before_it_votes(lab, d
 
 
 def test_a_recovery_keeps_the_entries_before_a_lost_end(lab):
-    node = lab.add()
+    node = lab.add(drives=0)
     store = node.data_dir / "meta"
     synced_store = node.data_dir.with_name("synced-store")
     assert node.stop() == 0
