@@ -8,8 +8,8 @@ use super::key::{self, Name, RowKey};
 use super::kv::Reader;
 use super::record::{
     BlobRecord, BucketRecord, Bytes16, EncryptionRecord, IncarnationRecord, KeyRecord, Member,
-    MemberRecord, NullRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord,
-    UploadRecord, VersionRecord,
+    MemberRecord, ReclaimEntry, ReclaimRecord, Record, ScrubRecord, SettingsRecord, UploadRecord,
+    VersionPointer, VersionRecord,
 };
 use crate::Result;
 use crate::error::corrupt;
@@ -106,7 +106,7 @@ pub(crate) fn older_null_row(
     reader: &impl Reader,
     name: Name<'_>,
 ) -> Result<Option<VersionRecord>> {
-    let Some(NullRecord { version_id }) = record(reader, &name.null())? else {
+    let Some(VersionPointer { version_id }) = record(reader, &name.null())? else {
         return Ok(None);
     };
     let version = record(reader, &name.version(version_id))?;

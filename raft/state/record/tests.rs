@@ -124,7 +124,7 @@ fn the_bytes_of_a_version_are_frozen() {
 fn the_bytes_of_the_rows_beside_a_version_are_frozen() {
     assert_golden(&full_blob(), GOLDEN_BLOB);
     assert_golden(
-        &NullRecord { version_id: id(1) },
+        &VersionPointer { version_id: id(1) },
         "010a12090101010101010101110101010101010101",
     );
 }

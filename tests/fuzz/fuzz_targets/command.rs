@@ -17,7 +17,7 @@ use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, NullRecord,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, VersionPointer,
     PartRecord, ReclaimRecord, Record, Totals, UploadRecord, VersionRecord, Versioning,
 };
 
@@ -346,7 +346,7 @@ fn check(rows: &Rows) {
                 assert_eq!(BucketRecord::from_row(value).expect("a bucket").name, name)
             }
             RowKey::Null(name) => {
-                let record = NullRecord::from_row(value).expect("a null version");
+                let record = VersionPointer::from_row(value).expect("a null version");
                 nulls.push((name.bucket().to_owned(), name.key().to_owned(), record));
             }
             RowKey::VersionPart(name, id, position) => {
@@ -375,7 +375,7 @@ fn check(rows: &Rows) {
                         older_nulls.push((
                             bucket.clone(),
                             key.clone(),
-                            NullRecord { version_id: id },
+                            VersionPointer { version_id: id },
                         ));
                     }
                 }

@@ -34,8 +34,8 @@ use crate::state::key::{Name, RowKey};
 use crate::state::kv::{Kv, MemoryKv};
 use crate::state::record::tests::blob;
 use crate::state::record::{
-    DriveRecord, MemberRecord, NullRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord,
-    VersionKind, Versioning,
+    DriveRecord, MemberRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord, VersionKind,
+    VersionPointer, Versioning,
 };
 
 fn id(number: u64) -> Bytes16 {
@@ -365,7 +365,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                         let newer = newer.expect("a newest version above it");
                         check_neighbours(&newer, &version);
                         if version.null_version {
-                            let record = NullRecord { version_id: id };
+                            let record = VersionPointer { version_id: id };
                             assert_eq!(
                                 older_nulls.insert(names(name), record),
                                 None,
@@ -385,7 +385,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                     name.bucket().to_owned()
                 }
                 RowKey::Null(name) => {
-                    nulls.insert(names(name), NullRecord::from_row(value)?);
+                    nulls.insert(names(name), VersionPointer::from_row(value)?);
                     name.bucket().to_owned()
                 }
                 RowKey::Upload(name, _) => name.bucket().to_owned(),

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::kv::{Batch, Kv, MemoryKv};
-use crate::state::record::{NullRecord, VersionKind};
+use crate::state::record::{VersionKind, VersionPointer};
 
 fn id(byte: u8) -> Bytes16 {
     [byte; 16].into()
@@ -242,7 +242,7 @@ fn versioned(list: &[(&str, &[u8])]) -> MemoryKv {
             if null_version && byte != ids[0] {
                 batch.put(
                     name.null(),
-                    NullRecord {
+                    VersionPointer {
                         version_id: id(byte),
                     }
                     .to_row(),

@@ -12,7 +12,7 @@ use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, EventKind, NullRecord, Record, Usage, VersionRecord, Versioning,
+    BucketRecord, Bytes16, EventKind, Record, Usage, VersionPointer, VersionRecord, Versioning,
 };
 
 /// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
@@ -203,7 +203,7 @@ impl<R: Reader> Session<'_, R> {
                 if newest.null_version {
                     self.rows.put(
                         name.null(),
-                        NullRecord {
+                        VersionPointer {
                             version_id: newest.version_id,
                         }
                         .to_row(),

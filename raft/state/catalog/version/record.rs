@@ -132,13 +132,13 @@ impl VersionRecord {
 
 /// The `n/` row: where the null version of a key is, if it is not the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
-pub struct NullRecord {
+pub struct VersionPointer {
     /// The version's id, which gives the key of the `v/` row.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
 }
 
-impl Record for NullRecord {
+impl Record for VersionPointer {
     const NAME: &'static str = "null-version record";
 }
 

@@ -12,7 +12,7 @@ use crate::state::command::ReplicaRefusal;
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
-use crate::state::record::{Bytes16, NullRecord, Record, VersionRecord};
+use crate::state::record::{Bytes16, Record, VersionPointer, VersionRecord};
 
 /// The maximum number of newer versions that one command passes to find a replica's place.
 const NEWER_VERSIONS_MAX: usize = if cfg!(test) { 5 } else { 1000 };
@@ -102,7 +102,7 @@ impl<R: Reader> Session<'_, R> {
             announce(name, Some(Arc::new(newer)), changes);
         }
         if version.null_version {
-            let record = NullRecord { version_id: id };
+            let record = VersionPointer { version_id: id };
             self.rows.put(name.null(), record.to_row());
         }
         Ok(Arc::new(self.put_rows(name, name.version(id), version)))
