@@ -1,7 +1,6 @@
 """Replication to a second Hamster cluster and to a real MinIO."""
 
 import contextlib
-import datetime
 import http.server
 import json
 import os
@@ -13,114 +12,29 @@ import time
 import pytest
 
 from support.book import Page
-from support.clients.access import caller, key_verb, new_key, outcome, policy, statement
+from support.clients.access import caller, new_key, outcome, policy, statement
 from support.clients.changes import Writers, caught_up, history, overflow, root, versioned
 from support.clients.generator import relay
+from support.clients.replication import (
+    BOX,
+    add_target,
+    connect,
+    contents,
+    current,
+    current_keys,
+    guide_policy,
+    in_days,
+    key_flags,
+    replica_key,
+    replicate,
+    status_of,
+    verify,
+)
 from support.clients.traffic import DataSet
-from support.nodes.lab import KIB, MIB, Lab, start_together, until
-from support.nodes.server import binary, temp_dir
-from support.services.minio import mc, needs_mc, start_minio
+from support.nodes.lab import KIB, MIB, start_together, until
+from support.nodes.server import binary
+from support.services.minio import mc, needs_mc
 from support.terminal import Terminal, field
-
-GUIDE = "how-to/replication.md"
-BOX = "photos"
-
-
-@pytest.fixture
-def remote():
-    """The lab of the second site."""
-    remote = Lab()
-    yield remote
-    remote.close()
-
-
-@pytest.fixture
-def minio():
-    server = start_minio()
-    yield server
-    server.kill()
-
-
-def guide_policy(bucket, *more):
-    policy = json.loads(Page(GUIDE).blocks("Prepare site B", "json")[0].text.replace("photos", bucket))
-    policy["Statement"][0]["Action"] += more
-    return policy
-
-
-def replica_key(node, bucket=BOX, *more):
-    """Returns the caller with the guide's policy, and with these further actions."""
-    path = temp_dir("policy") / "replica.json"
-    path.write_text(json.dumps(guide_policy(bucket, *more)))
-    key = key_verb(node, "create", f"replica-{os.urandom(4).hex()}", "--policy", path)
-    return caller(node, key["access_key_id"], key["secret_access_key"])
-
-
-def key_flags(site):
-    path = temp_dir("secret") / "secret"
-    path.write_text(site.secret_key + "\n")
-    return ["--access-key-id", site.access_key, "--secret-file", path]
-
-
-def add_target(node, site, name="b"):
-    node.does("target", "add", name, "--s3", site.endpoint, *key_flags(site))
-
-
-def replicate(node, bucket=BOX, replica=None, target="b", name="all", prefix="", markers="Enabled"):
-    rule = {
-        "ID": name,
-        "Status": "Enabled",
-        "Priority": 1,
-        "Filter": {"Prefix": prefix},
-        "DeleteMarkerReplication": {"Status": markers},
-        "Destination": {"Bucket": f"arn:aws:s3:::{replica or bucket}"},
-    }
-    root(node).put_bucket_replication(Bucket=bucket, ReplicationConfiguration={"Role": target, "Rules": [rule]})
-
-
-def connect(source, replica, *more, **settings):
-    """Creates BOX at both nodes, and the target. Returns clients of both."""
-    for node in (source, replica):
-        versioned(root(node), BOX, **settings)
-    add_target(source, replica_key(replica, BOX, *more))
-    return source.s3(6), replica.s3(6)
-
-
-def contents(s3, bucket=BOX):
-    """Returns the history with the bytes, headers, tags and lock of each version."""
-    found = history(s3, bucket)
-    for (key, version), facts in found.items():
-        if facts["ETag"]:
-            reply = s3.get_object(Bucket=bucket, Key=key, VersionId=version)
-            facts.update(
-                {
-                    name: fact
-                    for name, fact in reply.items()
-                    if name.startswith(("ObjectLock", "Content", "Metadata", "Cache"))
-                }
-            )
-            facts["Body"] = hash(reply["Body"].read())
-            facts["Tags"] = s3.get_object_tagging(Bucket=bucket, Key=key, VersionId=version)["TagSet"]
-    return found
-
-
-def current_keys(s3, bucket=BOX):
-    return [entry["Key"] for entry in s3.list_objects_v2(Bucket=bucket).get("Contents", [])]
-
-
-def current(s3, bucket=BOX):
-    return {key: hash(s3.get_object(Bucket=bucket, Key=key)["Body"].read()) for key in current_keys(s3, bucket)}
-
-
-def status_of(s3, key, **version):
-    return s3.head_object(Bucket=BOX, Key=key, **version).get("ReplicationStatus")
-
-
-def verify(node, bucket=BOX):
-    return node.report("replication", "verify", bucket)["rules"][0]["replication"]["verification"]
-
-
-def in_days(days):
-    return (datetime.datetime.now(datetime.timezone.utc) + datetime.timedelta(days=days)).replace(microsecond=0)
 
 
 @pytest.mark.ci
@@ -272,9 +186,7 @@ def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repai
             source.put_object(Bucket=bucket, Key=key, Body=os.urandom(9))
         source.delete_object(Bucket=bucket, Key="hidden")
     replica.create_bucket(Bucket=bucket, **settings)
-    policy = guide_policy(
-        bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration"
-    )
+    policy = guide_policy(bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration")
     policy["Statement"][0]["Action"] = [
         action for action in policy["Statement"][0]["Action"] if "Replicate" not in action
     ]
@@ -561,20 +473,6 @@ def test_only_a_key_that_is_named_a_replicator_writes_history_and_never_that_of_
         "ok",
     ]
     assert list(history(root(node), BOX)) == [("key", version)]
-
-
-@pytest.fixture(params=["hamster", "minio"])
-def either(request, lab, remote):
-    """Yields the source, and clients of BOX there and at a replica of each kind."""
-    node = lab.add()
-    if request.param == "hamster":
-        yield node, *connect(node, remote.add())
-        return
-    minio = request.getfixturevalue("minio")
-    for s3 in (root(node), minio.boto3()):
-        versioned(s3, BOX)
-    add_target(node, minio)
-    yield node, node.s3(6), minio.boto3()
 
 
 def test_a_restored_object_reappears_a_purged_one_does_not_and_verify_names_a_rollback(either):
