@@ -3,6 +3,7 @@
 
 use std::fmt;
 
+use raft::state::generation::OLDEST_GENERATION;
 use raft::state::record::Bytes16;
 
 use crate::http::uri::Query;
@@ -19,6 +20,8 @@ pub struct ReplicaBucket {
     pub is_versioned: bool,
     /// Whether it has Object Lock.
     pub has_lock: bool,
+    /// The generation of its cluster.
+    pub generation: u32,
     /// The identities of the buckets that it replicates to, directly or not.
     pub downstream: Vec<Bytes16>,
 }
@@ -36,6 +39,10 @@ impl ReplicaBucket {
             identity: identity(fields.get_raw("id")?)?,
             is_versioned: fields.has("versioned"),
             has_lock: fields.has("lock"),
+            generation: match fields.get("generation").ok()? {
+                Some(number) => number.parse().ok()?,
+                None => OLDEST_GENERATION,
+            },
             downstream: downstream
                 .map(|(_, hex)| identity(hex))
                 .collect::<Option<_>>()?,
@@ -45,7 +52,12 @@ impl ReplicaBucket {
 
 impl fmt::Display for ReplicaBucket {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "id={}", self.identity.to_hex())?;
+        write!(
+            out,
+            "id={}&generation={}",
+            self.identity.to_hex(),
+            self.generation
+        )?;
         if self.is_versioned {
             out.write_str("&versioned")?;
         }

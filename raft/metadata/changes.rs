@@ -284,6 +284,22 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
+    /// Returns the row of the version with an id, even if clients know it by another. Passes the read barrier.
+    ///
+    /// # Errors
+    /// No leader responds, or the store can't be read.
+    pub async fn version_by_id(
+        &self,
+        name: Name<'_>,
+        id: Bytes16,
+    ) -> Result<Option<VersionRecord>> {
+        let bucket = name.bucket().to_owned();
+        let key = name.key().to_owned();
+        let read = move |view: &View<'_>| read::version_by_id(view, Name::new(&bucket, &key)?, id);
+        let (_, version) = self.read_store(read).await?;
+        Ok(version)
+    }
+
     /// Returns for each key the row of its newest version that a rule covers. Passes the read barrier.
     ///
     /// # Errors

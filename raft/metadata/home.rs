@@ -145,7 +145,7 @@ impl Metadata {
         let is_selected = match selector {
             Selector::Current(_) => true,
             Selector::Null(_) => cached_version.null_version,
-            Selector::Id(id) => cached_version.version_id == *id && !cached_version.null_version,
+            Selector::Id(id) => cached_version.is_known_as(*id),
         };
         is_selected.then_some(cached_version)
     }

@@ -21,6 +21,8 @@ use crate::{Error, Result};
 pub const OLDEST_GENERATION: u32 = 8;
 /// The generation that added the consistency check, and retired the metadata store of version 0.3.
 pub const CHECK_GENERATION: u32 = 9;
+/// The generation that ordered versions by their commit, and kept the decisions of an outdated site from its replica.
+pub const FAILOVER_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -9,6 +9,7 @@
 //! | older version | `v` bucket NUL key NUL id (16 bytes, complemented: newest first) |
 //! | one blob of a version that has several | `w` bucket NUL key NUL id, position (2, big-endian) |
 //! | null version, if it is not the newest | `n` bucket NUL key NUL |
+//! | alias of a version | `n` bucket NUL key NUL alias (16) |
 //! | upload | `u` bucket NUL key NUL upload id (16) |
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
 //! | placement index | `p` placement group, data id (16) |
@@ -47,7 +48,7 @@ pub const TAG_INDEX: u8 = b'p';
 pub const TAG_CENSUS: u8 = b'c';
 /// Tag of rows that hold one of several blobs of a version.
 pub const TAG_VERSION_PART: u8 = b'w';
-/// Tag of rows that point to a null version.
+/// Tag of rows that point to a null version, or to one with an alias.
 pub const TAG_NULL: u8 = b'n';
 /// Tag of upload and part rows.
 pub const TAG_UPLOAD: u8 = b'u';
@@ -114,9 +115,16 @@ impl<'a> Name<'a> {
         self.key
     }
 
-    /// The `n/` row.
+    /// The `n/` row of the null version.
     pub fn null(self) -> Vec<u8> {
         self.prefix(TAG_NULL, 0)
+    }
+
+    /// The `n/` row of an alias.
+    pub fn alias(self, alias: Bytes16) -> Vec<u8> {
+        let mut row = self.prefix(TAG_NULL, 16);
+        row.extend_from_slice(&alias.to_bytes());
+        row
     }
 
     /// The `v/` row of the newest version, which is also the prefix of the older versions' rows.
@@ -406,6 +414,8 @@ pub enum RowKey<'a> {
     Census(u32),
     /// `n/`: a null version that is not the newest.
     Null(Name<'a>),
+    /// `n/`: the alias of a version.
+    Alias(Name<'a>, Bytes16),
     /// `u/`: an upload.
     Upload(Name<'a>, Bytes16),
     /// `u/`: one part of an upload.
@@ -476,6 +486,7 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
             let name = Name::new(bucket, key).ok()?;
             match (tag, tail.len()) {
                 (TAG_NULL, 0) => Some(RowKey::Null(name)),
+                (TAG_NULL, 16) => Some(RowKey::Alias(name, Bytes16::from_slice(tail)?)),
                 (TAG_VERSION, 0) => Some(RowKey::Newest(name)),
                 (TAG_VERSION_PART, 18) => {
                     let position = u16::from_be_bytes([tail[16], tail[17]]);

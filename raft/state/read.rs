@@ -64,15 +64,30 @@ pub(crate) fn version_row(
             older_null_row(reader, name)
         }
         Selector::Null(_) => Ok(newest),
-        // The null version has an id too, but clients cannot address it by that id.
-        Selector::Id(id) => {
-            let version = match newest.filter(|newest| newest.version_id == id) {
-                Some(newest) => Some(newest),
-                None => record(reader, &name.version(id))?,
-            };
-            Ok(version.filter(|version| !version.null_version))
+        Selector::Id(known_id) => {
+            let is_selected = |version: &VersionRecord| version.is_known_as(known_id);
+            if newest.as_ref().is_some_and(is_selected) {
+                return Ok(newest);
+            }
+            if let Some(older) = record(reader, &name.version(known_id))?.filter(is_selected) {
+                return Ok(Some(older));
+            }
+            match id_of_alias(reader, name, known_id)? {
+                Some(id) => record(reader, &name.version(id)),
+                None => Ok(None),
+            }
         }
     }
+}
+
+/// Returns the id of the version that has an alias; `None` if no version of the key has it.
+pub(crate) fn id_of_alias(
+    reader: &impl Reader,
+    name: Name<'_>,
+    alias: Bytes16,
+) -> Result<Option<Bytes16>> {
+    let pointer: Option<VersionPointer> = record(reader, &name.alias(alias))?;
+    Ok(pointer.map(|pointer| pointer.version_id))
 }
 
 /// The row of a key's newest version.
@@ -111,7 +126,7 @@ pub(crate) fn older_null_row(
     };
     let version = record(reader, &name.version(version_id))?;
     version
-        .ok_or(corrupt("null-version record", "its version is missing"))
+        .ok_or(corrupt(VersionPointer::NAME, "its version is missing"))
         .map(Some)
 }
 

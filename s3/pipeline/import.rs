@@ -3,7 +3,8 @@
 //!
 //! | operation | value | effect |
 //! |---|---|---|
-//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, `follows=ID`, and `id=ID` for a replica | see [`Import`] |
+//! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, `follows=ID`, and for a replica `id=ID` and `alias=ID` | see [`Import`] |
+//! | PutObjectTagging | `modified=MS`, for a replica | see `ChangeVersion::as_of_ms` |
 //! | DeleteObject with a version id | any, for a replica | removes a delete marker, without `s3:DeleteObjectVersion` |
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
 //! | HeadBucket | any | the response has the header too; see [`ReplicaBucket`](crate::replica::ReplicaBucket) |
@@ -28,6 +29,9 @@ use crate::{IMPORT_HEADER, REPLICA_HEADER};
 
 /// A replica's time may be this far ahead of the node's clock, like that of a signature.
 const REPLICA_AHEAD_MS_MAX: u64 = 15 * 60 * 1000;
+/// A replica's id may be this far ahead, because version 0.3 moved a key's ids on by six hours with each slow copy. There must be
+/// a limit: the id takes precedence over all that other sites write until then.
+const REPLICA_ID_AHEAD_MS_MAX: u64 = 7 * 24 * 3600 * 1000;
 
 /// The value of one of the two headers.
 #[derive(Clone, Copy)]
@@ -46,22 +50,32 @@ impl Fields<'_> {
         Code::InvalidArgument.field("ArgumentName", name)
     }
 
-    /// Returns a replica's id. One from the future would hide all versions that are written until then.
-    fn replica_id(self, modified_ms: u64, now_ms: u64) -> S3Result<Bytes16> {
-        let id = self
-            .values
-            .get("id")?
-            .and_then(|text| Bytes16::from_hex(&text));
-        let id = id
-            .filter(|id| *id != Bytes16::default())
+    /// Returns the time in the field `modified`, milliseconds since 1970.
+    fn modified_ms(self, now_ms: u64) -> S3Result<u64> {
+        let text = self.values.get("modified")?;
+        let modified_ms = text
+            .and_then(|text| text.parse().ok())
+            .filter(|ms| *ms < LAST_SECOND * 1000)
             .ok_or_else(|| self.invalid())?;
-        let time_ms = id.unix_ms();
-        if time_ms.max(modified_ms) > now_ms + REPLICA_AHEAD_MS_MAX {
-            return Err(Code::InvalidArgument
-                .with("The version's time is in the future. Check the clocks of both sites."));
+        if self.is_replica && modified_ms > now_ms + REPLICA_AHEAD_MS_MAX {
+            return Err(from_the_future());
         }
-        Ok(id)
+        Ok(modified_ms)
     }
+
+    /// Returns the id in a field, if the field is present.
+    fn id(self, name: &str) -> S3Result<Option<Bytes16>> {
+        let Some(text) = self.values.get(name)? else {
+            return Ok(None);
+        };
+        let id = Bytes16::from_hex(&text).filter(|id| *id != Bytes16::default());
+        id.map(Some).ok_or_else(|| self.invalid())
+    }
+}
+
+fn from_the_future() -> S3Error {
+    Code::InvalidArgument
+        .with("The version's time is in the future. Check the clocks of both sites.")
 }
 
 /// Returns the fields of the header, if the request has one. Always read the header through this
@@ -73,6 +87,7 @@ impl Fields<'_> {
 pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> {
     use Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
+        PutObjectTagging,
     };
     let (value, is_replica) = match (
         ex.head.header(IMPORT_HEADER),
@@ -97,7 +112,7 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> 
     let takes_header = matches!(
         ex.route.operation,
         PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
-    );
+    ) || (is_replica && ex.route.operation == PutObjectTagging);
     if !takes_header {
         return Err(fields.invalid());
     }
@@ -168,26 +183,34 @@ pub(crate) fn add_to(
         return Ok(precondition);
     };
     let values = fields.values;
-    let modified_ms = values.get("modified")?.and_then(|text| text.parse().ok());
-    let modified_ms = modified_ms
-        .filter(|ms| *ms < LAST_SECOND * 1000)
-        .ok_or_else(|| fields.invalid())?;
-    let import = Import {
-        modified_ms,
+    let mut import = Import {
+        modified_ms: fields.modified_ms(ex.now_ms)?,
         is_null: values.has("null"),
         follows: values
             .get("follows")?
             .map(|id| parse_version_id(&id))
             .transpose()?,
-        replica_id: fields
-            .is_replica
-            .then(|| fields.replica_id(modified_ms, ex.now_ms))
-            .transpose()?,
+        ..Import::default()
     };
+    if fields.is_replica {
+        let id = fields.id("id")?.ok_or_else(|| fields.invalid())?;
+        if id.unix_ms() > ex.now_ms + REPLICA_ID_AHEAD_MS_MAX {
+            return Err(from_the_future());
+        }
+        import.replica_id = Some(id);
+        import.replica_alias = fields.id("alias")?;
+    }
     Ok(Some(Precondition {
         import: Some(Box::new(import)),
         ..precondition.unwrap_or_default()
     }))
+}
+
+/// Returns the time at which the original had the tags of the request, if replication sends it.
+pub(crate) fn tags_as_of_ms(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
+    fields(ex)?
+        .map(|fields| fields.modified_ms(ex.now_ms))
+        .transpose()
 }
 
 /// Returns the id of a new upload. A marked id has `ff` in byte 8, which no UUID has.

@@ -61,6 +61,7 @@ pub(crate) async fn describe(
         identity: metadata.bucket_identity(bucket),
         is_versioned: bucket.versioning() == Versioning::Enabled,
         has_lock: bucket.object_lock.is_some(),
+        generation: metadata.generation(),
         downstream,
     })
 }

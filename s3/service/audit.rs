@@ -41,7 +41,7 @@ pub struct ListedDelete {
 
 /// Returns the id of a version, unless it is the null version.
 pub(crate) fn id_of(version: &VersionRecord) -> Option<Bytes16> {
-    (!version.null_version).then_some(version.version_id)
+    (!version.null_version).then_some(version.known_id())
 }
 
 impl RequestRecord<'_> {

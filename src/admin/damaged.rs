@@ -8,9 +8,8 @@ use engine::placement::group::Group;
 use engine::placement::plan::Topology;
 use engine::placement::redundancy::State;
 use raft::Metadata;
-use raft::state::command::Selector;
 use raft::state::key::{self, RowKey};
-use raft::state::record::{BlobRecord, public_id};
+use raft::state::record::BlobRecord;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -227,11 +226,9 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
     let (name, version, upload_id) = match key::decode(&owner)? {
         RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
         RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
-            let null = metadata
-                .resolve(name.bucket(), name.key(), Selector::Null(true))
-                .await?;
-            let is_null = null.is_some_and(|null| null.version_id == id);
-            (name, Some(public_id(id, is_null)), None)
+            let version = metadata.version_by_id(name, id).await?;
+            let public_id = version.map_or_else(|| id.to_hex(), |version| version.public_id());
+            (name, Some(public_id), None)
         }
         _ => {
             return Err(ErrorCode::Internal.with(

@@ -13,9 +13,8 @@
 //! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
 //!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. The blobs of a stale
 //!   command stay with its proposer.
-//! - The version ids of a key increase in log order. If clock skew between nodes would break this, apply replaces the
-//!   proposed id with one after the newest. No id is used twice.
-//!   Only a replica brings its own id, and may be inserted below newer versions.
+//! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica brings its
+//!   own id, and may be inserted below newer versions. A version's alias has an `n/` row.
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
 //! - Commands that a removed member proposed are not executed.
 //!
@@ -242,6 +241,11 @@ impl<R: Reader> Session<'_, R> {
                 self.applier.buckets.remove(name);
             }
         }
+    }
+
+    /// Whether the cluster has reached a generation at the current entry.
+    pub(super) fn has_generation(&self, generation: u32) -> bool {
+        self.applier.derived.generation >= generation
     }
 
     /// Reads and decodes one row.

@@ -229,7 +229,8 @@ fn last_if_truncated<T>(entries: &[T], truncated: bool) -> Option<&T> {
 /// Returns the row key at which to resume after a version marker.
 fn after_version(reader: &impl Reader, name: Name<'_>, marker: VersionMarker) -> Result<Vec<u8>> {
     let id = match marker {
-        VersionMarker::Id(id) => Some(id),
+        // A client may continue after the last version that it has seen, instead of using the page's marker.
+        VersionMarker::Id(id) => Some(read::id_of_alias(reader, name, id)?.unwrap_or(id)),
         VersionMarker::Null => {
             read::version_row(reader, name, &Selector::Null(true))?.map(|null| null.version_id)
         }

@@ -87,6 +87,9 @@ pub struct VersionSummary {
     /// Whether a client has set its legal hold to OFF, and not just never set it.
     #[prost(bool, tag = "7")]
     pub is_hold_off: bool,
+    /// Its alias.
+    #[prost(message, optional, tag = "8")]
+    pub alias: Option<Bytes16>,
 }
 
 impl From<&VersionRecord> for VersionSummary {
@@ -101,6 +104,7 @@ impl From<&VersionRecord> for VersionSummary {
             is_hold_off: version
                 .lock
                 .is_some_and(|lock| lock.legal_hold == Some(false)),
+            alias: version.alias,
         }
     }
 }
@@ -113,7 +117,7 @@ impl VersionSummary {
 
     /// See [`VersionRecord::public_id`].
     pub fn public_id(&self) -> String {
-        public_id(self.version_id, self.null_version)
+        public_id(self.alias.unwrap_or(self.version_id), self.null_version)
     }
 }
 

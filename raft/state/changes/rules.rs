@@ -107,10 +107,12 @@ pub struct ReplicationRule {
 }
 
 impl ReplicationRule {
-    /// Whether the replica should have this version.
+    /// Whether the replica should have this version. The markers of lifecycle rules stay at their site, as at AWS: a site that
+    /// has been cut off would judge by outdated tags and rules.
     pub fn covers(&self, key: &str, version: &VersionRecord) -> bool {
         self.is_enabled
             && key.starts_with(&self.prefix)
+            && !version.is_expiry
             && (self.copies_markers || !version.is_delete_marker())
     }
 

@@ -163,6 +163,7 @@ fn maintenance_and_changes() -> Vec<CommandKind> {
         }),
         CommandKind::ChangeVersion(ChangeVersion {
             expected: None,
+            as_of_ms: None,
             bucket: "b".into(),
             key: "k".into(),
             selector: Some(Selector::Current(true)),

@@ -13,6 +13,7 @@ use engine::placement::Partition;
 use raft::state::command::{
     ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
 };
+use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
     BucketRecord, Bytes16, ObjectHeaders, ObjectLock, Tags, VersionRecord, Versioning,
 };
@@ -34,9 +35,6 @@ use crate::service::Service;
 use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::{limits, xml};
 
-/// How far in the future the timestamp of a reserved version id lies, so that writes during the
-/// copy get lower ids.
-const RESERVED_AHEAD_MS: u64 = 6 * 60 * 60 * 1000;
 /// How often a copy onto itself is tried while other writes overtake it.
 const IN_PLACE_ATTEMPTS_MAX: u64 = 20;
 /// The longest pause before the next attempt grows by this much with each conflict.
@@ -178,6 +176,7 @@ impl CopyRequest {
             selector: Some(Selector::Current(true)),
             change: Some(VersionChange::Metadata(Box::new(metadata))),
             expected: Some(source.write_id()),
+            as_of_ms: None,
         });
         let outcome = ex.try_commit(change, None).await?;
         if matches!(outcome, Outcome::VersionReplaced | Outcome::NoSuchKey) {
@@ -308,25 +307,18 @@ fn part_of_source(version: &VersionRecord, requested: Option<ByteRange>) -> S3Re
     Ok(range)
 }
 
-/// Reserves a version id for a copy whose reply begins before its commit. The ids of a key ascend,
-/// so this id must still be the highest at the commit; only another slow copy to the same key can
-/// overtake it.
+/// Returns the version id for a copy whose reply begins before its commit. It becomes the version's alias.
 async fn reserve_version_id(ex: &Exchange<'_, '_>) -> S3Result<Bytes16> {
-    /// The bits of a UUIDv7 below its time in milliseconds.
-    const RANDOM_BITS: u32 = 80;
-    let newest = ex
-        .service
-        .metadata
+    let metadata = &ex.service.metadata;
+    let id = Bytes16::from(ex.service.new_id(ex.now_ms));
+    if metadata.generation() >= FAILOVER_GENERATION {
+        return Ok(id);
+    }
+    // Without aliases, the id must be its key's highest at the commit.
+    let newest = metadata
         .resolve(ex.bucket()?, ex.key()?, Selector::Current(true))
         .await?;
-    let newest = newest.map_or(0, |newest| {
-        u128::from_be_bytes(newest.version_id.to_bytes())
-    });
-    let new_id = u128::from_be_bytes(ex.service.new_id(ex.now_ms));
-    let behind_ms = (newest >> RANDOM_BITS).saturating_sub(new_id >> RANDOM_BITS);
-    let ahead_ms = behind_ms + u128::from(RESERVED_AHEAD_MS);
-    let reserved_id = new_id.saturating_add(ahead_ms << RANDOM_BITS);
-    Ok(reserved_id.to_be_bytes().into())
+    Ok(newest.map_or(id, |newest| id.or_after(newest.version_id)))
 }
 
 /// The header lines that describe the target, for a reply that begins before the copy ends.

@@ -65,6 +65,7 @@ fn row_key(row: &[u8]) {
             .expect("it was checked"),
         RowKey::Census(number) => key::census(number),
         RowKey::Null(name) => name.null(),
+        RowKey::Alias(name, alias) => name.alias(alias),
         RowKey::Upload(name, id) => name.upload(id),
         RowKey::Part(name, id, number) => name.part(id, number),
         RowKey::Credential(name) => [&[key::TAG_CREDENTIAL], name].concat(),

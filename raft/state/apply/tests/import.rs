@@ -12,6 +12,7 @@ fn import(modified_ms: u64, is_null: bool, follows: Option<Selector>) -> Option<
             is_null,
             follows,
             replica_id: None,
+            replica_alias: None,
         })),
         ..Precondition::default()
     })

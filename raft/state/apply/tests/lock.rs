@@ -43,6 +43,7 @@ fn put_locked(number: u64, lock: ObjectLock) -> CommandKind {
 fn change(selector: Selector, change: VersionChange) -> CommandKind {
     CommandKind::ChangeVersion(ChangeVersion {
         expected: None,
+        as_of_ms: None,
         bucket: "b".into(),
         key: "k".into(),
         selector: Some(selector),

@@ -5,6 +5,7 @@ mod blobs;
 mod buckets;
 mod changes;
 mod encryption;
+mod failover;
 mod history;
 mod import;
 mod incarnation;
@@ -339,6 +340,8 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
     let mut nulls = BTreeMap::new();
     let mut older_nulls = BTreeMap::new();
+    let mut aliases = BTreeMap::new();
+    let mut aliased = BTreeMap::new();
     let mut apart = Vec::new();
     let mut blob_lists = BTreeMap::new();
     let mut shards: Vec<Shard> = referenced_blobs(reader)
@@ -354,6 +357,11 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                     if version.has_blob_list {
                         apart.push((names(name), version.version_id));
                     }
+                    aliased.extend(
+                        version
+                            .alias
+                            .map(|alias| (name.alias(alias), version.version_id)),
+                    );
                     let bucket: BucketRecord =
                         crate::state::read::bucket(reader, name.bucket())?.expect("has a bucket");
                     let never_kept = bucket.versioning() == Versioning::Unversioned;
@@ -386,6 +394,10 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                 }
                 RowKey::Null(name) => {
                     nulls.insert(names(name), VersionPointer::from_row(value)?);
+                    name.bucket().to_owned()
+                }
+                RowKey::Alias(name, _) => {
+                    aliases.insert(row.to_vec(), VersionPointer::from_row(value)?.version_id);
                     name.bucket().to_owned()
                 }
                 RowKey::Upload(name, _) => name.bucket().to_owned(),
@@ -421,6 +433,7 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
         nulls, older_nulls,
         "each older null version has an `n/` row"
     );
+    assert_eq!(aliases, aliased, "each alias has an `n/` row");
     apart.sort();
     assert!(blob_lists.values().all(|count| *count > 1));
     assert_eq!(

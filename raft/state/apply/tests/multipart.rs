@@ -572,6 +572,7 @@ fn small_commands_on_an_object_of_many_parts_invalidate_it_without_reading_them(
         selector: Some(Selector::Current(true)),
         change: Some(VersionChange::Tags(Default::default())),
         expected: None,
+        as_of_ms: None,
     });
     let invalidated = [Change::Blobs {
         bucket: "b".into(),

@@ -13,6 +13,7 @@ fn replica_of(number: u64, is_null: bool) -> Option<Precondition> {
         is_null,
         follows: None,
         replica_id: Some(id(number)),
+        replica_alias: None,
     };
     Some(Precondition {
         import: Some(Box::new(import)),

@@ -120,6 +120,7 @@ fn a_candidate_stays_if_it_or_the_rules_have_changed_since_the_scan() {
                 selector: Some(Selector::Current(true)),
                 change: Some(VersionChange::Tags(tags)),
                 expected: None,
+                as_of_ms: None,
             }));
         },
     ];

@@ -203,7 +203,7 @@ pub struct CompleteUpload {
 
 impl CommandSpec for CompleteUpload {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        Precondition::generation_of(self.precondition.as_ref())
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -7,6 +7,7 @@ use crate::state::command::{
     ChangeRetention, ChangeVersion, DeleteVersion, Outcome, Precondition, PutVersion, Selector,
     VersionChange,
 };
+use crate::state::generation::FAILOVER_GENERATION;
 use crate::state::key::{MAX_PART_NUMBER, Name};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -45,11 +46,13 @@ impl<R: Reader> Session<'_, R> {
             engine::reach!("condition-failed-at-commit");
             return Ok(self.refuse(outcome, &version.blobs, changes));
         }
-        let must_keep_id = precondition.is_some_and(|precondition| precondition.keeps_version_id);
-        let can_keep_id =
-            record.versioning() == Versioning::Enabled && state.precedes(version.version_id);
-        if must_keep_id && !can_keep_id {
-            return Ok(self.refuse(Outcome::VersionIdUnusable, &version.blobs, changes));
+        if precondition.is_some_and(|precondition| precondition.keeps_version_id) {
+            let has_aliases = self.has_generation(FAILOVER_GENERATION);
+            let can_keep_id = has_aliases || state.precedes(version.version_id);
+            if record.versioning() != Versioning::Enabled || !can_keep_id {
+                return Ok(self.refuse(Outcome::VersionIdUnusable, &version.blobs, changes));
+            }
+            version.alias = has_aliases.then_some(version.version_id);
         }
         if version.lock.is_some() && record.object_lock.is_none() {
             return Ok(self.refuse(Outcome::NoObjectLock, &version.blobs, changes));
@@ -172,6 +175,7 @@ impl<R: Reader> Session<'_, R> {
             selector: Some(selector),
             change: Some(change),
             expected,
+            as_of_ms,
         } = command
         else {
             return Err(Error::later_version());
@@ -193,7 +197,16 @@ impl<R: Reader> Session<'_, R> {
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
-            VersionChange::Tags(tags) => version.tags = (!tags.all.is_empty()).then_some(tags),
+            VersionChange::Tags(_) if as_of_ms.is_some_and(|ms| ms < version.tagged_ms) => {
+                return Ok(Outcome::PreconditionFailed);
+            }
+            VersionChange::Tags(tags) => {
+                version.tags = (!tags.all.is_empty()).then_some(tags);
+                if self.has_generation(FAILOVER_GENERATION) {
+                    let next_ms = self.now_ms.max(version.tagged_ms.saturating_add(1));
+                    version.tagged_ms = as_of_ms.unwrap_or(next_ms);
+                }
+            }
             VersionChange::Metadata(new) => {
                 if !version.is_replaced_by_writes(&bucket) {
                     return Ok(Outcome::VersionReplaced);
@@ -251,7 +264,7 @@ pub(crate) fn delete_marker(version_id: Bytes16) -> VersionRecord {
 
 fn deleted(version: &VersionRecord, existed: bool) -> Outcome {
     Outcome::Deleted {
-        version_id: Some(version.version_id),
+        version_id: Some(version.known_id()),
         null_version: version.null_version,
         delete_marker: version.is_delete_marker(),
         existed,

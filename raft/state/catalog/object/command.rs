@@ -4,7 +4,7 @@ use super::import::Import;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
+use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
@@ -27,7 +27,7 @@ pub struct Precondition {
     /// set, the key's current object must be unchanged.
     #[prost(message, optional, tag = "5")]
     pub base_version: Option<Bytes16>,
-    /// The client already knows the id of the new version, so a [`PutVersion`] must not be given a different id.
+    /// The client already knows the id of the new version, so a [`PutVersion`] keeps it as its alias.
     #[prost(bool, tag = "6")]
     pub keeps_version_id: bool,
     /// Set if the new version is a copy from another server.
@@ -39,6 +39,14 @@ impl Precondition {
     /// Returns the import that a command's precondition describes.
     pub fn import_of(precondition: Option<&Precondition>) -> Option<&Import> {
         precondition?.import.as_deref()
+    }
+
+    /// Returns the generation that a command with this precondition needs.
+    pub(crate) fn generation_of(precondition: Option<&Precondition>) -> u32 {
+        match Precondition::import_of(precondition) {
+            Some(import) if import.replica_alias.is_some() => FAILOVER_GENERATION,
+            _ => OLDEST_GENERATION,
+        }
     }
 
     /// Returns the [`Precondition::base_version`] of a key with this current object.
@@ -66,7 +74,7 @@ pub struct PutVersion {
 
 impl CommandSpec for PutVersion {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        Precondition::generation_of(self.precondition.as_ref())
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -146,7 +154,7 @@ pub struct DeleteVersion {
 
 impl CommandSpec for DeleteVersion {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        Precondition::generation_of(self.precondition.as_ref())
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -197,11 +205,19 @@ pub struct ChangeVersion {
     /// The write id that the selected version must have, because the permission or the change depended on its state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
+    /// Set if replication changes the tags: a time at which the original had them, milliseconds since 1970. Tags that were set
+    /// later stay, and the outcome is [`Outcome::PreconditionFailed`].
+    #[prost(uint64, optional, tag = "12")]
+    pub as_of_ms: Option<u64>,
 }
 
 impl CommandSpec for ChangeVersion {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        if self.as_of_ms.is_some() {
+            FAILOVER_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -20,4 +20,7 @@ pub struct Import {
     /// version at the source. Since generation 8.
     #[prost(message, optional, tag = "6")]
     pub replica_id: Option<Bytes16>,
+    /// The replica's alias. Since generation 9.
+    #[prost(message, optional, tag = "7")]
+    pub replica_alias: Option<Bytes16>,
 }

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::object::precondition::{Target, refusal};
+use crate::state::catalog::version::id;
 use crate::state::catalog::version::replica::ReplicaPlace;
 use crate::state::changes::log::Standing;
-use crate::state::command::{Import, Outcome, Precondition, ReplicaRefusal, Selector};
+use crate::state::command::{Outcome, Precondition, ReplicaRefusal, Selector};
+use crate::state::generation::FAILOVER_GENERATION;
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -82,26 +84,16 @@ impl<R: Reader> Session<'_, R> {
         bucket: &BucketRecord,
         precondition: Option<&Precondition>,
     ) -> Result<(KeyState, Option<Outcome>)> {
-        let Some(Import {
-            modified_ms,
-            is_null,
-            follows,
-            replica_id,
-        }) = Precondition::import_of(precondition)
-        else {
+        let Some(import) = Precondition::import_of(precondition) else {
             let state = self.key_state(name, bucket.versioning())?;
             let refused = refusal(precondition, state.target());
             return Ok((state, refused));
         };
-        if let Some(id) = replica_id {
+        if let Some(id) = import.replica_id {
             let mut state = self.key_state(name, Versioning::Enabled)?;
-            state.imported_ms = Some(*modified_ms);
+            state.imported_ms = Some(import.modified_ms);
             let place = if bucket.versioning() == Versioning::Enabled {
-                let hint = match follows {
-                    Some(Selector::Id(hint)) => Some(*hint),
-                    _ => None,
-                };
-                self.place_replica(name, state.newest.as_ref(), *id, *is_null, hint)?
+                self.place_replica(name, state.newest.as_ref(), id, import)?
             } else {
                 Err(ReplicaRefusal::NoVersioning)
             };
@@ -114,24 +106,24 @@ impl<R: Reader> Session<'_, R> {
             };
             return Ok((state, refused));
         }
-        let versioning = match (bucket.versioning(), is_null) {
+        let versioning = match (bucket.versioning(), import.is_null) {
             (Versioning::Unversioned, _) => Versioning::Unversioned,
             (_, true) => Versioning::Suspended,
             (_, false) => Versioning::Enabled,
         };
         let state = KeyState {
-            imported_ms: Some(*modified_ms),
+            imported_ms: Some(import.modified_ms),
             ..self.key_state(name, versioning)?
         };
         let newest = state.newest.as_ref().map(|newest| {
             if newest.null_version {
                 Selector::Null(true)
             } else {
-                Selector::Id(newest.version_id)
+                Selector::Id(newest.known_id())
             }
         });
-        let lacks_versioning = versioning == Versioning::Unversioned && !is_null;
-        let refused = if newest != *follows || lacks_versioning {
+        let lacks_versioning = versioning == Versioning::Unversioned && !import.is_null;
+        let refused = if newest != import.follows || lacks_versioning {
             Some(Outcome::PreconditionFailed)
         } else if state
             .replaced()
@@ -175,18 +167,23 @@ impl<R: Reader> Session<'_, R> {
         version.arrived_ms = None;
         if let Some(replica) = state.replica.take() {
             version.version_id = replica.id;
+            version.alias = replica.alias;
             version.null_version = replica.is_null;
             version.arrived_ms = Some(self.now_ms);
             if let Some(newer) = replica.newer {
                 self.log_write(bucket, name, kind, &mut version, Standing::Noncurrent)?;
                 return self.insert_older(name, newer, version, changes);
             }
+        } else if versioning != Versioning::Unversioned && self.has_generation(FAILOVER_GENERATION)
+        {
+            version.is_expiry = kind == EventKind::ExpireMarker;
+            version.version_id = id::at_commit(&version, state.newest.as_ref(), self.now_ms);
         }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
         if let Some(newest) = &state.newest {
-            if versioning != Versioning::Unversioned && version.version_id <= newest.version_id {
-                version.version_id = id_after(newest.version_id, version.version_id);
+            if versioning != Versioning::Unversioned {
+                version.version_id = version.version_id.or_after(newest.version_id);
             }
             if newest.null_version && version.null_version {
                 self.release_blobs(name, newest, changes)?;
@@ -257,7 +254,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Written { version })
     }
 
-    /// Writes and indexes the rows of a new version: its own, and one per blob if it has several.
+    /// Writes and indexes the rows of a new version: its own, that of its alias, and one per blob if it has several.
     pub(super) fn put_rows(
         &mut self,
         name: Name<'_>,
@@ -265,6 +262,11 @@ impl<R: Reader> Session<'_, R> {
         mut version: VersionRecord,
     ) -> VersionRecord {
         self.count_object(name, &version, u64::wrapping_add);
+        if let Some(alias) = version.alias {
+            let version_id = version.version_id;
+            self.rows
+                .put(name.alias(alias), VersionPointer { version_id }.to_row());
+        }
         version.has_blob_list = version.blobs.len() > 1;
         if !version.has_blob_list {
             self.rows.put(own_row, version.to_row());
@@ -450,7 +452,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Releases a version's blobs. `version` must be the record as stored in its row.
+    /// Releases a version's blobs and its alias. `version` must be the record as stored in its row.
     fn release_blobs(
         &mut self,
         name: Name<'_>,
@@ -458,6 +460,9 @@ impl<R: Reader> Session<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.count_object(name, version, u64::wrapping_sub);
+        if let Some(alias) = version.alias {
+            self.rows.delete(name.alias(alias));
+        }
         let blob_list;
         let blobs = if version.has_blob_list {
             blob_list = read::with_blobs(&self.rows, name, version.clone())?.blobs;
@@ -490,19 +495,6 @@ pub(crate) fn modified_ms(now_ms: u64, newest: Option<&VersionRecord>) -> u64 {
     } else {
         now_ms
     }
-}
-
-/// Returns an id greater than `newest`, to replace a proposed id from a node whose clock is behind. Keeps the random
-/// bits of the proposed id, because incrementing `newest` could reuse the id of a deleted version.
-fn id_after(newest: Bytes16, proposed: Bytes16) -> Bytes16 {
-    /// Number of bits below the 48-bit millisecond timestamp of a UUIDv7.
-    const RANDOM_BITS: u32 = 80;
-    let latest = u128::from_be_bytes(newest.to_bytes());
-    let proposed = u128::from_be_bytes(proposed.to_bytes());
-    let time = ((latest >> RANDOM_BITS) + 1) << RANDOM_BITS;
-    let random = proposed & ((1 << RANDOM_BITS) - 1);
-    let later = time | random;
-    newest.next().max(later.to_be_bytes().into())
 }
 
 /// Adds a key's new current object to the change feed. If the object's blob list is not loaded, the

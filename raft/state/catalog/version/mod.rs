@@ -1,5 +1,6 @@
 //! The versions of a key.
 
 pub(crate) mod apply;
+mod id;
 pub(crate) mod record;
 pub(crate) mod replica;

@@ -1,5 +1,5 @@
-//! The records of object versions: the version itself (`v/` row) and the pointer to a key's
-//! null version (`n/` row).
+//! The records of object versions: the version itself (`v/` row), and the pointer to a version that clients know by another
+//! name than its id (`n/` row).
 
 use crate::state::record::{
     BlobRecord, BucketRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags,
@@ -19,8 +19,8 @@ pub enum VersionKind {
 /// One version of a key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionRecord {
-    /// The version's id (UUIDv7), as in the row's key. The null version has an id too, which
-    /// clients see only as a list marker.
+    /// The version's id, as in the row's key. Apply chooses it, so that the ids of a key ascend in the order of their commits.
+    /// If the version is null or has an alias, clients see this id only as a list marker.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
     /// Whether clients know this version as `null`, because it was written while the bucket did not
@@ -90,6 +90,15 @@ pub struct VersionRecord {
     /// Set if the version is a replica: when it has arrived, milliseconds since 1970. Set by apply.
     #[prost(uint64, optional, tag = "23")]
     pub arrived_ms: Option<u64>,
+    /// The id by which clients know the version, if they were told one before its commit. Since generation 9, like the next two.
+    #[prost(message, optional, tag = "24")]
+    pub alias: Option<Bytes16>,
+    /// Whether it is a delete marker that a lifecycle rule has added.
+    #[prost(bool, tag = "25")]
+    pub is_expiry: bool,
+    /// When its tags were last changed, at any site, milliseconds since 1970; 0 if that is not known. Set by apply.
+    #[prost(uint64, tag = "26")]
+    pub tagged_ms: u64,
 }
 
 impl VersionRecord {
@@ -111,7 +120,17 @@ impl VersionRecord {
 
     /// The id by which clients know the version, in a bucket that keeps or kept versions.
     pub fn public_id(&self) -> String {
-        public_id(self.version_id, self.null_version)
+        public_id(self.known_id(), self.null_version)
+    }
+
+    /// The id by which clients know the version, unless it is the null version.
+    pub fn known_id(&self) -> Bytes16 {
+        self.alias.unwrap_or(self.version_id)
+    }
+
+    /// Whether a request with this version id selects the version.
+    pub fn is_known_as(&self, id: Bytes16) -> bool {
+        !self.null_version && self.known_id() == id
     }
 
     /// Identifies the write that the version shows. Concurrent writes compare it to detect a conflict.
@@ -130,7 +149,7 @@ impl VersionRecord {
     }
 }
 
-/// The `n/` row: where the null version of a key is, if it is not the newest.
+/// An `n/` row: the id of the version with an alias, or of the null version if that is not the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionPointer {
     /// The version's id, which gives the key of the `v/` row.
@@ -139,7 +158,7 @@ pub struct VersionPointer {
 }
 
 impl Record for VersionPointer {
-    const NAME: &'static str = "null-version record";
+    const NAME: &'static str = "version pointer";
 }
 
 impl Record for VersionRecord {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::version::apply::announce;
-use crate::state::command::ReplicaRefusal;
+use crate::state::command::{Import, ReplicaRefusal, Selector};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -20,24 +20,25 @@ const NEWER_VERSIONS_MAX: usize = if cfg!(test) { 5 } else { 1000 };
 /// A replica, and where it belongs.
 pub(crate) struct ReplicaPlace {
     pub(super) id: Bytes16,
+    pub(super) alias: Option<Bytes16>,
     pub(super) is_null: bool,
     /// The next newer version; `None` if the replica becomes the newest.
     pub(super) newer: Option<VersionRecord>,
 }
 
 impl<R: Reader> Session<'_, R> {
-    /// Finds the place of a replica, or the reason why it has none. The search begins at `hint` if that is a newer version.
+    /// Finds the place of a replica, or the reason why it has none. The search begins at the import's hint if that is a newer version.
     pub(super) fn place_replica(
         &self,
         name: Name<'_>,
         newest: Option<&VersionRecord>,
         id: Bytes16,
-        is_null: bool,
-        hint: Option<Bytes16>,
+        import: &Import,
     ) -> Result<Result<ReplicaPlace, ReplicaRefusal>> {
         let mut place = ReplicaPlace {
             id,
-            is_null,
+            alias: import.replica_alias,
+            is_null: import.is_null,
             newer: None,
         };
         let Some(newest) = newest else {
@@ -47,14 +48,20 @@ impl<R: Reader> Session<'_, R> {
         if id == newest.version_id || (is_older && self.rows.get(&name.version(id))?.is_some()) {
             return Ok(Err(ReplicaRefusal::Exists));
         }
-        if is_null && (newest.null_version || self.rows.get(&name.null())?.is_some()) {
+        let known_id = Selector::Id(place.alias.unwrap_or(id));
+        if read::version_row(&self.rows, name, &known_id)?.is_some() {
+            return Ok(Err(ReplicaRefusal::Exists));
+        }
+        if place.is_null && (newest.null_version || self.rows.get(&name.null())?.is_some()) {
             return Ok(Err(ReplicaRefusal::OtherNullVersion));
         }
         if !is_older {
             return Ok(Ok(place));
         }
         let mut newer = newest.clone();
-        if let Some(hint) = hint.filter(|hint| *hint > id) {
+        if let Some(Selector::Id(hint)) = import.follows
+            && hint > id
+        {
             newer = self.record(&name.version(hint))?.unwrap_or(newer);
         }
         for _ in 0..NEWER_VERSIONS_MAX {
