@@ -42,7 +42,7 @@ const WRITE_ID_HEADER: &str = "x-amz-hamster-write-id";
 pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";
 
 /// The parameter that makes ListObjectVersions give an administrator each version's tags, in the
-/// element `UserTags` and the encoding of a query. `hamster import` compares them.
+/// element `UserTags` and the encoding of a query, and its lock in `ObjectLock`. Import and replication compare them.
 pub const TAGS_PARAMETER: &str = "hamster-tags";
 
 /// AWS's message for a preflight to a bucket without CORS rules.

@@ -20,7 +20,7 @@ use crate::state::key::{self, Name};
 use crate::state::kv::ScanBudget;
 use crate::state::record::{
     BucketRecord, Bytes16, ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord,
-    Record, ReplicationRule, Sequencer, TargetOutage, TargetRecord, VersionRecord, VersionSummary,
+    Record, ReplicationRule, Sequencer, TargetOutage, TargetRecord, VersionRecord,
 };
 
 /// A bucket's change log with its consumers.
@@ -77,6 +77,12 @@ impl ConsumerState {
             .outage
             .as_ref()
             .filter(|_| !self.record.has_ended())
+    }
+
+    /// Returns the key of an object that the replica has lost, unless an operator has accepted that.
+    pub fn lost_key(&self) -> Option<&str> {
+        let loss = self.record.progress.loss.as_ref()?;
+        (!loss.is_acknowledged).then_some(&loss.key)
     }
 
     /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.
@@ -324,18 +330,22 @@ impl Metadata {
         self.0.readers.background(read).await
     }
 
-    /// Returns the summary and the [sequence](VersionRecord::sequence) of each version of a key, oldest first.
+    /// Returns what `summarise` makes of each version of a key, oldest first.
     ///
     /// # Errors
     /// The bucket name or key is invalid, or the store can't be read.
-    pub async fn history(&self, bucket: &str, key: &str) -> Result<Vec<(VersionSummary, u64)>> {
+    pub async fn history<T: Send + 'static>(
+        &self,
+        bucket: &str,
+        key: &str,
+        summarise: fn(&VersionRecord) -> T,
+    ) -> Result<Vec<T>> {
         let mut start = Name::new(bucket, key)?.newest();
         let end = key::prefix_end(&start);
         let mut versions = Vec::new();
         self.scan_for_job(move |view| {
             let resume = ScanBudget::default().scan(view, &start, &end, &mut |_, value| {
-                let version = VersionRecord::from_row(value)?;
-                versions.push((VersionSummary::from(&version), version.sequence));
+                versions.push(summarise(&VersionRecord::from_row(value)?));
                 Ok(ControlFlow::Continue(()))
             })?;
             let Some(next) = resume else {

@@ -4,11 +4,12 @@
 //! Each function takes the request parameters that the response echoes, and the page.
 
 use raft::state::catalog::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
-use raft::state::record::{BucketRecord, Checksum, VersionRecord};
+use raft::state::record::{BucketRecord, Checksum, ObjectLock, VersionRecord};
 
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
 use crate::http::uri::{EncodeSet, encode_into};
+use crate::request::object_lock::{hold_name, mode_name};
 
 /// Appends `ListAllMyBucketsResult`.
 pub fn buckets(
@@ -229,10 +230,22 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
         write_content_fields(version, xml);
         if echo.has_tags {
             xml.text("UserTags", &tags_as_query(version));
+            write_lock(version.lock.unwrap_or_default(), xml);
         }
     }
     owner.write("Owner", xml);
     xml.close(element);
+}
+
+/// Writes the children of `Retention` and of `LegalHold` in one element, which is empty for a version without a lock.
+fn write_lock(lock: ObjectLock, xml: &mut Xml<'_>) {
+    xml.open("ObjectLock");
+    if let Some(retention) = lock.retention {
+        xml.text("Mode", mode_name(retention.mode()));
+        xml.time("RetainUntilDate", retention.until_ms);
+    }
+    xml.optional("Status", lock.legal_hold.map(hold_name));
+    xml.close("ObjectLock");
 }
 
 fn tags_as_query(version: &VersionRecord) -> String {

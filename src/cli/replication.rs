@@ -346,6 +346,15 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
             counted(rule.backlog, "change")
         )))
     })?;
+    if let Some(rule) = rules
+        .iter()
+        .find(|rule| rule.state() == RuleState::Incomplete)
+    {
+        return Err(Error::failed(format!(
+            "{} has caught up, but the replica has lost objects: `hamster status` says what to do",
+            name_of(rule)
+        )));
+    }
     if let Some(rule) = rules.iter().find(|rule| rule.missed > 0) {
         return Err(Error::failed(format!(
             "{} has caught up, but has missed {} that may have been deletions: see `hamster status`; if clients have moved to \

@@ -132,6 +132,9 @@ struct Settings {
     /// Bytes per second that the cluster sends there at most, from 256KiB up, or none [default: none]
     #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth, help_heading = "S3")]
     bandwidth: Option<u64>,
+    /// Whether objects that are encrypted here may be stored there in plain text [default: off]
+    #[arg(long, value_name = "on|off", value_parser = super::tune::parse_switch, help_heading = "S3")]
+    allow_unencrypted: Option<bool>,
 }
 
 fn parse_bandwidth(text: &str) -> std::result::Result<u64, String> {
@@ -177,6 +180,7 @@ impl Settings {
                 region: self.region,
                 access_key_id: self.access_key_id,
                 bandwidth: self.bandwidth,
+                allow_unencrypted: self.allow_unencrypted,
             }),
             secret,
             ca,
@@ -341,6 +345,10 @@ fn describe(target: &TargetReport) -> String {
         (
             "bandwidth",
             server.bandwidth.map(|rate| format!("{}/s", bytes(rate))),
+        ),
+        (
+            "unencrypted",
+            (server.allow_unencrypted == Some(true)).then(|| "allowed".to_owned()),
         ),
         ("CA", target.has_ca.then(|| "its own".to_owned())),
         (

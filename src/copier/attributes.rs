@@ -1,7 +1,9 @@
 //! Reads and changes the tags and the lock of a version.
 
 use engine::io::unix_ms;
+use raft::state::record::VersionRecord;
 use s3::http::time::{iso8601_string, parse_iso8601_ms};
+use s3::request::object_lock::mode_name;
 use serde::Deserialize;
 
 use super::client::{Failure, Outcome, parse};
@@ -43,9 +45,10 @@ struct TagSet {
     tags: Vec<Tag>,
 }
 
-#[derive(Default, Deserialize)]
+/// A retention, a legal hold, or both, as a server describes them.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default, rename_all = "PascalCase")]
-struct Lock {
+pub struct Lock {
     mode: Option<String>,
     retain_until_date: String,
     status: String,
@@ -84,25 +87,12 @@ impl RemoteBucket<'_> {
             xml => parse::<Tagging>(&xml?)?.tag_set.tags,
         };
         tags.sort();
-        let mut attributes = Attributes {
-            tags,
-            ..Attributes::default()
-        };
+        let mut lock = Lock::default();
         if self.has_lock {
-            let Lock {
-                mode,
-                retain_until_date: until,
-                ..
-            } = self.fetch_lock(version, "retention")?;
-            if let Some(mode) = mode.filter(|mode| !mode.is_empty()) {
-                let until_ms = parse_iso8601_ms(until.as_bytes()).ok_or_else(|| {
-                    Failure::Invalid(format!("invalid RetainUntilDate \"{until}\""))
-                })?;
-                attributes.retention = Some((mode, until_ms));
-            }
-            attributes.has_hold = self.fetch_lock(version, "legal-hold")?.status == "ON";
+            lock = self.fetch_lock(version, "retention")?;
+            lock.status = self.fetch_lock(version, "legal-hold")?.status;
         }
-        Ok(attributes)
+        Attributes::new(tags, &lock)
     }
 
     /// Releases the legal hold of a version, if it has one.
@@ -112,6 +102,22 @@ impl RemoteBucket<'_> {
                 .send_document(&Attributes::default().legal_hold_xml())?;
         }
         Ok(())
+    }
+
+    /// Gives a version at a Hamster the tags that its original had at `as_of_ms`. Returns false if it has newer ones.
+    pub fn replicate_tags(
+        &self,
+        version: (&str, &Version),
+        original: &Attributes,
+        as_of_ms: u64,
+    ) -> Outcome<bool> {
+        let put = self
+            .call_version("PUT", version, &[("tagging", "")])
+            .headers([(s3::REPLICA_HEADER, format!("modified={as_of_ms}"))]);
+        match put.send_document(&original.tagging_xml()) {
+            Err(failure) if failure.is("PreconditionFailed") => Ok(false),
+            result => result.map(|_| true),
+        }
     }
 
     /// Changes the attributes of a version from `current` to `desired`.
@@ -138,7 +144,44 @@ impl RemoteBucket<'_> {
     }
 }
 
+impl From<&VersionRecord> for Attributes {
+    fn from(version: &VersionRecord) -> Attributes {
+        let mut tags = Vec::new();
+        for tag in version.tags.iter().flat_map(|tags| &tags.all) {
+            tags.push(Tag {
+                key: tag.key.clone(),
+                value: tag.value.clone(),
+            });
+        }
+        tags.sort();
+        let lock = version.lock.unwrap_or_default();
+        Attributes {
+            tags,
+            retention: lock
+                .retention
+                .map(|retention| (mode_name(retention.mode()).to_owned(), retention.until_ms)),
+            has_hold: lock.legal_hold == Some(true),
+        }
+    }
+}
+
 impl Attributes {
+    /// Combines sorted tags with a lock. Fails if the lock's date is malformed.
+    pub fn new(tags: Vec<Tag>, lock: &Lock) -> Outcome<Attributes> {
+        let mut retention = None;
+        if let Some(mode) = lock.mode.clone().filter(|mode| !mode.is_empty()) {
+            let until = &lock.retain_until_date;
+            let until_ms = parse_iso8601_ms(until.as_bytes())
+                .ok_or_else(|| Failure::Invalid(format!("invalid RetainUntilDate \"{until}\"")))?;
+            retention = Some((mode, until_ms));
+        }
+        Ok(Attributes {
+            tags,
+            retention,
+            has_hold: lock.status == "ON",
+        })
+    }
+
     /// Drops a retention that has ended, which counts as none.
     pub fn without_ended_retention(mut self) -> Attributes {
         self.retention

@@ -21,7 +21,7 @@ use ureq::http::{HeaderMap, Response};
 use super::attributes::{Attributes, HOLD, MODE, UNTIL};
 use super::client::{Call, Failure, Outcome, header, parse};
 use super::listing::Version;
-use super::placement::{ORIGINAL_ID_HEADER, Placement, version_id_of};
+use super::placement::{ORIGINAL_ID_HEADER, Placement, harmless_name, version_id_of};
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
 
@@ -48,7 +48,8 @@ const STORAGE_CLASSES: [&str; 6] = [
 const PART_BYTES: u64 = 1 << 30;
 /// AWS's limit of the parts of an upload.
 const PARTS_MAX: usize = 10_000;
-const ENCRYPTION: &str = "x-amz-server-side-encryption";
+/// The header that asks for encryption at rest, and reports it.
+pub const ENCRYPTION: &str = "x-amz-server-side-encryption";
 /// Bodies of at least this many bytes use `Expect: 100-continue`, so that the reason for a refusal
 /// is not lost in a broken pipe.
 const EXPECT_BYTES: u64 = 256 << 10;
@@ -170,6 +171,8 @@ pub struct Copier<'a> {
     /// Set once the source has shown an ETag that looks like an MD5, but is none.
     pub has_opaque_etags: &'a AtomicBool,
     pub before_sending: &'a SendGate<'a>,
+    /// Whether copies ask for SSE-S3, which a server without a key refuses.
+    pub asks_for_encryption: bool,
 }
 
 /// A version of the source. What is not given here is asked for.
@@ -299,8 +302,14 @@ impl VersionCopy<'_> {
             }
         }
         if let Placement::Plain { original_id } = self.placement {
-            headers.retain(|(name, _)| name != ORIGINAL_ID_HEADER && name != "x-amz-storage-class");
+            headers.retain(|(name, _)| name != "x-amz-storage-class");
+            for (name, _) in &mut headers {
+                *name = harmless_name(std::mem::take(name));
+            }
             headers.push((ORIGINAL_ID_HEADER.to_owned(), original_id.to_owned()));
+        }
+        if self.copier.asks_for_encryption {
+            headers.push((ENCRYPTION.to_owned(), "AES256".to_owned()));
         }
         let attributes = match self.original.attributes {
             Some(attributes) => attributes.clone(),
@@ -702,8 +711,7 @@ mod tests {
             modified_ms: 5,
             size: 7,
             etag: "e".to_owned(),
-            is_marker: false,
-            tags: None,
+            ..Version::default()
         };
         let headers = [
             ("b".to_owned(), "2".to_owned()),

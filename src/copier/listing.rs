@@ -3,12 +3,13 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
+use raft::state::record::VersionSummary;
 use s3::http::time::parse_iso8601_ms;
 use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::attributes::Tag;
+use super::attributes::{Lock, Tag};
 use super::client::{Client, Failure, Outcome, parse};
 
 /// The id of a null version.
@@ -23,7 +24,7 @@ pub enum ServerKind {
 }
 
 /// An object version or a delete marker.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Version {
     /// Its id on its server.
     pub id: String,
@@ -37,6 +38,21 @@ pub struct Version {
     pub is_marker: bool,
     /// Its tags, sorted by key; `None` if the listing does not have them.
     pub tags: Option<Vec<Tag>>,
+    /// Its lock; `None` if the listing does not say.
+    pub lock: Option<Lock>,
+}
+
+impl From<&VersionSummary> for Version {
+    /// Describes a version of this cluster, without its time and its attributes.
+    fn from(summary: &VersionSummary) -> Version {
+        Version {
+            id: summary.public_id(),
+            size: summary.size,
+            etag: summary.etag(),
+            is_marker: summary.is_delete_marker,
+            ..Version::default()
+        }
+    }
 }
 
 /// All versions of a key.
@@ -61,6 +77,7 @@ struct Entry {
     user_tags: Option<String>,
     /// MinIO leaves out empty tags, but sends this whenever it was asked for both.
     user_metadata: Option<IgnoredAny>,
+    object_lock: Option<Lock>,
 }
 
 impl Entry {
@@ -102,6 +119,7 @@ impl Entry {
             etag: etag.to_owned(),
             is_marker,
             tags,
+            lock: self.object_lock,
         };
         Ok(ListedVersion {
             key: decode_key(self.key, is_encoded)?,
@@ -209,9 +227,14 @@ impl<'a> Lister<'a> {
         Lister { pages_left, ..self }
     }
 
-    /// Lists only the keys after this one. Not for a listing of versions.
+    /// Lists only the keys after this one. Call it after [`Lister::with_tags`].
     pub fn after(self, key: &str) -> Lister<'a> {
-        let start = (!key.is_empty()).then(|| ("start-after", key.to_owned()));
+        let name = if self.lists_versions {
+            "key-marker"
+        } else {
+            "start-after"
+        };
+        let start = (!key.is_empty()).then(|| (name, key.to_owned()));
         Lister {
             next: Some(Vec::from_iter(start)),
             ..self
@@ -231,6 +254,18 @@ impl<'a> Lister<'a> {
             tags_parameter,
             ..self
         }
+    }
+
+    /// Returns the next keys with as few requests as possible, and whether they are the last ones.
+    pub fn page(mut self) -> Outcome<(Vec<History>, bool)> {
+        let mut histories = Vec::new();
+        while let Some(history) = self.next() {
+            histories.push(history?);
+            if self.next.is_some() && self.needs_next_page() {
+                return Ok((histories, false));
+            }
+        }
+        Ok((histories, true))
     }
 
     /// Returns the versions of one key, oldest first.

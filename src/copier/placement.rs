@@ -1,5 +1,6 @@
 //! The ways in which a copy enters its key's history, and the headers and responses of each.
 
+use raft::state::record::VersionRecord;
 use s3::{IMPORT_HEADER, REPLICA_HEADER};
 use ureq::http::HeaderMap;
 
@@ -9,18 +10,18 @@ use super::remote::RemoteBucket;
 
 /// The metadata in which a [`Placement::Plain`] copy has its original's id.
 pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
+/// The first words of the user metadata that servers take as instructions, or as their own records.
+const RESERVED_WORDS: [&str; 7] = [
+    "hamster", "minio", "rgw", "rgwx", "rustfs", "seaweed", "snowball",
+];
 
 /// How a copy enters its key's history.
 #[derive(Clone, Copy)]
 pub enum Placement<'a> {
     /// In a Hamster, with the original's time, after the version with this id.
     Import { follows: Option<&'a str> },
-    /// In a Hamster, with the original's time and with this id, which decides its place. The id of the original's successor
-    /// shortens the search for that place.
-    Replica {
-        id: &'a str,
-        successor: Option<&'a str>,
-    },
+    /// In a Hamster, with the original's time and with its id, which decides its place.
+    Replica { original: &'a VersionRecord },
     /// In any server, as the key's current object. It gets only what all servers accept.
     Plain { original_id: &'a str },
 }
@@ -35,11 +36,17 @@ impl Placement<'_> {
             Placement::Import { follows: Some(id) } => {
                 Some((IMPORT_HEADER, format!("{common}&follows={id}")))
             }
-            Placement::Replica { id, successor } => {
-                let hint = successor
-                    .map(|id| format!("&follows={id}"))
-                    .unwrap_or_default();
-                Some((REPLICA_HEADER, format!("{common}&id={id}{hint}")))
+            Placement::Replica { original } => {
+                let mut value = common;
+                // The successor shortens the search for the copy's place.
+                for (name, id) in [
+                    ("id", Some(original.version_id)),
+                    ("alias", original.alias),
+                    ("follows", original.newer),
+                ] {
+                    value.extend(id.map(|id| format!("&{name}={}", id.to_hex())));
+                }
+                Some((REPLICA_HEADER, value))
             }
             Placement::Plain { .. } => None,
         }
@@ -75,12 +82,7 @@ impl Placement<'_> {
             Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
             // Its versioning may have been suspended since the last probe.
             Placement::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
-            Placement::Plain { .. } => {
-                !version.is_marker
-                    || headers
-                        .keys()
-                        .any(|name| name.as_str().starts_with("x-amz-"))
-            }
+            Placement::Plain { .. } => !version.is_marker || is_from_s3(headers),
         };
         if !is_confirmed {
             return Err(Failure::Transport(
@@ -93,6 +95,26 @@ impl Placement<'_> {
     pub(super) fn is_plain(self) -> bool {
         matches!(self, Placement::Plain { .. })
     }
+}
+
+/// Whether a response has a header that only an S3 server sends.
+pub(super) fn is_from_s3(headers: &HeaderMap) -> bool {
+    headers
+        .keys()
+        .any(|name| name.as_str().starts_with("x-amz-"))
+}
+
+/// Returns the name of a header of user metadata at a server other than Hamster. Servers act on some names: MinIO and RustFS
+/// unpack an object with `snowball-auto-extract` over other objects, with the rights of replication's key.
+pub(super) fn harmless_name(name: String) -> String {
+    let Some(own) = name.strip_prefix("x-amz-meta-") else {
+        return name;
+    };
+    let first_word = own.trim_start_matches("x-").split(['-', '_']).next();
+    if first_word.is_some_and(|word| RESERVED_WORDS.contains(&word)) {
+        return format!("x-amz-meta-hamster-escaped-{own}");
+    }
+    name
 }
 
 pub(super) fn version_id_of(headers: &HeaderMap) -> &str {

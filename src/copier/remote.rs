@@ -7,9 +7,11 @@ use std::ops::Range;
 use md5::{Digest, Md5};
 use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
+use ureq::http::HeaderMap;
 
-use super::client::{Call, Client, Failure, Outcome, parse};
+use super::client::{Call, Client, DELETE_MARKER, Failure, Outcome, parse};
 use super::listing::Version;
+use super::placement::is_from_s3;
 
 const BUFFER_BYTES: usize = 256 << 10;
 /// The maximum number of pages of the open uploads of one key, and of a prefix.
@@ -25,6 +27,22 @@ pub struct RemoteBucket<'a> {
     pub is_versioned: bool,
     /// Whether the locks of its versions are read.
     pub has_lock: bool,
+}
+
+/// What a HEAD has found.
+pub enum Head {
+    Object(HeaderMap),
+    Marker,
+    Nothing,
+}
+
+/// How sure a caller must be that a version does not exist.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Absence {
+    /// Any 404 will do, because a mistake costs only a needless copy.
+    Presumed,
+    /// The server must say so itself. The 404 of a HEAD has no body, and may come from a proxy that has lost its route.
+    Confirmed,
 }
 
 /// The keys whose uploads are wanted.
@@ -48,6 +66,12 @@ struct UploadPage {
     is_truncated: bool,
 }
 
+fn misrouted(method: &str) -> Failure {
+    Failure::Transport(format!(
+        "the response to a {method} is not that of an S3 server with this bucket: check the proxy in front of it"
+    ))
+}
+
 impl<'a> RemoteBucket<'a> {
     /// Begins a request to the bucket, or to one of its keys.
     pub fn call(&self, method: &'static str, key: &str, query: &[(&str, &str)]) -> Call<'a> {
@@ -66,6 +90,44 @@ impl<'a> RemoteBucket<'a> {
             query.push(("versionId", &version.id));
         }
         self.call(method, key, &query)
+    }
+
+    /// Looks up a version, or else the key's current one.
+    pub fn head(&self, key: &str, version: Option<&Version>, absence: Absence) -> Outcome<Head> {
+        let call = |method| match version {
+            Some(version) => self.call_version(method, (key, version), &[]),
+            None => self.call(method, key, &[]),
+        };
+        match call("HEAD").fetch_headers() {
+            Ok(headers) if headers.contains_key("etag") => return Ok(Head::Object(headers)),
+            Ok(_) => return Err(misrouted("HEAD")),
+            Err(failure) if failure.is(DELETE_MARKER) => return Ok(Head::Marker),
+            Err(failure) if failure.status() != Some(404) => return Err(failure),
+            Err(_) if absence == Absence::Presumed => return Ok(Head::Nothing),
+            Err(_) => {}
+        }
+        match call("GET")
+            .headers([("range", "bytes=0-0")])
+            .fetch_headers()
+        {
+            Err(failure) if failure.is("NoSuchKey") || failure.is("NoSuchVersion") => {
+                Ok(Head::Nothing)
+            }
+            Err(failure) if failure.status() != Some(404) => Err(failure),
+            Ok(_) | Err(_) => Err(misrouted("HEAD")),
+        }
+    }
+
+    /// Deletes a version, with a request that may have a further header.
+    pub fn delete(&self, version: (&str, &Version), header: Option<(&str, &str)>) -> Outcome<()> {
+        let (headers, _) = self
+            .call_version("DELETE", version, &[])
+            .headers(header)
+            .fetch()?;
+        if self.is_versioned && !is_from_s3(&headers) {
+            return Err(misrouted("DELETE"));
+        }
+        Ok(())
     }
 
     /// Returns the key and id of the open uploads that copies have begun.

@@ -112,10 +112,9 @@ mod tests {
             Version {
                 id: word.to_owned(),
                 modified_ms,
-                size: 0,
                 is_marker: etag == "-",
                 etag,
-                tags: None,
+                ..Version::default()
             }
         };
         text.split_whitespace().map(version).collect()

@@ -239,6 +239,7 @@ impl Bucket<'_> {
             source: self.remote(Side::Source),
             target: self.remote(Side::Target),
             has_opaque_etags: &self.has_opaque_etags,
+            asks_for_encryption: false,
             before_sending: &|bytes| {
                 self.importer.send(Event::Sent(bytes));
                 Ok(())

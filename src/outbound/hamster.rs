@@ -4,11 +4,11 @@ use raft::state::record::VersionSummary;
 use s3::REPLICA_HEADER;
 use s3::http::time::parse_http_date;
 
-use super::site::{CopyTask, version_of};
-use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
+use super::site::CopyTask;
+use crate::copier::client::{Failure, Outcome, header};
 use crate::copier::listing::{NULL, Version};
 use crate::copier::placement::Placement;
-use crate::copier::remote::RemoteBucket;
+use crate::copier::remote::{Absence, Head, RemoteBucket};
 use crate::limits::LARGE_COPY_BYTES;
 
 /// What the replica has under a version's id.
@@ -20,12 +20,14 @@ enum Found {
     Other,
 }
 
-fn find(replica: RemoteBucket<'_>, key: &str, version: &Version) -> Outcome<Found> {
-    let is_copy = match replica
-        .call_version("HEAD", (key, version), &[])
-        .fetch_headers()
-    {
-        Ok(headers) => {
+fn find(
+    replica: RemoteBucket<'_>,
+    key: &str,
+    version: &Version,
+    absence: Absence,
+) -> Outcome<Found> {
+    let is_copy = match replica.head(key, Some(version), absence)? {
+        Head::Object(headers) => {
             let etag = header(&headers, "etag")
                 .unwrap_or_default()
                 .trim_matches('"');
@@ -37,9 +39,8 @@ fn find(replica: RemoteBucket<'_>, key: &str, version: &Version) -> Outcome<Foun
                 || modified_s == Some(version.modified_ms / 1000);
             !version.is_marker && etag == version.etag && has_same_time
         }
-        Err(failure) if failure.is(DELETE_MARKER) => version.is_marker,
-        Err(failure) if failure.status() == Some(404) => return Ok(Found::Nothing),
-        Err(failure) => return Err(failure),
+        Head::Marker => version.is_marker,
+        Head::Nothing => return Ok(Found::Nothing),
     };
     Ok(if is_copy { Found::Copy } else { Found::Other })
 }
@@ -51,19 +52,16 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     let is_worth_looking = !task.is_new || version.size >= LARGE_COPY_BYTES;
     let mut found = Found::Nothing;
     if is_worth_looking {
-        found = find(replica, task.key, version)?;
+        found = find(replica, task.key, version, Absence::Presumed)?;
     }
     if found == Found::Nothing {
-        let id = task.record.version_id.to_hex();
-        let successor = task.record.newer.map(|id| id.to_hex());
         let placement = Placement::Replica {
-            id: &id,
-            successor: successor.as_deref(),
+            original: task.record,
         };
         match task.send(&task.attributes, placement) {
             Ok(()) => return Ok(true),
             Err(failure) if failure.status() == Some(412) => {
-                found = find(replica, task.key, version)?
+                found = find(replica, task.key, version, Absence::Presumed)?
             }
             Err(failure) => return Err(failure),
         }
@@ -87,17 +85,16 @@ pub(super) fn delete(
     key: &str,
     deleted: &VersionSummary,
 ) -> Outcome<bool> {
-    let version = version_of(deleted, 0);
-    if find(replica, key, &version)? != Found::Copy {
+    let version = Version::from(deleted);
+    if find(replica, key, &version, Absence::Confirmed)? != Found::Copy {
         return Ok(false);
     }
     if deleted.is_hold_off {
         replica.release_hold((key, &version))?;
     }
     let is_marker = version.is_marker && version.id != NULL;
-    let delete = replica.call_version("DELETE", (key, &version), &[]);
-    match delete.headers(is_marker.then_some((REPLICA_HEADER, "marker"))).fetch() {
-        Ok(_) => Ok(true),
+    match replica.delete((key, &version), is_marker.then_some((REPLICA_HEADER, "marker"))) {
+        Ok(()) => Ok(true),
         Err(failure) if failure.status() == Some(403) && version.is_marker && version.id == NULL => Err(Failure::Invalid(
             "a delete marker with the id null was removed, which replication may not do: remove it at the replica too".to_owned(),
         )),

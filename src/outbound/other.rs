@@ -8,17 +8,19 @@ use raft::state::record::{Bytes16, VersionSummary};
 use s3::http::time::parse_http_date;
 use ureq::http::HeaderMap;
 
-use super::site::{CopyTask, PAGES_MAX};
-use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header};
+use super::site::{CopyTask, PAGES_MAX, not_encrypted};
+use crate::copier::client::{Failure, Outcome, header};
+use crate::copier::copy::ENCRYPTION;
 use crate::copier::listing::{Lister, NULL, Version};
 use crate::copier::placement::{ORIGINAL_ID_HEADER, Placement};
-use crate::copier::remote::RemoteBucket;
+use crate::copier::remote::{Absence, Head, RemoteBucket};
 
 /// An object of the replica.
 struct Object {
     version: Version,
     /// The id of its original; `None` if replication did not write it.
     original: Option<Bytes16>,
+    is_encrypted: bool,
 }
 
 impl Object {
@@ -32,10 +34,10 @@ impl Object {
                 modified_ms: parse_http_date(text("last-modified").as_bytes()).unwrap_or(0) * 1000,
                 size: text("content-length").parse().unwrap_or(0),
                 etag: text("etag").trim_matches('"').to_owned(),
-                is_marker: false,
-                tags: None,
+                ..Version::default()
             },
             original: Bytes16::from_hex(text(ORIGINAL_ID_HEADER)),
+            is_encrypted: headers.contains_key(ENCRYPTION),
         }
     }
 
@@ -78,35 +80,33 @@ impl Key<'_> {
     }
 
     fn head(&self, version: &Version) -> Outcome<Object> {
-        let headers = self
-            .replica
-            .call_version("HEAD", (self.key, version), &[])
-            .fetch_headers()?;
+        let Head::Object(headers) =
+            self.replica
+                .head(self.key, Some(version), Absence::Presumed)?
+        else {
+            return Err(Failure::Transport(
+                "the replica has listed a version that it does not find".to_owned(),
+            ));
+        };
         Ok(Object {
             version: version.clone(),
             ..Object::of(&headers)
         })
     }
 
-    /// Returns the top. With `is_quick`, a key that is not found counts as empty, although not every server names its marker.
-    fn top(&self, is_quick: bool) -> Outcome<Top> {
-        match self.replica.call("HEAD", self.key, &[]).fetch_headers() {
-            Ok(headers) => {
+    /// Returns the top. A key that is presumed absent counts as empty, although not every server names its marker.
+    fn top(&self, absence: Absence) -> Outcome<Top> {
+        match self.replica.head(self.key, None, absence)? {
+            Head::Object(headers) => {
                 let object = Some(Object::of(&headers));
                 return Ok(Top {
                     object,
                     marker: None,
                 });
             }
-            Err(failure) if !failure.is(DELETE_MARKER) && failure.status() != Some(404) => {
-                return Err(failure);
-            }
-            Err(failure)
-                if !self.replica.is_versioned || (is_quick && !failure.is(DELETE_MARKER)) =>
-            {
-                return Ok(Top::default());
-            }
-            Err(_) => {}
+            Head::Nothing if absence == Absence::Presumed => return Ok(Top::default()),
+            _ if !self.replica.is_versioned => return Ok(Top::default()),
+            Head::Nothing | Head::Marker => {}
         }
         let newest = self.lister().newest_of(self.key)?;
         let object = newest.iter().rfind(|version| !version.is_marker);
@@ -126,21 +126,14 @@ impl Key<'_> {
         Ok(versions)
     }
 
-    fn search(&self, original: &VersionSummary) -> Outcome<Option<Version>> {
+    fn search(&self, original: &VersionSummary) -> Outcome<Option<Object>> {
         for candidate in self.candidates(original)? {
             let object = self.head(&candidate)?;
             if object.is_copy_of(original) || object.has_bytes_of(original) {
-                return Ok(Some(candidate));
+                return Ok(Some(object));
             }
         }
         Ok(None)
-    }
-
-    fn delete(&self, version: &Version) -> Outcome<()> {
-        self.replica
-            .call_version("DELETE", (self.key, version), &[])
-            .fetch()
-            .map(drop)
     }
 }
 
@@ -152,7 +145,12 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
         key: task.key,
     };
     let original = VersionSummary::from(task.record);
-    let Top { object, marker } = key.top(task.is_new)?;
+    let absence = if task.is_new && !original.is_delete_marker {
+        Absence::Presumed
+    } else {
+        Absence::Confirmed
+    };
+    let Top { object, marker } = key.top(absence)?;
     if original.is_delete_marker && (object.is_none() || marker.is_some()) {
         return Ok(false);
     }
@@ -171,7 +169,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
             && !is_hidden_wrongly
             && (last.is_copy_of(&original) || is_visible_seed)
         {
-            return update(task, &last.version);
+            return update(task, &last);
         }
         if (is_late || is_foreign_and_newer)
             && replica.is_versioned
@@ -196,8 +194,11 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
 }
 
 /// Like [`CopyTask::update`], but a server without tags is no failure.
-fn update(task: &CopyTask<'_>, copy: &Version) -> Outcome<bool> {
-    match task.update(copy) {
+fn update(task: &CopyTask<'_>, copy: &Object) -> Outcome<bool> {
+    if task.needs_encryption && !copy.is_encrypted {
+        return Err(not_encrypted("the replica has stored it in plain text"));
+    }
+    match task.update(&copy.version) {
         Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => Ok(false),
         result => result,
     }
@@ -213,7 +214,7 @@ pub(super) fn delete(
     let mut copies = Vec::new();
     if deleted.is_delete_marker {
         // Markers carry no id, so only the one that hides an older object can be told.
-        let Top { object, marker } = key.top(false)?;
+        let Top { object, marker } = key.top(Absence::Confirmed)?;
         if object.is_some_and(|object| object.original < Some(deleted.version_id)) {
             copies.extend(marker);
         }
@@ -224,7 +225,7 @@ pub(super) fn delete(
             }
         }
     } else if let Some(object) = key
-        .top(false)?
+        .top(Absence::Confirmed)?
         .object
         .filter(|object| object.is_copy_of(deleted))
     {
@@ -234,7 +235,7 @@ pub(super) fn delete(
         if deleted.is_hold_off {
             replica.release_hold((key.key, copy))?;
         }
-        key.delete(copy)?;
+        replica.delete((key.key, copy), None)?;
     }
     Ok(!copies.is_empty())
 }

@@ -1,13 +1,14 @@
 //! The client of an S3 server that holds replicas. The [copier](crate::copier) moves the bytes.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Once, OnceLock};
 
 use engine::blob::RateLimiter;
 use futures_lite::future::BoxedLocal;
 use md5::{Digest, Md5};
-use raft::state::record::{LockMode, S3Server, TargetServer, VersionRecord, VersionSummary};
+use raft::state::generation::FAILOVER_GENERATION;
+use raft::state::record::{S3Server, TargetServer, VersionRecord, VersionSummary};
 use s3::REPLICA_HEADER;
 use s3::http::time::iso8601_string;
 use s3::replica::ReplicaBucket;
@@ -16,14 +17,14 @@ use zeroize::Zeroizing;
 use super::pool::Pool;
 use super::{client_config, hamster, local, other};
 use crate::config::credentials::Credentials;
-use crate::copier::attributes::{Attributes, Governance, Tag};
-use crate::copier::client::{Client, DELETE_MARKER, Failure, Outcome, Patience, header};
+use crate::copier::attributes::{Attributes, Governance};
+use crate::copier::client::{Client, Failure, Outcome, Patience, header};
 use crate::copier::copy::{Copier, Original};
-use crate::copier::listing::{Lister, Version};
+use crate::copier::listing::{Lister, ServerKind, Version};
 use crate::copier::placement::Placement;
-use crate::copier::remote::RemoteBucket;
+use crate::copier::remote::{Absence, Head, RemoteBucket};
 use crate::jobs::consumers::destination::{
-    Action, KeyPage, Replica, ReplicaKind, Site, SiteError, Step, Target,
+    Action, KeyPage, Replica, ReplicaKind, Site, SiteError, Software, Step, Target,
 };
 use crate::limits::LARGE_COPY_BYTES;
 use crate::net::http::Signer;
@@ -42,8 +43,6 @@ const PATIENCE: Patience = Patience {
 };
 /// The maximum number of pages that one listing of a replica may have.
 pub(super) const PAGES_MAX: u64 = 100;
-/// The maximum number of objects that one call lists.
-const LISTED_MAX: usize = 999;
 
 /// The root elements of the responses to a probe. A server that ignores its parameter lists the bucket.
 const S3_DOCUMENTS: [&str; 3] = [
@@ -67,8 +66,7 @@ struct Server {
     remote: OnceLock<Result<Client, String>>,
     /// A rate of 0 stands for no limit.
     limiter: RateLimiter,
-    /// Set by each probe of a server that is no Hamster.
-    is_aws: AtomicBool,
+    listing_warning: Once,
 }
 
 impl S3Site {
@@ -82,7 +80,7 @@ impl S3Site {
                 local: local::client(gateway).with_patience(PATIENCE),
                 remote: OnceLock::new(),
                 limiter: RateLimiter::new(0),
-                is_aws: AtomicBool::new(false),
+                listing_warning: Once::new(),
             }),
         }
     }
@@ -116,8 +114,8 @@ impl Site for S3Site {
 
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>> {
         let pool = match &step.action {
-            Action::Copy { version, .. } if version.size >= LARGE_COPY_BYTES => &self.large_copies,
-            Action::Copy { .. } | Action::Delete(_) => &self.small_copies,
+            Action::Copy(copy) if copy.version.size >= LARGE_COPY_BYTES => &self.large_copies,
+            Action::Copy(_) | Action::Delete(_) => &self.small_copies,
         };
         self.call(pool, move |server, is_abandoned| {
             server.apply(&step, is_abandoned)
@@ -126,51 +124,42 @@ impl Site for S3Site {
 
     fn list(
         &self,
-        bucket: String,
+        replica: Replica,
         prefix: String,
         after: String,
     ) -> BoxedLocal<Result<KeyPage, SiteError>> {
         self.call(&self.small_copies, move |server, _| {
-            let lister = Lister::new(server.remote()?, &bucket, false)
-                .under(&prefix)
-                .after(&after)
-                .within_pages(PAGES_MAX);
-            let mut keys = Vec::new();
-            for history in lister.take(LISTED_MAX) {
-                let history = history?;
-                // A server that ignores `start-after` would keep the verification at its first page.
-                if history.key <= after {
-                    return Err(Failure::Invalid(
-                        "the server lists its keys in another order than S3".to_owned(),
-                    ));
-                }
-                keys.push(history.key);
+            let page = server.list(&replica, &prefix, &after)?;
+            // A server that ignores the marker would keep a comparison at its first page.
+            let keys = page.histories.iter().map(|history| &history.key);
+            if ![&after]
+                .into_iter()
+                .chain(keys)
+                .is_sorted_by(|first, second| first < second)
+            {
+                return Err(Failure::Invalid(
+                    "the server lists its keys in another order than S3".to_owned(),
+                ));
             }
-            let is_last = keys.len() < LISTED_MAX;
-            Ok(KeyPage { keys, is_last })
+            Ok(page)
         })
     }
 
     fn shows(
         &self,
-        bucket: String,
-        kind: ReplicaKind,
+        replica: Replica,
         key: String,
         version: VersionSummary,
     ) -> BoxedLocal<Result<bool, SiteError>> {
         self.call(&self.small_copies, move |server, _| {
-            let headers = match server
-                .remote()?
-                .call("HEAD", &bucket, &key, &[])
-                .fetch_headers()
-            {
-                Ok(headers) => headers,
-                Err(failure) if failure.is(DELETE_MARKER) || failure.status() == Some(404) => {
-                    return Ok(false);
-                }
-                Err(failure) => return Err(failure),
+            let Head::Object(headers) =
+                server
+                    .bucket(&replica)?
+                    .head(&key, None, Absence::Confirmed)?
+            else {
+                return Ok(false);
             };
-            Ok(match kind {
+            Ok(match replica.kind {
                 ReplicaKind::Hamster => {
                     header(&headers, "x-amz-version-id") == Some(&version.public_id())
                 }
@@ -210,6 +199,46 @@ impl Server {
         client.as_ref().map_err(|why| Failure::Invalid(why.clone()))
     }
 
+    fn bucket<'a>(&'a self, replica: &'a Replica) -> Outcome<RemoteBucket<'a>> {
+        Ok(RemoteBucket {
+            client: self.remote()?,
+            name: &replica.name,
+            is_versioned: replica.kind != ReplicaKind::Unversioned,
+            has_lock: false,
+        })
+    }
+
+    fn list(&self, replica: &Replica, prefix: &str, after: &str) -> Outcome<KeyPage> {
+        let client = self.remote()?;
+        let page = |lister: Lister<'_>| {
+            let lister = lister.under(prefix).after(after).within_pages(PAGES_MAX);
+            let (histories, is_last) = lister.page()?;
+            Ok(KeyPage { histories, is_last })
+        };
+        let name = &replica.name;
+        let has_versions = replica.kind != ReplicaKind::Unversioned;
+        let listed: Outcome<KeyPage> = page(match replica.software {
+            Software::Hamster { .. } => {
+                Lister::of_target(client, name).with_tags(ServerKind::Hamster)
+            }
+            Software::Minio => Lister::new(client, name, has_versions).with_tags(ServerKind::Minio),
+            Software::Aws | Software::Other => Lister::new(client, name, has_versions),
+        });
+        match listed {
+            Err(failure) if !failure.is_transient() => {
+                self.listing_warning.call_once(|| {
+                    tracing::warn!(
+                        target = self.target.record.name,
+                        %failure,
+                        "cannot list the replica's versions, so each is looked up, which is slow: give the key s3:ListBucketVersions"
+                    );
+                });
+                page(Lister::new(client, name, false))
+            }
+            listed => listed,
+        }
+    }
+
     /// Checks that the server knows the key, which need not be allowed to list buckets.
     fn check_key(&self) -> Outcome<()> {
         match self
@@ -244,7 +273,11 @@ impl Server {
                 )));
             }
             return Ok(Replica {
+                name: bucket.to_owned(),
                 kind: ReplicaKind::Hamster,
+                software: Software::Hamster {
+                    generation: described.generation,
+                },
                 identity: described.identity,
                 has_lock: described.has_lock,
                 downstream: described.downstream,
@@ -262,6 +295,8 @@ impl Server {
             Ok(_) => Err(Failure::Invalid(
                 "the response is not that of an S3 server".to_owned(),
             )),
+            // A 404 without a code is a proxy's.
+            Err(failure) if failure.status() == Some(404) && failure.is("") => Err(failure),
             Err(failure) if matches!(failure.status(), Some(400 | 404 | 405 | 501)) => {
                 Ok(String::new())
             }
@@ -274,13 +309,15 @@ impl Server {
             )));
         }
         let is_versioned = versioning.contains("<Status>Enabled<");
-        self.is_aws.store(
-            header(&headers, "server") == Some("AmazonS3"),
-            Ordering::Relaxed,
-        );
         let endpoint = &self.settings().map_err(Failure::Invalid)?.endpoint;
         let identity: [u8; 16] = Md5::digest(format!("{endpoint} {bucket} {is_versioned}")).into();
         Ok(Replica {
+            name: bucket.to_owned(),
+            software: match header(&headers, "server") {
+                Some("AmazonS3") => Software::Aws,
+                Some("MinIO") => Software::Minio,
+                _ => Software::Other,
+            },
             kind: if is_versioned {
                 ReplicaKind::Versioned
             } else {
@@ -294,20 +331,31 @@ impl Server {
     }
 
     fn apply(&self, step: &Step, is_abandoned: &dyn Fn() -> bool) -> Outcome<bool> {
-        // MinIO drops the slash, and would overwrite the copy of another key.
-        if step.key.starts_with('/')
-            && step.kind != ReplicaKind::Hamster
-            && !self.is_aws.load(Ordering::Relaxed)
-        {
-            return match step.action {
-                Action::Copy { .. } => Err(Failure::Invalid(
-                    "its key begins with a slash, which this server may ignore".to_owned(),
-                )),
-                Action::Delete(_) => Ok(false),
-            };
+        let replica = &step.replica;
+        let key = &step.key;
+        let mut target = self.bucket(replica)?;
+        let is_ambiguous =
+            matches!(replica.software, Software::Minio | Software::Other) && is_ambiguous(key);
+        let request = match &step.action {
+            Action::Delete(_) if is_ambiguous => return Ok(false),
+            Action::Delete(version) if replica.kind == ReplicaKind::Hamster => {
+                return hamster::delete(target, key, version);
+            }
+            Action::Delete(version) => return other::delete(target, key, version),
+            Action::Copy(_) if is_ambiguous => {
+                return Err(Failure::Invalid(
+                    "its key has a leading or a double slash, or a segment of dots, so this server may take it for another key".to_owned(),
+                ));
+            }
+            Action::Copy(request) => request,
+        };
+        let record = &request.version;
+        let is_old_hamster = matches!(replica.software, Software::Hamster { generation } if generation < FAILOVER_GENERATION);
+        if is_old_hamster && record.alias.is_some() {
+            return Err(Failure::Invalid(
+                "the replica's cluster cannot keep the id of a slow copy: upgrade it".to_owned(),
+            ));
         }
-        let has_lock =
-            matches!(&step.action, Action::Copy { version, .. } if version.lock.is_some());
         let before_sending = |bytes| {
             if is_abandoned() {
                 return Err(io::Error::other("the copy was cancelled"));
@@ -315,51 +363,59 @@ impl Server {
             self.limiter.acquire_blocking(bytes as usize);
             Ok(())
         };
+        let settings = self.settings().map_err(Failure::Invalid)?;
+        let needs_encryption =
+            !settings.allows_unencrypted && record.blobs.iter().any(|blob| blob.key.is_some());
+        target.has_lock = record.lock.is_some();
         let copier = Copier {
             source: RemoteBucket {
                 client: &self.local,
                 name: &step.source,
                 is_versioned: true,
-                has_lock,
+                has_lock: target.has_lock,
             },
-            target: RemoteBucket {
-                client: self.remote()?,
-                name: &step.bucket,
-                is_versioned: step.kind != ReplicaKind::Unversioned,
-                has_lock,
-            },
+            target,
             has_opaque_etags: &AtomicBool::new(false),
             before_sending: &before_sending,
+            // AWS encrypts everything, and the request would override a bucket's choice of KMS.
+            asks_for_encryption: needs_encryption && replica.software != Software::Aws,
         };
-        let key = &step.key;
-        match &step.action {
-            Action::Copy {
-                version,
-                is_new,
-                is_restored,
-                releases_hold,
-            } => {
-                let task = CopyTask {
-                    copier: &copier,
-                    key,
-                    record: version,
-                    version: version_of(&VersionSummary::from(&**version), version.modified_ms),
-                    attributes: attributes_of(version),
-                    is_new: *is_new,
-                    is_restored: *is_restored,
-                    releases_hold: *releases_hold,
-                };
-                match step.kind {
-                    ReplicaKind::Hamster => hamster::copy(&task),
-                    ReplicaKind::Versioned | ReplicaKind::Unversioned => other::copy(&task),
-                }
-            }
-            Action::Delete(version) if step.kind == ReplicaKind::Hamster => {
-                hamster::delete(copier.target, key, version)
-            }
-            Action::Delete(version) => other::delete(copier.target, key, version),
+        let task = CopyTask {
+            copier: &copier,
+            key,
+            record,
+            version: Version {
+                modified_ms: record.modified_ms,
+                ..Version::from(&VersionSummary::from(record))
+            },
+            attributes: Attributes::from(record),
+            is_new: request.is_new,
+            is_restored: request.is_restored,
+            releases_hold: request.releases_hold,
+            needs_encryption,
+            tags_as_of_ms: (replica.kind == ReplicaKind::Hamster && !is_old_hamster)
+                .then_some(request.tags_as_of_ms),
+        };
+        match replica.kind {
+            ReplicaKind::Hamster => hamster::copy(&task),
+            ReplicaKind::Versioned | ReplicaKind::Unversioned => other::copy(&task),
         }
     }
+}
+
+/// Whether a server that treats keys as paths may take a key for another one, and overwrite the copy of that.
+fn is_ambiguous(key: &str) -> bool {
+    let path = key.strip_suffix('/').unwrap_or(key);
+    path.split('/')
+        .any(|segment| matches!(segment, "" | "." | ".."))
+}
+
+/// Returns the failure of a version that is encrypted here, and would not be at the replica.
+pub(super) fn not_encrypted(cause: impl std::fmt::Display) -> Failure {
+    Failure::Invalid(format!(
+        "it is encrypted at rest, so turn on encryption at the replica, or consent with `hamster target update \
+         --allow-unencrypted on`: {cause}"
+    ))
 }
 
 /// Gives the refusal of a HEAD, which has no message, its likely cause.
@@ -373,42 +429,6 @@ fn explain_probe(failure: Failure, bucket: &str) -> Failure {
     Failure::Invalid(format!("{failure}: {cause}"))
 }
 
-/// Returns a version as the copier describes it.
-pub(super) fn version_of(summary: &VersionSummary, modified_ms: u64) -> Version {
-    Version {
-        id: summary.public_id(),
-        modified_ms,
-        size: summary.size,
-        etag: summary.etag(),
-        is_marker: summary.is_delete_marker,
-        tags: None,
-    }
-}
-
-fn attributes_of(version: &VersionRecord) -> Attributes {
-    let mut tags = Vec::new();
-    for tag in version.tags.iter().flat_map(|tags| &tags.all) {
-        tags.push(Tag {
-            key: tag.key.clone(),
-            value: tag.value.clone(),
-        });
-    }
-    tags.sort();
-    let lock = version.lock.unwrap_or_default();
-    let retention = lock.retention.map(|retention| {
-        let mode = match retention.mode() {
-            LockMode::Governance => "GOVERNANCE",
-            LockMode::Compliance => "COMPLIANCE",
-        };
-        (mode.to_owned(), retention.until_ms)
-    });
-    Attributes {
-        tags,
-        retention,
-        has_hold: lock.legal_hold == Some(true),
-    }
-}
-
 /// The work of an [`Action::Copy`].
 pub(super) struct CopyTask<'a> {
     pub(super) copier: &'a Copier<'a>,
@@ -419,6 +439,9 @@ pub(super) struct CopyTask<'a> {
     pub(super) is_new: bool,
     pub(super) is_restored: bool,
     releases_hold: bool,
+    pub(super) needs_encryption: bool,
+    /// `None` if the replica cannot compare the ages of tags.
+    tags_as_of_ms: Option<u64>,
 }
 
 impl CopyTask<'_> {
@@ -436,7 +459,15 @@ impl CopyTask<'_> {
             attributes: Some(attributes),
             parts: has_parts.then_some(&parts),
         };
-        self.copier.copy(&original, placement).map(drop)
+        match self.copier.copy(&original, placement) {
+            Ok(copied) if self.needs_encryption && copied.has_lost_encryption => {
+                Err(not_encrypted("the replica has stored it in plain text"))
+            }
+            Err(failure) if self.copier.asks_for_encryption && failure.status() == Some(501) => {
+                Err(not_encrypted(failure))
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Gives an existing copy the version's tags and lock. Returns whether it had others.
@@ -451,8 +482,15 @@ impl CopyTask<'_> {
         if self.releases_hold {
             desired.has_hold = self.attributes.has_hold;
         }
-        let is_changed = desired != current;
-        if is_changed {
+        let mut is_changed = false;
+        if let Some(as_of_ms) = self.tags_as_of_ms
+            && desired.tags != current.tags
+        {
+            is_changed = target.replicate_tags((self.key, copy), &desired, as_of_ms)?;
+            desired.tags.clone_from(&current.tags);
+        }
+        if desired != current {
+            is_changed = true;
             // Even a change to the stricter mode needs the bypass. The date is no earlier, or it would have been kept above.
             let modes = current.retention.as_ref().zip(desired.retention.as_ref());
             let changes_mode = modes.is_some_and(|((old, _), (new, _))| old != new);

@@ -10,7 +10,8 @@ use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 use futures_lite::future::BoxedLocal;
 use hamster::destination::{
-    Action, Connector, KeyPage, Message, Replica, ReplicaKind, Sink, Site, SiteError, Step, Target,
+    Action, Connector, History, KeyPage, Message, Replica, ReplicaKind, Sink, Site, SiteError,
+    Software, Step, Target, Version,
 };
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
@@ -19,6 +20,16 @@ use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 pub struct Copy {
     pub version: VersionSummary,
     pub tag: Option<String>,
+}
+
+impl Copy {
+    /// Returns its entry in a listing, which has the tags only if there are none.
+    fn listed(&self) -> Version {
+        Version {
+            tags: self.tag.is_none().then(Vec::new),
+            ..Version::from(&self.version)
+        }
+    }
 }
 
 /// The state of both destinations.
@@ -75,9 +86,9 @@ impl Destinations {
                 copies.retain(|copy| copy.version.version_id != version.version_id);
                 return Ok(copies.len() < count);
             }
-            Action::Copy { version, .. } => Copy {
-                version: VersionSummary::from(&*version),
-                tag: tag_of(&version),
+            Action::Copy(request) => Copy {
+                version: VersionSummary::from(&request.version),
+                tag: tag_of(&request.version),
             },
         };
         let id = new.version.version_id;
@@ -176,6 +187,8 @@ impl Site for Model {
     fn probe(&self, bucket: Option<String>) -> BoxedLocal<Result<Option<Replica>, SiteError>> {
         call(|destinations| {
             let replica = Replica {
+                name: bucket.clone().unwrap_or_default(),
+                software: Software::Other,
                 kind: if destinations.keeps_arrival_order {
                     ReplicaKind::Versioned
                 } else {
@@ -203,24 +216,25 @@ impl Site for Model {
         })
     }
 
-    fn list(&self, _: String, _: String, after: String) -> BoxedLocal<Result<KeyPage, SiteError>> {
+    fn list(&self, _: Replica, _: String, after: String) -> BoxedLocal<Result<KeyPage, SiteError>> {
         call(|destinations| {
-            let later = destinations.copies.iter().filter(|(key, _)| **key > after);
-            let current = later.filter(|(_, copies)| {
-                copies
-                    .last()
-                    .is_some_and(|copy| !copy.version.is_delete_marker)
-            });
-            let keys: Vec<String> = current.map(|(key, _)| key.clone()).take(2).collect();
-            let is_last = keys.len() < 2;
-            Ok(KeyPage { keys, is_last })
+            let later = destinations
+                .copies
+                .iter()
+                .filter(|(key, copies)| **key > after && !copies.is_empty());
+            let history = |(key, copies): (&String, &Vec<Copy>)| History {
+                key: key.clone(),
+                versions: copies.iter().map(Copy::listed).collect(),
+            };
+            let histories: Vec<History> = later.take(2).map(history).collect();
+            let is_last = histories.len() < 2;
+            Ok(KeyPage { histories, is_last })
         })
     }
 
     fn shows(
         &self,
-        _: String,
-        _: ReplicaKind,
+        _: Replica,
         key: String,
         version: VersionSummary,
     ) -> BoxedLocal<Result<bool, SiteError>> {

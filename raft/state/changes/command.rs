@@ -3,9 +3,9 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
+use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
-use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord};
+use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord, TargetServer};
 
 /// Creates, replaces or deletes a target.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -23,7 +23,10 @@ pub struct ChangeTarget {
 
 impl CommandSpec for ChangeTarget {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        match self.new.as_ref().and_then(|new| new.server.as_ref()) {
+            Some(TargetServer::S3(server)) if server.allows_unencrypted => FAILOVER_GENERATION,
+            _ => OLDEST_GENERATION,
+        }
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -216,7 +219,11 @@ pub struct SaveConsumer {
 
 impl CommandSpec for SaveConsumer {
     fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+        if self.progress.loss.is_some() {
+            FAILOVER_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -104,6 +104,20 @@ pub struct ConsumerProgress {
     /// The identities of the replica and of all buckets that it replicates to, by which loops are found.
     #[prost(message, repeated, tag = "9")]
     pub downstream: Vec<Bytes16>,
+    /// Set while a spot check finds that the replica lacks what was copied there. Since generation 9.
+    #[prost(message, optional, tag = "20")]
+    pub loss: Option<ReplicaLoss>,
+}
+
+/// The finding that a replica has lost objects.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ReplicaLoss {
+    /// The key of one of them.
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// Whether an operator has accepted it.
+    #[prost(bool, tag = "2")]
+    pub is_acknowledged: bool,
 }
 
 /// A time in which every attempt to use a target has failed.
@@ -147,9 +161,9 @@ impl Scan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum VerificationPhase {
-    /// Each version of the source is looked up at the replica, and repaired.
+    /// The listings of both buckets are compared, and the replica is repaired.
     Source = 0,
-    /// Each object of the replica is looked up at the source.
+    /// In version 0.3, each object of the replica was looked up at the source. Now the same as the first phase.
     Replica = 1,
     /// The changes up to the verification's `until` are awaited, and the versions that were set aside are tried.
     Backlog = 2,

@@ -108,6 +108,9 @@ impl<R: Reader> Session<'_, R> {
         match steering {
             Steering::Acknowledge => {
                 progress.missed = 0;
+                if let Some(loss) = &mut progress.loss {
+                    loss.is_acknowledged = true;
+                }
                 consumer.epoch = read::settings(&self.rows)?.epoch;
             }
             Steering::Discard if consumer.rule.is_none() => {

@@ -108,6 +108,9 @@ pub struct S3Server {
     /// The bytes per second that the cluster sends to it at most; 0 for no limit.
     #[prost(uint64, tag = "4")]
     pub bandwidth: u64,
+    /// Whether the copies of encrypted objects may be stored there in plain text. Since generation 9.
+    #[prost(bool, tag = "5")]
+    pub allows_unencrypted: bool,
 }
 
 impl TargetRecord {

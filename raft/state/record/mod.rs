@@ -33,8 +33,8 @@ pub use super::catalog::object::tag::{Tag, Tags};
 pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{VersionKind, VersionPointer, VersionRecord, public_id};
 pub use super::changes::consumer::{
-    ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, Scan, TargetOutage,
-    Verification, VerificationPhase,
+    ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, ReplicaLoss, Scan,
+    TargetOutage, Verification, VerificationPhase,
 };
 pub use super::changes::event::{
     EventKind, EventRecord, Recipient, Requester, Sequencer, VersionSummary,

@@ -1,13 +1,15 @@
 //! ListObjectVersions (AWS, "ListObjectVersions"). It also works on buckets without versioning,
 //! where each key has one version, `null`.
 
-use raft::state::catalog::list::VersionMarker;
+use engine::io::yield_if_needed;
+use raft::state::catalog::list::{Listed, ListedVersion, VersionMarker, VersionsPage};
 use raft::state::command::Selector;
 
 use super::params::ListRequest;
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
+use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::pipeline::Exchange;
 use crate::pipeline::lookup::parse_version_id;
@@ -37,9 +39,10 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         key_marker.as_ref(),
         version_marker.as_deref().unwrap_or_default(),
     );
+    let has_tags = query.has(crate::TAGS_PARAMETER) && may_see_attributes(ex, &page).await;
     let echo = list::ListEcho {
         has_milliseconds: query.has(crate::MILLISECONDS_PARAMETER),
-        has_tags: query.has(crate::TAGS_PARAMETER) && may_see_all_tags(ex),
+        has_tags,
         ..request.echo(bucket)
     };
     Ok(Reply::xml(|out| {
@@ -47,20 +50,34 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }))
 }
 
-/// Whether no policy can keep the tags of any object in the bucket from the caller.
-fn may_see_all_tags(ex: &Exchange<'_, '_>) -> bool {
-    let policy = ex
-        .access
-        .bucket
-        .as_ref()
-        .and_then(|bucket| bucket.borrowed().policy);
+/// Whether the caller may read the tags and the lock of every version on a page. Only a caller who may replicate is given that
+/// much work.
+async fn may_see_attributes(ex: &Exchange<'_, '_>, page: &VersionsPage) -> bool {
+    if !ex.may_act_on_some_object(Action::REPLICATE_OBJECT) {
+        return false;
+    }
     let actions = [
-        Action::GET_OBJECT_TAGGING,
         Action::GET_OBJECT_TAGGING.of_version(),
+        Action::GET_OBJECT_RETENTION,
+        Action::GET_OBJECT_LEGAL_HOLD,
     ];
-    let may_be_denied =
-        policy.is_some_and(|policy| actions.into_iter().any(|action| policy.may_deny(action)));
-    ex.access.principal.is_administrator() && !may_be_denied
+    for entry in &page.entries {
+        let Listed::Row(ListedVersion { key, version, .. }) = entry else {
+            continue;
+        };
+        let id = version.public_id();
+        for action in actions {
+            let mut check = ex.check(action);
+            check.key = Some(key);
+            check.object = Object::Found(version);
+            check.details.version_id = Some(&id);
+            if !version.is_delete_marker() && !ex.decide(&check).is_allowed {
+                return false;
+            }
+        }
+        yield_if_needed().await;
+    }
+    true
 }
 
 fn parse_version_marker(text: &str) -> S3Result<VersionMarker> {

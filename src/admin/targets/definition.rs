@@ -215,6 +215,9 @@ fn s3(mut server: S3Server, settings: S3Settings) -> Result<TargetServer, String
     server.region = settings.region.unwrap_or(server.region);
     server.access_key_id = settings.access_key_id.unwrap_or(server.access_key_id);
     server.bandwidth = settings.bandwidth.unwrap_or(server.bandwidth);
+    server.allows_unencrypted = settings
+        .allow_unencrypted
+        .unwrap_or(server.allows_unencrypted);
     check_text("--s3", &server.endpoint)?;
     check_text("--region", &server.region)?;
     check_text("--access-key-id", &server.access_key_id)?;

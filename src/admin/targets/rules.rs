@@ -189,7 +189,9 @@ pub(in crate::admin) async fn acknowledge(
         )));
     }
     let epoch = admin.moment().epoch;
-    consumers.retain(|state| state.missed() > 0 || state.record.epoch != epoch);
+    consumers.retain(|state| {
+        state.missed() > 0 || state.lost_key().is_some() || state.record.epoch != epoch
+    });
     steer(admin, &consumers, Steering::Acknowledge).await?;
     Ok(GapReport {
         rules: consumers.len() as u64,

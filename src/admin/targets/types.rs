@@ -158,6 +158,9 @@ pub struct S3Settings {
     /// The bytes per second that the cluster sends to it at most; 0 for no limit.
     #[prost(uint64, optional, tag = "4")]
     pub bandwidth: Option<u64>,
+    /// Whether the copies of encrypted objects may be stored there in plain text; false by default.
+    #[prost(bool, optional, tag = "5")]
+    pub allow_unencrypted: Option<bool>,
 }
 
 /// The name of a target.
@@ -251,6 +254,7 @@ impl TargetReport {
                     region: Some(server.region),
                     access_key_id: Some(server.access_key_id),
                     bandwidth: Some(server.bandwidth).filter(|limit| *limit > 0),
+                    allow_unencrypted: Some(server.allows_unencrypted),
                 });
                 "s3"
             }

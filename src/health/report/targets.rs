@@ -13,7 +13,7 @@ use super::by_name;
 /// The maximum number of rules in a status report.
 const RULES_MAX: usize = 100;
 
-/// What a rule is doing. If several apply, the last one is reported. Numbers are frozen.
+/// What a rule is doing. If several apply, `failing` is reported. Numbers are frozen.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration, Serialize, JsonSchema,
 )]
@@ -30,6 +30,8 @@ pub enum RuleState {
     Resynchronising = 3,
     /// Its target fails.
     Failing = 4,
+    /// Its replica has lost objects.
+    Incomplete = 5,
 }
 
 /// A replication rule, or all notifications of one bucket for one target. Field numbers are frozen.
@@ -191,6 +193,9 @@ pub struct TargetLoad {
     /// Its rules that look for the versions that a full change log has dropped.
     #[prost(uint32, tag = "11")]
     pub resynchronising: u32,
+    /// An object that it has lost, as `BUCKET/KEY`.
+    #[prost(string, optional, tag = "20")]
+    pub lost_example: Option<String>,
 }
 
 /// A time in which every attempt of a rule has failed. Field numbers are frozen.
@@ -222,6 +227,7 @@ fn activity(state: &ConsumerState) -> RuleState {
         _ if record.rule.is_some() && state.overrun > 0 => RuleState::Resynchronising,
         Some(scan) if scan.from.is_some() => RuleState::Resynchronising,
         Some(_) => RuleState::Scanning,
+        None if state.lost_key().is_some() => RuleState::Incomplete,
         None => RuleState::Active,
     }
 }
@@ -343,6 +349,11 @@ impl TargetLoad {
             RuleState::Removed => return,
             RuleState::Scanning => self.scanning += 1,
             RuleState::Resynchronising => self.resynchronising += 1,
+            RuleState::Incomplete => {
+                self.lost_example = state
+                    .lost_key()
+                    .map(|key| format!("{}/{key}", record.bucket));
+            }
             RuleState::Active | RuleState::Failing => {}
         }
         self.failed += record.failed;

@@ -69,6 +69,16 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
         };
         findings.add(CheckKind::ChangesMissed, message, &next_step);
     }
+    if let Some(example) = &target.lost_example {
+        findings.add(
+            CheckKind::ChangesMissed,
+            format!("the target {name} has lost objects that were copied there, such as {}", quoted(example)),
+            format!(
+                "unless clients have moved to the replica, copy them again with `hamster replication verify`; if they were \
+                 deleted on purpose, run `hamster target acknowledge {name}`"
+            ),
+        );
+    }
     if target.was_recovered {
         findings.add(
             CheckKind::ChangesMissed,

@@ -15,6 +15,8 @@ use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
 use serde::{Deserialize, Serialize};
 
+pub use crate::copier::listing::{History, Version};
+
 /// The secrets of a target.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -120,10 +122,10 @@ pub trait Site {
     /// Brings one version up to date. It is safe to repeat. Returns whether the replica was changed.
     fn apply(&self, step: Step) -> BoxedLocal<Result<bool, SiteError>>;
 
-    /// Returns the keys of some of a bucket's current objects under a prefix that follow a key.
+    /// Lists some of the keys under a prefix that follow a key. If the target may not list versions, it has the current objects only.
     fn list(
         &self,
-        bucket: String,
+        replica: Replica,
         prefix: String,
         after: String,
     ) -> BoxedLocal<Result<KeyPage, SiteError>>;
@@ -131,8 +133,7 @@ pub trait Site {
     /// Whether the current object of a key is the copy of this version.
     fn shows(
         &self,
-        bucket: String,
-        kind: ReplicaKind,
+        replica: Replica,
         key: String,
         version: VersionSummary,
     ) -> BoxedLocal<Result<bool, SiteError>>;
@@ -167,9 +168,29 @@ pub enum ReplicaKind {
     Unversioned,
 }
 
+/// The program that serves a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Software {
+    /// Another cluster.
+    Hamster {
+        /// That cluster's generation.
+        generation: u32,
+    },
+    /// Amazon S3.
+    Aws,
+    /// MinIO.
+    Minio,
+    /// Any other.
+    Other,
+}
+
 /// A bucket that receives copies.
 #[derive(Clone, Debug)]
 pub struct Replica {
+    /// Its name at its site.
+    pub name: String,
+    /// Its server.
+    pub software: Software,
     /// What it can keep.
     pub kind: ReplicaKind,
     /// Changes when the bucket may have lost its copies, as far as its server lets that be seen.
@@ -221,9 +242,7 @@ pub struct Step {
     /// The bucket in this cluster.
     pub source: String,
     /// The bucket at the site.
-    pub bucket: String,
-    /// What that bucket can keep.
-    pub kind: ReplicaKind,
+    pub replica: Replica,
     /// The version's key.
     pub key: String,
     /// What to do.
@@ -234,25 +253,30 @@ pub struct Step {
 pub enum Action {
     /// Copies a version or a delete marker unless the replica has it, and gives the copy its tags and its lock. A retention is
     /// never shortened.
-    Copy {
-        /// The version, with its blobs.
-        version: Box<VersionRecord>,
-        /// The version was just created, so looking for a copy is rarely worth a request.
-        is_new: bool,
-        /// The version is current because a delete marker was removed, so no marker may hide its copy.
-        is_restored: bool,
-        /// Whether a legal hold of the copy may be released.
-        releases_hold: bool,
-    },
+    Copy(Box<CopyRequest>),
     /// Deletes the copy of a version, if the replica has one. If the version's legal hold is set to OFF, that of the copy is released:
     /// the step for the release may have come too late to find the version.
     Delete(VersionSummary),
 }
 
+/// The details of an [`Action::Copy`].
+pub struct CopyRequest {
+    /// The version, with its blobs.
+    pub version: VersionRecord,
+    /// The version was just created, so looking for a copy is rarely worth a request.
+    pub is_new: bool,
+    /// The version is current because a delete marker was removed, so no marker may hide its copy.
+    pub is_restored: bool,
+    /// Whether a legal hold of the copy may be released.
+    pub releases_hold: bool,
+    /// A Hamster keeps the tags that were set there after this time, milliseconds since 1970. Its clients may have taken over.
+    pub tags_as_of_ms: u64,
+}
+
 /// Some keys of a replica.
 pub struct KeyPage {
-    /// The keys, in order.
-    pub keys: Vec<String>,
+    /// The keys with their versions, in order.
+    pub histories: Vec<History>,
     /// Whether no key followed them at the time.
     pub is_last: bool,
 }

@@ -8,6 +8,7 @@ const TONES = {
   removed: "plain",
   scanning: "plain",
   resynchronising: "warn",
+  incomplete: "warn",
   failing: "error",
 };
 /** The status report has at most this many rules. */

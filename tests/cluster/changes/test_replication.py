@@ -186,7 +186,7 @@ def test_minio_gets_every_kind_of_object_with_the_guides_policy_and_verify_repai
             source.put_object(Bucket=bucket, Key=key, Body=os.urandom(9))
         source.delete_object(Bucket=bucket, Key="hidden")
     replica.create_bucket(Bucket=bucket, **settings)
-    policy = guide_policy(bucket, "s3:ListBucketVersions", "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration")
+    policy = guide_policy(bucket, "s3:GetBucketVersioning", "s3:GetBucketObjectLockConfiguration")
     policy["Statement"][0]["Action"] = [
         action for action in policy["Statement"][0]["Action"] if "Replicate" not in action
     ]
@@ -401,7 +401,7 @@ def test_failover_and_failback_work_as_the_guide_says(lab, remote, guide, tmp_pa
     target, rule, limit = guide.blocks("Start replicating")
     status, verify = guide.blocks("Check that it works")
     (move,) = guide.blocks("Fail over to site B")
-    drain, key, reverse, finish, restore = guide.blocks("Fail back to site A")
+    drain, key, reverse, compare, finish, restore = guide.blocks("Fail back to site A")
     first, second = lab.cluster(3)[1], remote.cluster(3)[1]
     operator = Operator(guide, tmp_path, A=first, B=second)
     first.s3().create_bucket(Bucket=BOX)
@@ -430,6 +430,11 @@ def test_failover_and_failback_work_as_the_guide_says(lab, remote, guide, tmp_pa
         operator.run(key)
         operator.run(reverse)
         at_second.progress()
+        operator.run(compare)
+        at_second.progress()
+    rollback = second.s3(6).put_object(Bucket=BOX, Key="key 0", Body=b"a mistake")["VersionId"]
+    caught_up(second)
+    second.s3(6).delete_object(Bucket=BOX, Key="key 0", VersionId=rollback)
     operator.run(finish)
     if site_a == "is rebuilt":
         operator.run(target)

@@ -7,10 +7,12 @@
 //! Versions come from four sources, each with its own places, so that none holds up another:
 //! - `log.rs`: the change log. It sets large versions aside, so that the cursor keeps moving.
 //! - `deferred.rs`: the versions that were set aside, and those whose copies have failed.
-//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`.
+//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`. It skips
+//!   what a listing of the replica shows to be up to date (`compare.rs`).
 //!
 //! One task at a time works on a key. While the replica as a whole fails (`probe.rs`), all steps wait.
 
+mod compare;
 mod deferred;
 mod log;
 mod probe;
@@ -29,7 +31,7 @@ use raft::state::record::{
 };
 use s3::request::encryption::check_customer_key;
 
-use super::destination::{Action, ReplicaKind, Step};
+use super::destination::{Action, CopyRequest, ReplicaKind, Step};
 use super::worker::{Condition, Forever, Stop, Worker, persist, storable};
 
 /// How often a step is tried while the replica responds to probes. After that the version counts as failed.
@@ -225,13 +227,14 @@ impl Replicator {
                     let reason = "it is encrypted with a client's key (SSE-C), which the cluster does not have";
                     return Ok(Effect::Failed(reason.to_owned()));
                 }
-                (Some(version), _) => Action::Copy {
+                (Some(version), _) => Action::Copy(Box::new(CopyRequest {
                     releases_hold: rule.deletes_versions
                         && VersionSummary::from(&version).is_hold_off,
-                    version: Box::new(version),
+                    tags_as_of_ms: version.tagged_ms.max(self.verified_ms()),
+                    version,
                     is_new: failures == 0 && entry.is_some_and(|entry| entry.is_new),
                     is_restored: matches!(subject, Subject::Newest { is_restored: true }),
-                },
+                })),
                 (None, Some(entry))
                     if self
                         .follows_deletion(&entry.record, &rule, connection.replica.kind)
@@ -243,8 +246,7 @@ impl Replicator {
             };
             let step = Step {
                 source: self.worker.bucket.clone(),
-                bucket: rule.bucket,
-                kind: connection.replica.kind,
+                replica: connection.replica.clone(),
                 key: key.to_owned(),
                 action,
             };
@@ -280,7 +282,9 @@ impl Replicator {
             return Ok(false);
         }
         let history = self.history(&record.key).await?;
-        Ok(history.iter().any(|(version, _)| !version.is_delete_marker))
+        Ok(history
+            .iter()
+            .any(|original| !original.version.is_delete_marker))
     }
 
     /// Returns the rule and a version as they are now. The read barrier keeps a node that has lost its claim from acting.

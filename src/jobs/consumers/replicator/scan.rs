@@ -1,24 +1,28 @@
 //! Feeds the replicator from listings: for the versions that the change log does not announce, and for a verification.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use engine::io::{Semaphore, unix_ms, yield_if_needed};
+use engine::io::{Semaphore, now, timeout, unix_ms, yield_if_needed};
 use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::catalog::list::Listed;
 use raft::state::record::{DeferredRecord, DeferredState, Scan, VersionSummary};
 
+use super::compare::{Copies, Original};
 use super::{Entry, Replicator, verify};
+use crate::copier::listing::{self, Version};
+use crate::jobs::consumers::PAUSE_FACTOR;
+use crate::jobs::consumers::destination::ReplicaKind;
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
-use crate::limits::SCANNED_COPY_CONCURRENCY;
+use crate::limits::{REPLICA_PROBE_INTERVAL, SCANNED_COPY_CONCURRENCY};
 
 /// The maximum number of keys that are remembered as copied ahead of the scan.
 const CAUGHT_UP_MAX: usize = 1024;
 
-/// The versions of a key with their sequence numbers, oldest first.
-type History = Vec<(VersionSummary, u64)>;
+/// The versions of a key, oldest first.
+type History = Vec<Original>;
 
 /// Why the bucket is listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,6 +73,38 @@ struct Walk {
     last_key: RefCell<String>,
 }
 
+/// The work on one key of a walk.
+struct Visit {
+    entries: Vec<Entry>,
+    /// In a verification, the key's current object, if the replica's listing does not show it as current.
+    unconfirmed: Option<VersionSummary>,
+}
+
+/// The listing of the replica that runs beside a walk.
+struct ReplicaListing {
+    /// The last key that was listed.
+    after: String,
+    /// The listed keys that the walk has not passed.
+    ahead: VecDeque<listing::History>,
+    has_ended: bool,
+}
+
+/// Returns the entries for some versions of a key.
+fn entries_of(range: &Scan, key: &str, originals: &[&Original]) -> Vec<Entry> {
+    let entry = |original: &&Original| Entry {
+        record: DeferredRecord {
+            key: key.to_owned(),
+            version: original.version,
+            state: DeferredState::Waiting.into(),
+            sequence: original.sequence,
+            since_ms: range.since_ms,
+            ..DeferredRecord::default()
+        },
+        is_new: false,
+    };
+    originals.iter().map(entry).collect()
+}
+
 impl Replicator {
     /// Makes a scan handle the versions whose last changes follow `from`, up to `until`. A scan in progress begins again, and
     /// keeps its own range too.
@@ -105,7 +141,12 @@ impl Replicator {
             return Ok(Vec::new());
         }
         let number = self.scans.number();
-        let entries = self.entries_in(&scan, Purpose::Copy, key, self.history(key).await?);
+        let history = self.history(key).await?;
+        let entries = entries_of(
+            &scan,
+            key,
+            &self.select(&scan, Purpose::Copy, key, &history),
+        );
         if entries.is_empty() {
             self.scans.note_caught_up(number, key);
         }
@@ -114,42 +155,34 @@ impl Replicator {
 
     pub(super) async fn history(&self, key: &str) -> Result<History, Stop> {
         let worker = &self.worker;
-        persist(async || worker.metadata().history(&worker.bucket, key).await).await
+        persist(async || {
+            worker
+                .metadata()
+                .history(&worker.bucket, key, Original::of)
+                .await
+        })
+        .await
     }
 
-    fn entries_in(
+    /// Returns the versions of a key that a walk is about.
+    fn select<'h>(
         &self,
         range: &Scan,
         purpose: Purpose,
         key: &str,
-        history: History,
-    ) -> Vec<Entry> {
-        let mut entries = Vec::new();
-        for (version, sequence) in history {
+        history: &'h [Original],
+    ) -> Vec<&'h Original> {
+        let is_selected = |original: &&Original| {
             // A change of its tags or its lock gives a version a later sequence number.
-            let has_changed_since_start =
-                purpose == Purpose::Verify && version.version_id.unix_ms() <= range.since_ms;
-            if (range.awaits(key, sequence) || has_changed_since_start)
-                && (self.rule.copies_markers || !version.is_delete_marker)
-            {
-                let record = DeferredRecord {
-                    key: key.to_owned(),
-                    version,
-                    state: DeferredState::Waiting.into(),
-                    sequence,
-                    since_ms: range.since_ms,
-                    ..DeferredRecord::default()
-                };
-                entries.push(Entry {
-                    record,
-                    is_new: false,
-                });
-            }
-        }
-        entries
+            let existed_at_start =
+                purpose == Purpose::Verify && original.written_ms <= range.since_ms;
+            (range.awaits(key, original.sequence) || existed_at_start)
+                && original.is_covered_by(&self.rule)
+        };
+        history.iter().filter(is_selected).collect()
     }
 
-    /// Runs the scan, or else the verification, whenever there is one.
+    /// Runs the scan, or else the verification, whenever there is one. Between them it makes spot checks.
     pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
         let places = Semaphore::new(SCANNED_COPY_CONCURRENCY);
@@ -163,10 +196,11 @@ impl Replicator {
             } else if let Some(verification) = worker.progress(verify::running) {
                 self.continue_verification(verification, &places).await?;
             } else {
-                self.scans
-                    .requested
-                    .wait_until(|| self.scans.number() != number)
-                    .await;
+                let began = now();
+                self.spot_check().await?;
+                let pause = REPLICA_PROBE_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
+                let is_requested = || self.scans.number() != number;
+                let _ = timeout(pause, self.scans.requested.wait_until(is_requested)).await;
             }
         }
     }
@@ -186,27 +220,39 @@ impl Replicator {
             in_flight: RefCell::default(),
         });
         let is_current = || self.scans.number() == walk.number;
+        let kind = self.connection().await.replica.kind;
+        let mut listing = ReplicaListing {
+            after: walk.range.after_key.clone(),
+            ahead: VecDeque::new(),
+            // Other servers list no ids, so a copy is only likely. A verification accepts that, to be quick.
+            has_ended: purpose == Purpose::Copy && kind != ReplicaKind::Hamster,
+        };
         while is_current() {
             let after = walk.last_key.borrow().clone();
             let (histories, is_last) = self.read_keys(after).await?;
             for (key, history) in histories {
-                let entries = self.entries_in(&walk.range, walk.purpose, &key, history);
-                if entries.is_empty() {
+                let Some(visit) = self
+                    .plan_visit(&walk, &mut listing, kind, &key, &history)
+                    .await?
+                else {
                     walk.last_key.replace(key);
                     yield_if_needed().await;
                     continue;
-                }
+                };
                 self.worker.wait_for_room().await;
                 let place = places.acquire(1).await;
                 let previous = walk.last_key.replace(key.clone());
                 walk.in_flight.borrow_mut().insert(key.clone(), previous);
                 let walk = walk.clone();
                 self.start_task(place, async move |replicator| {
-                    replicator.visit(&walk, &key, &entries).await
+                    replicator.visit(&walk, &key, visit).await
                 });
             }
             self.save_position(&walk);
             if is_last {
+                while purpose == Purpose::Verify && !listing.has_ended && is_current() {
+                    self.list_next(&walk, &mut listing).await?;
+                }
                 self.keys
                     .wait_until(|| walk.in_flight.borrow().is_empty())
                     .await;
@@ -216,8 +262,107 @@ impl Replicator {
         Ok(false)
     }
 
+    /// Returns the work that a key needs; `None` if the replica's listing shows that it needs none.
+    async fn plan_visit(
+        &self,
+        walk: &Walk,
+        listing: &mut ReplicaListing,
+        kind: ReplicaKind,
+        key: &str,
+        history: &[Original],
+    ) -> Result<Option<Visit>, Stop> {
+        let selected = self.select(&walk.range, walk.purpose, key, history);
+        let Some(&newest) = selected.last() else {
+            return Ok(None);
+        };
+        let count = selected.len();
+        let copies = Copies {
+            kind,
+            rule: &self.rule,
+            versions: self.listed_versions(walk, listing, key).await?,
+        };
+        let is_listed = walk.purpose == Purpose::Verify || kind == ReplicaKind::Hamster;
+        let outdated = if is_listed {
+            copies.outdated(selected)
+        } else {
+            selected
+        };
+        let mut unconfirmed = None;
+        if walk.purpose == Purpose::Verify {
+            let up_to_date = (count - outdated.len()) as u64;
+            self.update_verification(|verification| verification.compared += up_to_date);
+            let is_current = history
+                .last()
+                .is_some_and(|last| last.version == newest.version);
+            if is_current && !newest.version.is_delete_marker && !copies.shows(newest) {
+                unconfirmed = Some(newest.version);
+            }
+        }
+        let entries = entries_of(&walk.range, key, &outdated);
+        let has_work = !entries.is_empty() || unconfirmed.is_some();
+        Ok(has_work.then_some(Visit {
+            entries,
+            unconfirmed,
+        }))
+    }
+
+    /// Returns the versions that the replica lists for a key, oldest first. Keys must be asked for in order.
+    async fn listed_versions(
+        &self,
+        walk: &Walk,
+        listing: &mut ReplicaListing,
+        key: &str,
+    ) -> Result<Vec<Version>, Stop> {
+        while !listing.has_ended
+            && listing.after.as_str() < key
+            && self.scans.number() == walk.number
+        {
+            if walk.purpose == Purpose::Copy {
+                listing.after = listing.after.clone().max(walk.last_key.borrow().clone());
+            }
+            self.list_next(walk, listing).await?;
+        }
+        while let Some(listed) = listing
+            .ahead
+            .pop_front_if(|listed| listed.key.as_str() <= key)
+        {
+            if listed.key == key {
+                return Ok(listed.versions);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Tries to replace the listed keys with the replica's next ones.
+    async fn list_next(&self, walk: &Walk, listing: &mut ReplicaListing) -> Result<(), Stop> {
+        let page = match self.list_replica(&listing.after).await {
+            Ok(page) => page,
+            Err(error) if walk.purpose == Purpose::Verify => {
+                self.pause_verification(&error).await;
+                return Ok(());
+            }
+            // The steps of a scan can do without the listing, and report their own failures.
+            Err(_) => {
+                listing.has_ended = true;
+                return Ok(());
+            }
+        };
+        if walk.purpose == Purpose::Verify {
+            self.count_surplus(&page, walk.range.until).await?;
+        }
+        if let Some(last) = page.histories.last() {
+            listing.after.clone_from(&last.key);
+        }
+        listing.has_ended = page.is_last;
+        listing.ahead = page.histories.into();
+        Ok(())
+    }
+
     /// Returns the next keys with their histories, and whether they are the last ones.
-    async fn read_keys(&self, after: String) -> Result<(Vec<(String, History)>, bool), Stop> {
+    pub(super) async fn read_keys(
+        &self,
+        after: String,
+    ) -> Result<(Vec<(String, History)>, bool), Stop> {
         let query = ListQuery {
             bucket: self.worker.bucket.clone(),
             prefix: self.rule.prefix.clone(),
@@ -232,7 +377,7 @@ impl Replicator {
             let Listed::Row(row) = entry else {
                 continue;
             };
-            let version = (VersionSummary::from(&row.version), row.version.sequence);
+            let version = Original::of(&row.version);
             match keys.last_mut() {
                 Some((key, history)) if *key == row.key => history.push(version),
                 _ => keys.push((row.key, vec![version])),
@@ -250,12 +395,13 @@ impl Replicator {
         Ok((keys, page.next.is_none()))
     }
 
-    async fn visit(&self, walk: &Walk, key: &str, entries: &[Entry]) -> Result<(), Stop> {
+    async fn visit(&self, walk: &Walk, key: &str, visit: Visit) -> Result<(), Stop> {
+        let entries = &visit.entries;
         self.reserve(key).await;
         let effects = self.replicate_reserved(key, entries).await?;
         self.record_failures(entries, &effects);
         if walk.purpose == Purpose::Verify {
-            self.conclude_key(key, entries, &effects).await?;
+            self.conclude_key(key, visit.unconfirmed, &effects).await?;
         }
         walk.in_flight.borrow_mut().remove(key);
         self.save_position(walk);

@@ -1,21 +1,28 @@
-//! Compares a bucket with its replica, in the phases of [`VerificationPhase`].
+//! Compares a bucket with its replica, in the phases of [`VerificationPhase`]. Between verifications, spot checks notice a
+//! replica that was emptied.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{Semaphore, sleep};
+use raft::state::changes::read::ReplicationStatus;
+use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
-    ConsumerProgress, DeferredState, Scan, Verification, VerificationPhase, VersionSummary,
+    ConsumerProgress, DeferredState, ReplicaLoss, Scan, Verification, VerificationPhase,
+    VersionSummary,
 };
 
 use super::deferred::read_chunk;
 use super::scan::Purpose;
 use super::{ATTEMPTS, Effect, Entry, Replicator};
-use crate::jobs::consumers::destination::KeyPage;
+use crate::jobs::consumers::destination::{KeyPage, SiteError};
 use crate::jobs::consumers::worker::{Stop, persist};
 
 /// The maximum number of keys of each kind that a verification names.
 const EXAMPLES_MAX: usize = 10;
+/// The maximum number of unlisted objects that one spot check asks about.
+const SUSPECTS_MAX: usize = 16;
 /// The interval at which the last phase looks at the cursor.
 const CURSOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a listing of the replica has failed.
@@ -45,6 +52,16 @@ impl Replicator {
         });
     }
 
+    /// Returns when an operator last asked for a verification, and so for this cluster's tags to prevail; 0 for never.
+    pub(super) fn verified_ms(&self) -> u64 {
+        self.worker.progress(|progress| {
+            progress
+                .verification
+                .as_ref()
+                .map_or(0, |last| last.started_ms)
+        })
+    }
+
     fn begin_phase(&self, phase: VerificationPhase) {
         self.update_verification(|verification| {
             verification.set_phase(phase);
@@ -59,7 +76,7 @@ impl Replicator {
         places: &Semaphore,
     ) -> Result<(), Stop> {
         match verification.phase() {
-            VerificationPhase::Source => {
+            VerificationPhase::Source | VerificationPhase::Replica => {
                 let range = Scan {
                     after_key: verification.after_key,
                     from: None,
@@ -70,10 +87,9 @@ impl Replicator {
                     // The walk has left out the versions that have changed since the start, which may have existed then.
                     let until = self.end_of_log().await?;
                     self.update_verification(|verification| verification.until = until);
-                    self.begin_phase(VerificationPhase::Replica);
+                    self.begin_phase(VerificationPhase::Backlog);
                 }
             }
-            VerificationPhase::Replica => self.compare_page(&verification).await?,
             VerificationPhase::Backlog
                 if self.worker.progress(|progress| progress.cursor) < verification.until =>
             {
@@ -85,21 +101,17 @@ impl Replicator {
         Ok(())
     }
 
-    /// Counts the effects of a key's entries, and checks that its current object is current at the replica too.
+    /// Counts the effects of a key's entries, and checks that an `unconfirmed` current object is current at the replica too.
     pub(super) async fn conclude_key(
         &self,
         key: &str,
-        entries: &[Entry],
+        unconfirmed: Option<VersionSummary>,
         effects: &[Effect],
     ) -> Result<(), Stop> {
         let has_failed = effects
             .iter()
             .any(|effect| matches!(effect, Effect::Failed(_)));
-        let newest = entries
-            .last()
-            .map(|entry| entry.record.version)
-            .filter(|version| !version.is_delete_marker);
-        let differs = match newest {
+        let differs = match unconfirmed {
             Some(newest) if !has_failed => self.differs(key, newest).await?,
             _ => false,
         };
@@ -125,12 +137,9 @@ impl Replicator {
         let mut failures = 0;
         while failures < ATTEMPTS {
             let connection = self.connection().await;
-            let shows = connection.site.shows(
-                self.rule.bucket.clone(),
-                connection.replica.kind,
-                key.to_owned(),
-                version,
-            );
+            let shows = connection
+                .site
+                .shows(connection.replica.clone(), key.to_owned(), version);
             match shows.await {
                 Ok(true) => return Ok(false),
                 // The removal of a newer version or marker may be waiting in the log.
@@ -160,28 +169,39 @@ impl Replicator {
         Ok(())
     }
 
-    /// Looks up the next of the replica's objects at the source.
-    async fn compare_page(&self, verification: &Verification) -> Result<(), Stop> {
-        let worker = &self.worker;
-        let connection = self.connection().await;
-        let listing = connection.site.list(
-            self.rule.bucket.clone(),
-            self.rule.prefix.clone(),
-            verification.after_key.clone(),
-        );
-        let KeyPage { keys, is_last } = match listing.await {
-            Ok(page) => page,
-            Err(error) => {
-                // The next successful probe ends this outage, and the next failed listing begins another.
-                if self.is_replica_working(&error).await {
-                    worker.note_outage(&format!(
-                        "the verification cannot list the replica: {error}"
-                    ));
-                    sleep(LISTING_PAUSE).await;
-                }
-                return Ok(());
+    /// Lists the replica's keys after this one. Waits through outages, and fails only if the replica works otherwise.
+    pub(super) async fn list_replica(&self, after: &str) -> Result<KeyPage, SiteError> {
+        loop {
+            let connection = self.connection().await;
+            let replica = connection.replica.clone();
+            let listed = connection
+                .site
+                .list(replica, self.rule.prefix.clone(), after.to_owned())
+                .await;
+            match listed {
+                Err(error) if !self.is_replica_working(&error).await => {}
+                listed => return listed,
             }
-        };
+        }
+    }
+
+    /// Reports a failed listing, and waits. The next successful probe ends this outage, and the next failure begins another.
+    pub(super) async fn pause_verification(&self, error: &SiteError) {
+        self.worker.note_outage(&format!(
+            "the verification cannot list the replica: {error}"
+        ));
+        sleep(LISTING_PAUSE).await;
+    }
+
+    /// Counts the listed keys that have a current object only at the replica, apart from deletions after the event `until`.
+    pub(super) async fn count_surplus(&self, page: &KeyPage, until: u64) -> Result<(), Stop> {
+        let worker = &self.worker;
+        let mut keys = Vec::new();
+        for history in &page.histories {
+            if history.versions.last().is_some_and(|last| !last.is_marker) {
+                keys.push(history.key.clone());
+            }
+        }
         let metadata = worker.metadata();
         let originals = persist(async || {
             metadata
@@ -189,7 +209,7 @@ impl Replicator {
                 .await
         })
         .await?;
-        let cursor = worker.progress(|progress| progress.cursor.min(verification.until));
+        let cursor = worker.progress(|progress| progress.cursor.min(until));
         self.update_verification(|verification| {
             for (key, original) in keys.into_iter().zip(originals) {
                 if original.is_none_or(|original| {
@@ -201,13 +221,80 @@ impl Replicator {
                         &key,
                     );
                 }
-                verification.after_key = key;
             }
         });
-        if is_last {
-            self.begin_phase(VerificationPhase::Backlog);
+        Ok(())
+    }
+
+    /// Checks that the replica still has the bucket's first objects. A loss is reported, and not repaired: after a failover, the
+    /// replica's clients may have deleted them.
+    pub(super) async fn spot_check(&self) -> Result<(), Stop> {
+        let worker = &self.worker;
+        if worker.metadata().generation() < FAILOVER_GENERATION {
+            return Ok(());
+        }
+        let (mut keys, _) = self.read_keys(String::new()).await?;
+        keys.retain(|(_, history)| {
+            history
+                .last()
+                .is_some_and(|last| !last.version.is_delete_marker)
+        });
+        if let Some((first, _)) = keys.first() {
+            let mut before_first = first.clone();
+            before_first.pop();
+            // MinIO refuses a marker that lacks the prefix.
+            if !before_first.starts_with(&self.rule.prefix) {
+                before_first.clear();
+            }
+            let page = match self.list_replica(&before_first).await {
+                Ok(page) => page,
+                Err(error) => {
+                    tracing::warn!(bucket = worker.bucket, %error, "cannot list the replica for a spot check");
+                    return Ok(());
+                }
+            };
+            keys.retain(|(key, _)| {
+                let place = page
+                    .histories
+                    .binary_search_by(|listed| listed.key.cmp(key));
+                place.is_err_and(|place| page.is_last || place < page.histories.len())
+            });
+        }
+        let mut lost = None;
+        for (key, _) in keys.into_iter().take(SUSPECTS_MAX) {
+            if self.is_lost(&key).await? {
+                lost = Some(key);
+                break;
+            }
+        }
+        if lost.is_some() != worker.progress(|progress| progress.loss.is_some()) {
+            let loss = lost.map(|key| ReplicaLoss {
+                key,
+                is_acknowledged: false,
+            });
+            worker.update(|progress| progress.loss = loss);
         }
         Ok(())
+    }
+
+    /// Whether the replica lacks a key's current object, although that was copied.
+    async fn is_lost(&self, key: &str) -> Result<bool, Stop> {
+        let metadata = self.worker.metadata();
+        let bucket = persist(async || metadata.local_bucket(&self.worker.bucket).await).await?;
+        let bucket = bucket.ok_or(Stop::Released)?;
+        let (_, newest) = self.read_version(key, None).await?;
+        let Some(newest) = newest
+            .filter(|newest| !newest.is_delete_marker())
+            .map(Arc::new)
+        else {
+            return Ok(false);
+        };
+        let status =
+            persist(async || metadata.replication_status(&bucket, key, &newest).await).await?;
+        if status != Some(ReplicationStatus::Completed) {
+            return Ok(false);
+        }
+        self.differs(key, VersionSummary::from(&*newest)).await
     }
 
     /// Tries each version that was set aside, counts those that fail, and ends the verification. The rows are left to their own
@@ -243,6 +330,7 @@ impl Replicator {
         // A scan may have taken over events from a full log meanwhile.
         if self.worker.progress(|progress| progress.scan.is_none()) {
             self.update_verification(|verification| verification.failed = failed);
+            self.worker.update(|progress| progress.loss = None);
             self.begin_phase(VerificationPhase::Done);
         }
         Ok(())
