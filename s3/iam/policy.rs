@@ -115,6 +115,15 @@ impl Policy {
     pub fn parse(text: &str, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let json = parse_json(text)?;
         let policy = Policy::read(text, &json, holder)?;
+        for (number, statement) in (1..).zip(&policy.statements) {
+            if statement.effective_actions(holder) != statement.actions {
+                return Err(PolicyError::new(
+                    "a bucket's policy cannot allow s3:ReplicateObject or s3:ReplicateDelete: an \
+                     administrator grants them in the policy of a key",
+                )
+                .in_statement(number));
+            }
+        }
         super::fit::check(&json, &policy.statements, holder)?;
         Ok(policy)
     }
@@ -161,7 +170,12 @@ impl Policy {
     /// Parses a stored policy. A policy that this version does not understand denies everything.
     pub fn stored(text: &str, holder: Holder<'_>) -> Policy {
         match parse_json(text).and_then(|json| Policy::read(text, &json, holder)) {
-            Ok(policy) => policy,
+            Ok(mut policy) => {
+                for statement in &mut policy.statements {
+                    statement.actions = statement.effective_actions(holder);
+                }
+                policy
+            }
             Err(why) => {
                 tracing::error!(
                     %holder,
@@ -402,6 +416,16 @@ impl Statement {
         }
     }
 
+    /// Returns the actions that the statement can decide. A bucket's tenants may write its policy, so
+    /// that cannot allow the actions that write history.
+    fn effective_actions(&self, holder: Holder<'_>) -> ActionSet {
+        if self.allows && holder != Holder::Key {
+            without_replication(self.actions)
+        } else {
+            self.actions
+        }
+    }
+
     /// Whether each resource names objects, so that none can match a bucket.
     pub(super) fn names_only_objects(&self) -> bool {
         let names_objects = |pattern: &Pattern| pattern.literal_start().contains('/');
@@ -526,15 +550,18 @@ fn parse_actions(
     };
     // These actions can write history, so a policy that was written for `s3:*` does not grant them.
     if allows {
-        actions = actions
-            .without(Action::REPLICATE_OBJECT)
-            .without(Action::REPLICATE_DELETE)
-            | named_replication;
+        actions = without_replication(actions) | named_replication;
     }
     if allows && !names_sts {
         return Ok((actions.without(Action::ASSUME_ROLE), first_unknown));
     }
     Ok((actions, first_unknown))
+}
+
+fn without_replication(actions: ActionSet) -> ActionSet {
+    actions
+        .without(Action::REPLICATE_OBJECT)
+        .without(Action::REPLICATE_DELETE)
 }
 
 /// Whether a resource is an ARN of a service other than S3 and IAM, such as a KMS key.

@@ -727,3 +727,21 @@ fn a_deny_is_refused_if_an_action_escapes_its_condition() {
     );
     assert!(Policy::parse(&document(&on_objects), Holder::Key).is_err());
 }
+
+/// Regression: a tenant granted itself `s3:ReplicateObject`, and backdated a locked version.
+#[test]
+fn a_bucket_policy_can_deny_replication_but_not_allow_it() {
+    let holder = Holder::Bucket("b");
+    for action in ["s3:ReplicateObject", "S3:replicatedelete", "s3:Replicate*"] {
+        let text = |effect: &str| {
+            let members = json!({"Effect": effect, "Principal": "*", "Action": action, "Resource": "arn:aws:s3:::b/*"});
+            document(&members)
+        };
+        assert!(Policy::parse(&text("Deny"), holder).is_ok());
+        assert!(Policy::parse(&text("Allow"), holder).is_err());
+        let stored = Policy::stored(&text("Allow"), holder);
+        for action in [Action::REPLICATE_OBJECT, Action::REPLICATE_DELETE] {
+            assert!(!stored.may_allow(&key("tenant", None), action));
+        }
+    }
+}

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, statement
+from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, session, statement
 from support.clients.wire import RawClient
 from support.nodes.server import ROOT
 
@@ -179,7 +179,26 @@ def test_conditions_see_the_request_and_the_object(server, s3, bucket):
     forged = {"x-forwarded-for": "192.0.2.1", "x-forwarded-proto": "https"}
     assert [
         RawClient(user).request("PUT", f"/{bucket}/{key}", headers=forged).status for key in ("near", "secure")
-    ] == [200, 403]
+    ] == [403, 403]
+
+
+def test_a_tenant_cannot_grant_itself_the_actions_of_replication(server, bucket):
+    """Regression: it did so in its bucket's policy, and put a backdated version under a locked one."""
+    tenant = new_key(server, statement("*", bucket, f"{bucket}/*"))
+    principal = {"AWS": f"{ACCOUNT}:user/{tenant.key_name}"}
+    replica = {"x-amz-hamster-replica": f"modified=1550000000000&id={1550000000000:012x}70008{'0' * 15}"}
+    tenant.boto3().put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    for action, expected in [("ReplicateObject", "MalformedPolicy"), ("Replicate*", "MalformedPolicy"), ("*", "ok")]:
+        grant = policy(statement(action, f"{bucket}/*", Principal=principal))
+        assert outcome(tenant.boto3().put_bucket_policy, Bucket=bucket, Policy=grant) == expected
+        for method in ("PUT", "DELETE"):
+            assert RawClient(tenant).request(method, f"/{bucket}/k", headers=replica).code == DENIED
+    assumed = tenant.boto3("sts").assume_role(
+        RoleArn="arn:xxx:xxx:xxx:xxxx", RoleSessionName="test", Policy=policy(statement("* Replicate*", f"{bucket}/*"))
+    )
+    temporary = session(server, assumed)
+    headers = {**replica, "x-amz-security-token": temporary.session_token}
+    assert RawClient(temporary).request("PUT", f"/{bucket}/k", headers=headers).code == DENIED
 
 
 def test_a_change_of_a_policy_holds_at_every_node_at_once(servers, server, s3, bucket):
