@@ -188,12 +188,12 @@ pub fn has_all_keys(jwks: &str, other: &str) -> bool {
         .all(|(wanted, _)| keys.iter().any(|(key, _)| key == wanted))
 }
 
-/// Verifies a token against a role's trust.
+/// Decides whether the holder of a token may assume a role, for STS and for the console alike.
 ///
 /// # Errors
 /// Those of [`Claims::verify`], or the role does not accept the token's subject or its other claims.
 pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims> {
-    let claims = Claims::verify(&trust.issuer, &trust.audience, &trust.jwks, token, now_ms)?;
+    let claims = Claims::verify(trust, token, now_ms)?;
     if !claims.meet(trust) {
         return Err(Code::AccessDenied.with(format!(
             "The role does not accept the subject \"{}\", or its claims.",
@@ -204,17 +204,12 @@ pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims>
 }
 
 impl Claims {
-    /// Verifies a token with the keys in the JSON Web Key Set `jwks`.
+    /// Verifies a token with the issuer, the audience and the keys of a trust.
     ///
     /// # Errors
-    /// The token is invalid, expired, or for another issuer or audience.
-    pub fn verify(
-        issuer: &str,
-        audience: &str,
-        jwks: &str,
-        token: &str,
-        now_ms: u64,
-    ) -> S3Result<Claims> {
+    /// The token is invalid, expired, or for another issuer, audience or application.
+    pub fn verify(trust: &WebIdentity, token: &str, now_ms: u64) -> S3Result<Claims> {
+        let token = token.trim();
         // Installing fails only if the provider is installed already.
         let _ = PROVIDER.install_default();
 
@@ -224,12 +219,12 @@ impl Claims {
         validation.validate_exp = false;
         validation.validate_nbf = false;
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        validation.set_issuer(&[issuer]);
-        validation.set_audience(&[audience]);
+        validation.set_issuer(&[&trust.issuer]);
+        validation.set_audience(&[&trust.audience]);
         let mut decoded = Err(invalid(
             "its key id (kid) matches none of the issuer's known keys",
         ));
-        for (jwk, key) in public_keys(jwks).map_err(invalid)? {
+        for (jwk, key) in public_keys(&trust.jwks).map_err(invalid)? {
             if decoded.is_err() && (header.kid.is_none() || header.kid == jwk.common.key_id) {
                 decoded = jsonwebtoken::decode::<Claims>(token, &key, &validation).map_err(invalid);
             }
@@ -241,6 +236,12 @@ impl Claims {
         }
         if claims.nbf.is_some_and(|nbf| nbf > now_s + LEEWAY_S) {
             return Err(invalid("its not-before time (nbf) is in the future"));
+        }
+        // A role that has a rule for the authorised party decides by that rule.
+        let names_party = trust.claims.iter().any(|rule| rule.name == "azp");
+        let party = claims.others.get("azp").filter(|party| !party.is_null());
+        if !names_party && party.is_some_and(|party| *party != *trust.audience) {
+            return Err(invalid("it was issued to another application (azp)"));
         }
         Ok(claims)
     }

@@ -21,6 +21,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
 use engine::io::{Instant, now, unix_ms};
+use raft::state::record::WebIdentity;
 use s3::auth::throttle::Source;
 use s3::auth::web_identity::Claims;
 use schemars::JsonSchema;
@@ -228,20 +229,21 @@ impl Sso {
             return Err(refused("its code is malformed"));
         }
         let (id_token, keys) = self.redeem(client, &flow, response.code).await?;
-        let audience = &self.config.registration.client_id;
+        let provider = WebIdentity {
+            issuer: issuer.to_owned(),
+            audience: self.config.registration.client_id.clone(),
+            jwks: keys,
+            ..WebIdentity::default()
+        };
         let verified_ms = unix_ms();
-        let claims = Claims::verify(issuer, audience, &keys, &id_token, verified_ms)
+        let claims = Claims::verify(&provider, &id_token, verified_ms)
             .map_err(|error| ApiError::unauthenticated(error.message()))?;
         if claims.text("nonce") != Some(&flow.nonce) {
             return Err(refused("the ID token belongs to another sign-in"));
         }
-        if claims.text("azp").is_some_and(|party| party != audience) {
-            return Err(refused("the ID token was issued to another application"));
-        }
         lock(&self.flows).finish(&flow, now())?;
         Ok(Identified {
-            issuer: issuer.to_owned(),
-            audience: audience.clone(),
+            provider,
             id_token,
             verified_ms,
             claims,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use engine::io::{unix_ms, yield_if_needed};
-use raft::state::record::KeyRecord;
+use raft::state::record::{KeyRecord, WebIdentity};
 use s3::auth::identities::SessionToken;
 use s3::auth::web_identity::{self, Claims};
 
@@ -15,8 +15,8 @@ use crate::web::sessions::{Login, SESSION_LIFETIME, Temporary};
 
 /// A person whom the provider has identified.
 pub(super) struct Identified {
-    pub(super) issuer: String,
-    pub(super) audience: String,
+    /// The console's issuer and audience, and the keys that the issuer had at the sign-in.
+    pub(super) provider: WebIdentity,
     pub(super) id_token: String,
     /// When the token was verified, milliseconds since 1970.
     pub(super) verified_ms: u64,
@@ -36,14 +36,16 @@ impl Identified {
             return false;
         };
         let is_active = !key.is_disabled && key.expires_ms.is_none_or(|ms| ms > unix_ms());
-        if !is_active || trust.issuer != self.issuer || trust.audience != self.audience {
+        // The other conditions only save the verification of a signature.
+        if !is_active || trust.issuer != self.provider.issuer || !self.claims.meet(trust) {
             return false;
         }
         // An operator who has given the issuer's keys trusts no others.
-        if trust.is_static {
-            return web_identity::verify(trust, &self.id_token, self.verified_ms).is_ok();
+        let mut trust = trust.clone();
+        if !trust.is_static {
+            trust.jwks.clone_from(&self.provider.jwks);
         }
-        self.claims.meet(trust)
+        web_identity::verify(&trust, &self.id_token, self.verified_ms).is_ok()
     }
 }
 

@@ -124,6 +124,8 @@ def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, 
         (token(claims, "none"), "InvalidIdentityToken"),
         (token(claims, "HS256"), "InvalidIdentityToken"),
         (token({**claims, "aud": "other"}), "InvalidIdentityToken"),
+        (token({**claims, "aud": ["wiki", "hamster"], "azp": "wiki"}), "InvalidIdentityToken"),
+        (token({**claims, "azp": "hamster"}), "ok"),
         (token({**claims, "iss": issuer + "/other"}), "InvalidIdentityToken"),
         (token({**claims, "nbf": claims["exp"]}), "InvalidIdentityToken"),
         (token({**claims, "exp": 1}), "ExpiredTokenException"),
@@ -131,6 +133,10 @@ def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, 
     ]:
         assert outcome(assume_with, text=text) == code
     assert outcome(assume_with, text=token(claims), name=new_key(server, "--admin").key_name) == DENIED
+    for_wiki = new_key(server, *trust, "--oidc-claim", "azp=wiki").key_name
+    assert [
+        outcome(assume_with, text=token({**claims, "azp": party}), name=for_wiki) for party in ("wiki", "mail")
+    ] == ["ok", DENIED]
     key_verb(server, "revoke", role)
     assert outcome(client.put_object, Bucket=bucket, Key="team-a/k") == "InvalidAccessKeyId"
 
