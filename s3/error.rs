@@ -311,8 +311,8 @@ impl S3Error {
         self
     }
 
-    /// The instant that was given to [`S3Error::delayed_until`].
-    pub(crate) fn not_before(&self) -> Option<Instant> {
+    /// The instant until which a throttle delays the response.
+    pub fn not_before(&self) -> Option<Instant> {
         self.detail.as_ref()?.not_before
     }
 

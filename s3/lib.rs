@@ -2,6 +2,7 @@
 //! handlers. The protocol parsers do no I/O: they take bytes and the current time as arguments.
 #![forbid(unsafe_code)]
 
+pub mod accept;
 pub mod auth;
 mod conn;
 pub mod error;

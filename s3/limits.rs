@@ -42,9 +42,10 @@ pub const PROXY_HEADER_BYTES_MAX: usize = 1024;
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many entries of `X-Forwarded-For` are read, counted from the last.
 pub const PROXY_HOPS_MAX: usize = 32;
-/// The most connections that one core holds; fewer if the limit on open files is low. A connection
-/// that finds every core full is closed at once.
+/// The most connections that one core holds; fewer if the limit on open files is low.
 pub const CONNECTIONS_PER_CORE: usize = 16_384;
+/// The most of those that are set aside for evicted connections that have yet to close.
+pub const CLOSING_CONNECTIONS: usize = 64;
 /// The capacity of a core's inbox for connections that other cores hand over.
 pub const HANDED_CONNECTIONS: usize = 256;
 /// The most bytes of an unwanted body that are read so that the connection can be reused; if more
@@ -108,12 +109,28 @@ pub const COMMAND_BYTES_IN_FLIGHT: usize = 2 << 20;
 /// wait.
 pub const COMMAND_BYTES_MIN: usize = 2 << 10;
 
-/// The number of failed authentications that one address may have at once. The simulator's clients
-/// share an address and a short secret, and expect the error of each wrong signature.
-pub const AUTH_FAILURE_BURST: u32 = if cfg!(sim) { 1_000_000 } else { 100 };
-/// After the burst, an address is allowed one more failure per interval of this length.
-pub const AUTH_FAILURE_INTERVAL: Duration = Duration::from_millis(200);
-/// Further attempts are answered after this long, which slows down a client that retries at once.
+/// The limits of each queue of a throttle.
+#[derive(Clone, Copy)]
+pub struct ThrottleLimits {
+    /// The number of failures that cause no wait.
+    pub burst: u32,
+    /// After the burst, one attempt gets its turn in each interval of this length.
+    pub interval: Duration,
+    /// The longest wait of a client that already has an attempt in the queue.
+    pub further_wait_max: Duration,
+    /// The longest wait of any other client.
+    pub wait_max: Duration,
+}
+
+/// The throttle of the S3 port. The simulator's clients share an address and a short secret, and expect the error of each wrong
+/// signature at once.
+pub const S3_THROTTLE: ThrottleLimits = ThrottleLimits {
+    burst: if cfg!(sim) { 1_000_000 } else { 100 },
+    interval: Duration::from_millis(200),
+    further_wait_max: Duration::from_secs(2),
+    wait_max: Duration::from_secs(6),
+};
+/// An attempt that a throttle refuses is answered after this long, which slows down a client that retries at once.
 pub const THROTTLED_DELAY: Duration = Duration::from_secs(1);
 /// The number of requests of a core that listen for changes, divided between keys.
 pub const LISTENERS: usize = 128;

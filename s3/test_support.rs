@@ -59,7 +59,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             started_ms: unix_ms(),
             balancer,
             credentials: Credentials::single(ACCESS_KEY, Secret::new(SECRET)),
-            auth_failures: Arc::default(),
+            throttle: Arc::default(),
             keys: Arc::default(),
             tls: Box::new(|_| None),
             log: Box::new(|_| {}),

@@ -166,11 +166,6 @@ fn a_wrong_command_line_is_one_line_and_exit_code_2() {
         &["--no-s3"],
     );
     refused(
-        &run(&["serve", "--no-s3", "--trust-proxy", "10.0.0.0/8"]),
-        2,
-        &["--no-s3"],
-    );
-    refused(
         &run(&["serve", "--trust-proxy", "10.1.2.3/8"]),
         2,
         &["--trust-proxy", "10.0.0.0/8"],

@@ -5,5 +5,4 @@ pub mod post_policy;
 pub mod secrets;
 pub mod sigv2;
 pub mod sigv4;
-pub mod throttle;
 pub mod web_identity;

@@ -137,6 +137,10 @@ impl Wire {
         &self.holder
     }
 
+    pub(crate) fn deadline(&self) -> &Rc<Deadline> {
+        &self.deadline
+    }
+
     /// The bytes received and not yet consumed.
     pub(crate) fn buffered(&self) -> &[u8] {
         &self.input[self.start..]

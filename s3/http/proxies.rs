@@ -208,7 +208,7 @@ impl TrustedProxies {
 }
 
 /// Parses an entry of `X-Forwarded-For`: an address, with or without a port.
-fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
+pub(crate) fn forwarded_address(entry: &[u8]) -> Option<SocketAddr> {
     let text = std::str::from_utf8(entry).ok()?.trim_matches([' ', '\t']);
     if text.contains('%') {
         // A zone names an interface of the machine that wrote it and means nothing here (RFC 4007,

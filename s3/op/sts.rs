@@ -116,9 +116,11 @@ pub(crate) async fn call(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     }
     let verified = ex
         .service
-        .authenticate(ex.access.client, Barrier::First, |verifier| {
-            verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000)
-        })
+        .authenticate(
+            || ex.access.as_client(ex.head),
+            Barrier::First,
+            |verifier| verifier.verify_service("sts", ex.head, &body, ex.now_ms / 1000),
+        )
         .await?;
     let _admitted = ex.admit_caller(&verified).await?;
     if action != StsAction::GetCallerIdentity {
@@ -273,10 +275,8 @@ async fn session_for_web_identity(
     let Some(trust) = &key.web_identity else {
         return Err(no_such_role(&name));
     };
-    let verified = web_identity::verify(trust, token.trim(), ex.now_ms);
-    let claims = ex
-        .service
-        .throttled(ex.access.client, None, engine::io::now(), verified)?;
+    let claims = web_identity::verify(trust, &token, ex.now_ms)
+        .map_err(|error| ex.service.refuse_token(ex.access.as_client(ex.head), error))?;
     Ok(SessionToken {
         subject: Some(claims.subject().to_owned()),
         person: Some(claims.person()),

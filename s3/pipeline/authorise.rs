@@ -7,6 +7,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
+use std::rc::Rc;
 
 use engine::io::{self, Instant, RequestInFlight};
 use raft::state::command::Selector;
@@ -17,8 +18,10 @@ use super::context::{Details, RequestContext};
 use super::copy_source::AuthorisedSource;
 use super::lookup::version_selector;
 use super::{Exchange, no_such_bucket};
+use crate::accept::{Client, Group, fingerprint};
 use crate::auth::sigv4::{Signature, Verified};
 use crate::error::{Code, S3Error, S3Result};
+use crate::http::head::RequestHead;
 use crate::iam::access::{self, Decision, Object, Reason, Request};
 use crate::iam::acl::Acl;
 use crate::iam::action::Action;
@@ -26,6 +29,8 @@ use crate::iam::principal::Principal;
 use crate::operation::Operation;
 use crate::service::access::LoadedBucket;
 use crate::service::audit::Audit;
+use crate::service::deadline::Deadline;
+use crate::service::fair_semaphore::Share;
 use crate::service::stages::Stopwatch;
 use crate::service::{Peer, Port};
 
@@ -36,6 +41,7 @@ pub(crate) struct Access {
     /// The other end of the connection, and the client behind any trusted proxies.
     pub(crate) peer: Peer,
     pub(crate) client: Option<SocketAddr>,
+    connection: Rc<Deadline>,
     /// The request's bucket, as of its authorisation.
     pub(crate) bucket: Option<LoadedBucket>,
     /// The request has passed a read barrier, which its first read need not repeat.
@@ -64,12 +70,18 @@ pub(crate) struct Access {
 
 impl Access {
     /// Starts with an anonymous caller.
-    pub(crate) fn new(peer: Peer, client: Option<SocketAddr>, stopwatch: Stopwatch) -> Access {
+    pub(crate) fn new(
+        peer: Peer,
+        client: Option<SocketAddr>,
+        connection: Rc<Deadline>,
+        stopwatch: Stopwatch,
+    ) -> Access {
         Access {
             principal: Principal::Anonymous,
             signature: None,
             peer,
             client,
+            connection,
             bucket: None,
             is_fresh: Cell::new(false),
             unconfirmed: None,
@@ -83,6 +95,27 @@ impl Access {
             stopwatch,
             in_flight: Some(io::begin_request()),
         }
+    }
+
+    /// Describes the sender for the throttle.
+    pub(crate) fn as_client(&self, head: &RequestHead) -> Client<'_> {
+        Client {
+            port: self.peer.port,
+            address: self.client,
+            fingerprint: fingerprint(|name| head.header_all(name)),
+            slot: &self.connection.slot,
+        }
+    }
+
+    /// Counts the connection among those of this request's caller.
+    pub(crate) fn claim_connection(&self) {
+        let slot = &self.connection.slot;
+        slot.set_address(self.client);
+        slot.set_group(match self.principal {
+            Principal::Anonymous if self.peer.port == Port::Website => Group::Visitors,
+            Principal::Anonymous => Group::Strangers,
+            _ => Group::Key(Share::of(&self.principal).0),
+        });
     }
 
     /// Takes the caller from a result of

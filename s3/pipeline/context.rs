@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
+use std::net::IpAddr;
 
 use Operation::{
     CompleteMultipartUpload, CopyObject, CreateMultipartUpload, UploadPart, UploadPartCopy,
@@ -35,6 +36,7 @@ const VERSION_ID_BYTES_MAX: usize = 64;
 pub(crate) struct HeadValues {
     tags: OnceCell<Option<Tags>>,
     lock: OnceCell<ObjectLock>,
+    source_ip: OnceCell<Option<IpAddr>>,
     texts: OnceCell<Box<ParsedText>>,
 }
 
@@ -100,6 +102,29 @@ pub(crate) struct Details<'a> {
     pub(crate) cache: Option<&'a ConditionCache>,
 }
 
+/// Returns the value of `aws:SourceIp`.
+fn source_ip(ex: &Exchange<'_, '_>) -> Value<'static> {
+    let address = ex.head_values.source_ip.get_or_init(|| {
+        let proxies = &ex.service.settings.proxies;
+        let peer = ex.access.peer;
+        let address = peer.source_ip(proxies, |name| ex.head.header_all(name));
+        if address.is_none()
+            && let Some(proxy) = ex.access.client
+        {
+            tracing::warn!(
+                proxy = %proxy.ip().to_canonical(),
+                "the address of a forwarded request is unknown, so conditions on aws:SourceIp \
+                 decide against it: if this is your proxy, name it in --trust-proxy \
+                 (HAMSTER_TRUST_PROXY), and have it set X-Forwarded-For or send a PROXY header"
+            );
+        }
+        address
+    });
+    address.map_or(Value::Unknown, |address| {
+        Value::One(address.to_string().into())
+    })
+}
+
 /// Returns the value of `s3:TlsVersion`. A proxy does not pass on the version that its client uses.
 fn tls_version(ex: &Exchange<'_, '_>) -> Value<'static> {
     let peer = ex.access.peer;
@@ -156,10 +181,7 @@ impl Context for RequestContext<'_, '_, '_> {
                 Some(service.is_secure(access.peer, head).to_string())
             }),
             Key::TlsVersion => tls_version(self.ex),
-            Key::SourceIp => access
-                .client
-                .map(|client| client.ip().to_canonical().to_string())
-                .into(),
+            Key::SourceIp => source_ip(self.ex),
             Key::Region => Some(service.region()).into(),
             Key::AuthType => signature.map(|signature| signature.auth_type.name()).into(),
             Key::SignatureVersion => signature.map(Signature::version_name).into(),

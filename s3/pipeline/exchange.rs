@@ -75,6 +75,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
     /// unauthenticated clients could fill the anonymous share.
     pub(crate) async fn admit_caller(&mut self, verified: &Verified) -> S3Result<Admitted<'r>> {
         self.access.adopt(verified);
+        self.access.claim_connection();
         self.access.stopwatch.lap(Stage::Auth);
         let admission = &self.service.admission;
         let class = self.route.operation.row().class;

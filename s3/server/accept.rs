@@ -4,15 +4,16 @@
 use std::future::Future;
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use engine::io::{self, Listener, Stream, timeout};
+use engine::io::{self, Listener, Stream};
 use futures_lite::future;
 
 use super::{probe, serve_connection};
+use crate::accept::Group;
 use crate::limits;
-use crate::service::balancer::{Assigned, Destination, Inbox};
+use crate::service::balancer::{Assigned, ConnectionPermit, Destination, Inbox};
 use crate::service::deadline::Deadline;
 use crate::service::{Peer, Port, Service};
 
@@ -49,10 +50,9 @@ pub fn serve_forwarded(service: &Rc<Service>, Forwarded { socket, peer }: Forwar
         counters.connections_refused.update(|refused| refused + 1);
         return;
     };
-    counters.connections.update(|open| open + 1);
+    let deadline = register(service, peer, permit);
     let service = service.clone();
     io::spawn(async move {
-        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
         serve_connection(service.clone(), stream, peer, deadline).await;
         service.counters.connections.update(|open| open - 1);
     });
@@ -108,71 +108,60 @@ async fn unless_draining<T>(service: &Service, next: impl Future<Output = T>) ->
     future::or(next, drained).await
 }
 
-/// Counts a connection, and starts the task that serves it.
-fn admit(
-    service: &Rc<Service>,
-    Assigned {
-        connection,
-        port,
-        permit,
-    }: Assigned,
-) {
-    if port == Port::Website {
-        // The website port may be open to strangers who cannot reach the S3 port. They must not take all connections.
-        if service.website_connections.get() >= service.balancer.connections_max().div_ceil(2) {
-            service
-                .counters
-                .connections_refused
-                .update(|count| count + 1);
-            return;
-        }
-        service.website_connections.update(|open| open + 1);
+/// Counts a connection, and evicts others if the core has too many.
+fn register(service: &Service, peer: Peer, permit: ConnectionPermit) -> Rc<Deadline> {
+    let counters = &service.counters;
+    counters.connections.update(|open| open + 1);
+    let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
+    deadline.slot.set_address(peer.address);
+    if peer.port == Port::Website {
+        deadline.slot.set_group(Group::Visitors);
     }
-    service.counters.connections.update(|open| open + 1);
+    let mut connections = service.connections.borrow_mut();
+    let evicted = connections.add(&deadline.slot, Rc::downgrade(&deadline));
+    for other in evicted.iter().filter_map(Weak::upgrade) {
+        other.evict();
+        counters.connections_refused.update(|count| count + 1);
+    }
+    deadline
+}
+
+/// Starts the task that serves a connection.
+fn admit(service: &Rc<Service>, assigned: Assigned) {
+    let stream = assigned.connection.into_stream();
+    let peer = Peer::new(assigned.port, stream.peer_addr().ok());
+    let deadline = register(service, peer, assigned.permit);
     let service = service.clone();
     io::spawn(async move {
-        let deadline = service.deadlines.register(limits::IDLE_TIMEOUT, permit);
-        if let Some((stream, peer)) =
-            handshake(&service, port, connection.into_stream(), &deadline).await
-        {
+        if let Some((stream, peer)) = handshake(&service, peer, stream, &deadline).await {
             serve_connection(service.clone(), stream, peer, deadline).await;
-        }
-        if port == Port::Website {
-            service.website_connections.update(|open| open - 1);
         }
         service.counters.connections.update(|open| open - 1);
     });
 }
 
-/// Reads the PROXY header and performs the TLS handshake, if configured. Returns the stream and the
-/// client's address, or `None` if the connection failed.
+/// Reads the PROXY header and performs the TLS handshake, if configured. Returns `None` if the
+/// connection failed.
 async fn handshake(
     service: &Service,
-    port: Port,
+    mut peer: Peer,
     mut stream: Stream,
     deadline: &Deadline,
 ) -> Option<(Stream, Peer)> {
-    let mut peer = stream.peer_addr().ok();
-    if let Some(proxy) = peer.filter(|peer| service.trusts(*peer)) {
-        peer = Some(probe::read_proxy_header(&mut stream, deadline, proxy).await?);
+    if peer.is_trusted(&service.settings.proxies) {
+        probe::read_proxy_header(&mut stream, deadline, &mut peer).await?;
+        deadline.slot.set_address(peer.address);
     }
-    if let Some(config) = service.tls(port) {
-        stream = match timeout(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config)).await {
-            Ok(Ok(encrypted)) => encrypted,
-            Ok(Err(_)) | Err(_) => {
-                service
-                    .counters
-                    .tls_handshake_failures
-                    .update(|count| count + 1);
-                return None;
-            }
+    if let Some(config) = service.tls(peer.port) {
+        let accepted = deadline.limit(limits::HANDSHAKE_TIMEOUT, stream.accept_tls(config));
+        let Ok(Ok(encrypted)) = Box::pin(accepted).await else {
+            let failures = &service.counters.tls_handshake_failures;
+            failures.update(|count| count + 1);
+            return None;
         };
+        stream = encrypted;
     }
-    let peer = Peer {
-        port,
-        address: peer,
-        tls_version: stream.tls_version(),
-    };
+    peer.tls_version = stream.tls_version();
     Some((stream, peer))
 }
 

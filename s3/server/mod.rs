@@ -251,10 +251,10 @@ async fn answer(
     out: &mut Vec<u8>,
     turns: &Turns<'_>,
 ) -> Next {
-    let client = peer.address.map(|peer| service.client(peer, head));
+    let client = peer.client(&service.settings.proxies, |name| head.header_all(name));
     let started = io::now();
     let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
-    let mut access = Access::new(peer, client, stopwatch);
+    let mut access = Access::new(peer, client, wire.deadline().clone(), stopwatch);
     let request_id = service.next_request_id();
     let bytes_in = wire.bytes_in;
     let bytes_out = wire.bytes_out;
@@ -276,7 +276,9 @@ async fn answer(
     if let Err(error) = &result
         && let Some(not_before) = error.not_before()
     {
-        Box::pin(io::sleep(not_before - io::now())).await;
+        let delay = io::sleep(not_before - io::now());
+        // This fails if the connection is evicted, and then so does the reply.
+        let _ = Box::pin(wire.deadline().limit(limits::STALL_TIMEOUT, delay)).await;
         access.stopwatch.lap(Stage::Queue);
     }
     record.denial = access.denial.take();
@@ -381,6 +383,7 @@ async fn handle(
         }
         None => Ok(Verified::anonymous(PayloadMode::Unsigned)),
     };
+    access.claim_connection();
     access.stopwatch.lap(Stage::Auth);
     // All further work is done in the caller's turns. A request that has failed to authenticate
     // counts as anonymous.
@@ -464,7 +467,7 @@ async fn authenticate(
 ) -> S3Result<Verified> {
     let barrier = barrier_for(service, operation, head);
     let verified = service
-        .verify(head, access.client, now_ms / 1000, barrier)
+        .verify(head, || access.as_client(head), now_ms / 1000, barrier)
         .await?;
     match barrier {
         Barrier::First => access.adopt(&verified),

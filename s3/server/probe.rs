@@ -1,8 +1,6 @@
 //! Handles the non-S3 traffic on the S3 port: health checks, and the PROXY header that names the
 //! client behind a proxy.
 
-use std::net::SocketAddr;
-
 use engine::io::Stream;
 
 use super::Next;
@@ -11,9 +9,9 @@ use crate::conn::wire::Wire;
 use crate::http::head::{Method, RequestHead};
 use crate::http::proxy_header::{self, ProxyHeader};
 use crate::limits;
-use crate::service::Service;
 use crate::service::deadline::Deadline;
 use crate::service::health::Probe;
+use crate::service::{Peer, Service};
 
 /// Answers a health check. It is not an S3 request: it is neither counted nor logged.
 pub(super) async fn respond(
@@ -52,13 +50,12 @@ pub(super) async fn respond(
 }
 
 /// Reads the PROXY header that may precede everything else on a connection from a trusted proxy.
-/// Returns the client, or the proxy itself if the header names none; `None` if the header is
-/// malformed or late, or the proxy disconnects.
+/// Returns `None` if the header is malformed or late, or the proxy disconnects.
 pub(super) async fn read_proxy_header(
     stream: &mut Stream,
     deadline: &Deadline,
-    proxy: SocketAddr,
-) -> Option<SocketAddr> {
+    peer: &mut Peer,
+) -> Option<()> {
     let mut bytes = vec![0; limits::PROXY_HEADER_BYTES_MAX];
     let mut filled = 0;
     // A proxy may connect before it has a request, but once a header has begun it must be complete
@@ -75,12 +72,15 @@ pub(super) async fn read_proxy_header(
             deadline.extend(limits::PROXY_HEADER_TIMEOUT);
         }
         filled += count;
-        let (length, client) = match proxy_header::parse(&bytes[..filled]).ok()? {
+        let length = match proxy_header::parse(&bytes[..filled]).ok()? {
             ProxyHeader::Partial => continue,
-            ProxyHeader::Absent => (0, None),
-            ProxyHeader::Complete(length, client) => (length, client),
+            ProxyHeader::Absent => 0,
+            ProxyHeader::Complete(length, client) => {
+                peer.take_proxy_header(client);
+                length
+            }
         };
         stream.unread(&bytes[length..filled]);
-        return Some(client.unwrap_or(proxy));
+        return Some(());
     }
 }

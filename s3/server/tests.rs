@@ -16,11 +16,7 @@ use crate::service::balancer::Destination;
 use crate::service::health::Probe;
 use crate::test_support::{Client, on_a_node};
 
-const PEER: Peer = Peer {
-    port: Port::S3,
-    address: None,
-    tls_version: None,
-};
+const PEER: Peer = Peer::new(Port::S3, None);
 
 /// A connection that ends when it makes no progress for `stall`, and its client.
 async fn connected(service: &Service, stall: Duration) -> (Wire, Client) {

@@ -1,16 +1,17 @@
 //! Authenticates requests against current keys, and caches the parsed policies of buckets.
 
-use std::cell::{Cell, RefCell};
-use std::net::SocketAddr;
+use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine::io;
 use raft::Metadata;
 use raft::state::record::BucketRecord;
 
 use super::Service;
-use crate::auth::sigv4::{Verified, Verifier};
-use crate::error::{Code, S3Result};
+use crate::accept::{Client, Proof, Throttle};
+use crate::auth::sigv4::{AuthType, Verified, Verifier};
+use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
 
@@ -36,12 +37,18 @@ impl LoadedBucket {
 /// Verifies a request. Unless the root credential has signed it, this passes the read barrier
 /// first, so that keys and policies include every change that was acknowledged before: a node that
 /// cannot know of a revocation accepts no key.
+///
+/// `throttled` is `None` for credentials that the client has not chosen, such as those of a session.
+///
+/// # Errors
+/// Those of `verify`, of the read barrier and of [`Throttle::count_failure`].
 pub async fn authenticate(
     metadata: &Metadata,
     verifier: &RefCell<Verifier>,
+    throttled: Option<(&Throttle, Client<'_>)>,
     verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
 ) -> S3Result<Verified> {
-    authenticate_with(metadata, verifier, Barrier::First, verify).await
+    authenticate_with(metadata, verifier, Barrier::First, || throttled, verify).await
 }
 
 /// When a request with a valid signature passes the read barrier.
@@ -53,14 +60,56 @@ pub(crate) enum Barrier {
     Deferred,
 }
 
-async fn authenticate_with(
+/// Whether an error says that credentials are wrong, rather than malformed or expired.
+fn is_wrong_credential(error: &S3Error) -> bool {
+    matches!(
+        error.code(),
+        Code::SignatureDoesNotMatch
+            | Code::InvalidAccessKeyId
+            | Code::InvalidToken
+            | Code::InvalidIdentityToken
+    )
+}
+
+/// Returns what an attempt has shown of a secret; `None` if nothing.
+fn proof_of(verified: &S3Result<Verified>) -> Option<Proof> {
+    let verified = match verified {
+        Ok(verified) => verified,
+        // Only a genuine token can expire.
+        Err(error) => return (error.code() == Code::ExpiredToken).then_some(Proof::Delegated),
+    };
+    let is_presigned = verified
+        .signature
+        .is_some_and(|signature| signature.auth_type != AuthType::Header);
+    if is_presigned || verified.principal.session().is_some() {
+        return Some(Proof::Delegated);
+    }
+    Some(Proof::Secret)
+}
+
+/// `throttled` is called only for a short secret or a failure.
+async fn authenticate_with<'t, 'c>(
     metadata: &Metadata,
     verifier: &RefCell<Verifier>,
     barrier: Barrier,
+    throttled: impl Fn() -> Option<(&'t Throttle, Client<'c>)>,
     verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
 ) -> S3Result<Verified> {
+    let began = io::now();
     let version = metadata.keys().version();
+    // Clear what an earlier use of the verifier has recorded.
+    verifier.borrow().identities.take_guessable();
     let verified = verify(&mut verifier.borrow_mut());
+    let guessable = verifier.borrow().identities.take_guessable();
+    // Throttle guesses before the read barrier. Only a correct secret reaches the barrier, so its
+    // delay would reveal a correct guess.
+    if let Some(credential) = guessable
+        && let Some((throttle, client)) = throttled()
+    {
+        throttle
+            .await_turn(client, credential, proof_of(&verified), began)
+            .await?;
+    }
     let depends_on_keys = match &verified {
         Ok(verified) => barrier == Barrier::First && !verified.principal.is_root(),
         Err(error) => matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken),
@@ -73,7 +122,15 @@ async fn authenticate_with(
         verified
     } else {
         verify(&mut verifier.borrow_mut())
-    }?;
+    };
+    // Any other failure counts only now, because the barrier may have revealed a new key.
+    if guessable.is_none()
+        && verified.as_ref().is_err_and(is_wrong_credential)
+        && let Some((throttle, client)) = throttled()
+    {
+        throttle.count_failure(client, began)?;
+    }
+    let verified = verified?;
     if let Some(identity) = verified.principal.identity() {
         metadata.keys().note_use(&identity.name);
     }
@@ -81,36 +138,35 @@ async fn authenticate_with(
 }
 
 impl Service {
-    /// Calls [`authenticate`] with this core's verifier, and throttles a client that fails too
-    /// often.
-    pub(crate) async fn authenticate(
+    /// Calls [`authenticate`] with this core's verifier and the node's throttle.
+    pub(crate) async fn authenticate<'a>(
         &self,
-        client: Option<SocketAddr>,
+        client: impl Fn() -> Client<'a>,
         barrier: Barrier,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
-        let began = engine::io::now();
-        let is_guess = Cell::new(false);
-        let verified = authenticate_with(&self.metadata, &self.verifier, barrier, |verifier| {
-            // Clear what an earlier use of the verifier has recorded.
-            verifier.identities.take_guessable();
-            let verified = verify(verifier);
-            let guessable = verifier.identities.take_guessable();
-            is_guess.set(guessable.is_some());
-            // Throttle guesses before the read barrier. Only a correct secret reaches the barrier,
-            // so its delay would reveal a correct guess.
-            if is_guess.get() {
-                self.throttled(client, guessable, began, verified)
-            } else {
-                verified
-            }
-        });
-        let verified = verified.await;
-        // Any other failure counts only now, because the barrier may have revealed a new key.
-        if is_guess.get() {
-            verified
-        } else {
-            self.throttled(client, None, began, verified)
+        let throttled = || Some((&*self.throttle, client()));
+        authenticate_with(&self.metadata, &self.verifier, barrier, throttled, verify)
+            .await
+            .inspect_err(|error| self.count_refusal(error))
+    }
+
+    /// Returns the error of a web identity token, or that of the throttle in its place.
+    pub(crate) fn refuse_token(&self, client: Client<'_>, mut error: S3Error) -> S3Error {
+        if is_wrong_credential(&error)
+            && let Err(throttled) = self.throttle.count_failure(client, io::now())
+        {
+            error = throttled;
+        }
+        self.count_refusal(&error);
+        error
+    }
+
+    fn count_refusal(&self, error: &S3Error) {
+        if error.not_before().is_some() {
+            self.counters.auth_throttled.update(|count| count + 1);
+        } else if is_wrong_credential(error) {
+            self.counters.auth_failures.update(|count| count + 1);
         }
     }
 

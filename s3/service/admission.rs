@@ -15,7 +15,7 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::pin::Pin;
 
 use engine::budget::{Account, BudgetHolder, CoreMemory};
@@ -24,6 +24,7 @@ use raft::state::command::CommandKind;
 
 use super::fair_semaphore::{FairPermit, FairSemaphore, Share};
 use super::scheduler::{Scheduler, Turns};
+use crate::accept::network;
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::principal::Principal;
 use crate::limits::{
@@ -68,14 +69,9 @@ pub(crate) struct Admitted<'a> {
 /// Returns the account to which a request's memory is charged. IPv6 addresses are grouped by their
 /// /64 prefix.
 pub(crate) fn account(principal: &Principal, peer: Option<SocketAddr>) -> Account {
-    let address = match peer.map(|peer| peer.ip().to_canonical()) {
-        None => 0,
-        Some(IpAddr::V4(address)) => u64::from(address.to_bits()),
-        Some(IpAddr::V6(address)) => (address.to_bits() >> 64) as u64,
-    };
     Account {
         credential: Share::of(principal).0,
-        address,
+        address: network(peer),
     }
 }
 

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use engine::io::{Accepted, Receiver, Sender, mailboxes};
 
 use super::Port;
-use crate::limits::HANDED_CONNECTIONS;
+use crate::limits::{CLOSING_CONNECTIONS, HANDED_CONNECTIONS};
 
 /// The maximum weight of a connection on core 0. On the other cores its weight is 1.
 const RAFT_CORE_WEIGHT: usize = 4;
@@ -179,9 +179,10 @@ impl Balancer {
         balancers
     }
 
-    /// The maximum number of connections of each core.
-    pub(crate) fn connections_max(&self) -> usize {
-        self.loads.connections_max
+    /// The number of connections at which a core begins to evict.
+    pub(crate) fn open_connections_max(&self) -> usize {
+        let max = self.loads.connections_max;
+        max - (max / 4).min(CLOSING_CONNECTIONS)
     }
 
     /// Counts a connection on this core, if it has room.
@@ -193,8 +194,11 @@ impl Balancer {
 
     /// Finds a core for a connection that this core accepted.
     pub(crate) fn assign(&self, connection: Accepted, port: Port) -> Destination {
-        let max = self.loads.connections_max;
-        let Some(permit) = self.loads.acquire(|loads| choose(loads, self.core, max)) else {
+        let permit = self.loads.acquire(|loads| {
+            choose(loads, self.core, self.open_connections_max())
+                .or_else(|| choose(loads, self.core, self.loads.connections_max))
+        });
+        let Some(permit) = permit else {
             return Destination::Refused;
         };
         if permit.core == self.core {

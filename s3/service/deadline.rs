@@ -8,13 +8,16 @@
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use engine::io::{self as eio, Instant};
 
 use super::balancer::ConnectionPermit;
+use crate::accept::Slot;
 
 /// How often deadlines are checked: a timeout is late by at most this much.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -26,7 +29,7 @@ enum Expiry {
     Pending,
     /// The connection waited past its deadline.
     TimedOut,
-    /// The node is stopping.
+    /// The node is stopping, or has evicted the connection.
     Stopped,
 }
 
@@ -38,6 +41,7 @@ pub(crate) struct Deadline {
     /// The connection was idle at the previous check, too.
     was_idle: Cell<bool>,
     permit: ConnectionPermit,
+    pub(crate) slot: Arc<Slot>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -70,11 +74,29 @@ impl Deadline {
         }
     }
 
+    /// Fails the connection's current and further waits.
+    pub(crate) fn evict(&self) {
+        self.expire(Expiry::Stopped);
+    }
+
     fn expire(&self, expiry: Expiry) {
-        self.expiry.set(expiry);
+        if self.expiry.get() != Expiry::Stopped {
+            self.expiry.set(expiry);
+        }
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
+    }
+
+    /// Runs `work` until it ends, `timeout` has passed or the connection is evicted.
+    pub(crate) async fn limit<T>(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = T>,
+    ) -> io::Result<T> {
+        self.extend(timeout);
+        let mut work = pin!(work);
+        self.guard(|cx| work.as_mut().poll(cx).map(Ok)).await
     }
 
     /// Polls `io` until it is ready or the deadline has passed.
@@ -108,6 +130,7 @@ impl Deadlines {
             idle: Cell::new(false),
             was_idle: Cell::new(false),
             permit,
+            slot: Arc::default(),
             waker: RefCell::new(None),
         });
         self.0.borrow_mut().push(Rc::downgrade(&deadline));

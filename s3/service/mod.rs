@@ -7,7 +7,6 @@ pub mod audit;
 pub(crate) mod balancer;
 pub mod counters;
 pub(crate) mod deadline;
-mod failures;
 pub(crate) mod fair_semaphore;
 pub mod health;
 pub(crate) mod scheduler;
@@ -15,7 +14,7 @@ pub mod stages;
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -26,20 +25,20 @@ use admission::Admission;
 use audit::Audit;
 pub use balancer::{Balancer, Inbox};
 use counters::Counters;
-use deadline::Deadlines;
+use deadline::{Deadline, Deadlines};
 use engine::crypto::KeyRing;
 use engine::ids::IdGenerator;
 use engine::io::{self, Event};
 use engine::lru::LruCache;
 use engine::shard::{ByteStore, ClusterView};
-pub use failures::AuthFailures;
 use futures_lite::future::BoxedLocal;
 use health::{HealthPath, Probe};
 use raft::Metadata;
 use raft::state::record::{BucketRecord, ReplicationRule, TargetRecord};
-use rustls::ProtocolVersion;
 use stages::StageTimes;
 
+use crate::accept::{Client, Connections, Throttle};
+pub use crate::accept::{Peer, Port};
 use crate::auth::sigv4::keys::Credentials;
 use crate::auth::sigv4::{Verified, Verifier};
 use crate::error::{Code, S3Result};
@@ -113,8 +112,8 @@ pub struct ServiceConfig {
     pub balancer: Balancer,
     /// The credentials that may sign requests.
     pub credentials: Credentials,
-    /// The node's record of failed authentication.
-    pub auth_failures: Arc<AuthFailures>,
+    /// The node's throttle of wrong credentials.
+    pub throttle: Arc<Throttle>,
     /// The master keys that this node has.
     pub keys: Arc<KeyRing>,
     /// See [`TlsSource`].
@@ -147,12 +146,11 @@ pub struct Service {
     pub admission: Admission,
     ids: RefCell<IdGenerator>,
     pub(crate) verifier: RefCell<Verifier>,
-    auth_failures: Arc<AuthFailures>,
+    throttle: Arc<Throttle>,
     policies: RefCell<LruCache<LoadedBucket>>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) balancer: Balancer,
-    /// The number of this core's connections that came through the website port.
-    pub(crate) website_connections: Cell<usize>,
+    pub(crate) connections: RefCell<Connections<Weak<Deadline>>>,
     dates: RefCell<DateCache>,
     request_prefix: u64,
     requests: Cell<u64>,
@@ -165,28 +163,6 @@ pub struct Service {
     pub(crate) check_replica: ReplicaCheck,
     has_wrong_credential: Arc<AtomicBool>,
     pub(crate) is_traced: Arc<AtomicBool>,
-}
-
-/// What a listener serves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Port {
-    /// The S3 API.
-    S3,
-    /// The public objects of buckets with a website configuration.
-    Website,
-    /// The reads of this node's replication, over a socket pair. They are not signed.
-    Replication,
-}
-
-/// The other end of a connection.
-#[derive(Clone, Copy, Debug)]
-pub struct Peer {
-    /// The port to which the peer has connected.
-    pub port: Port,
-    /// The peer's address, if known.
-    pub address: Option<SocketAddr>,
-    /// The connection's version of TLS; `None` if it is not encrypted.
-    pub tls_version: Option<ProtocolVersion>,
 }
 
 impl Service {
@@ -206,6 +182,7 @@ impl Service {
         );
         verifier.accepts_any_region = config.settings.accepts_any_region;
         let admission = Admission::new(shard_store.budget().memory());
+        let connections = Connections::new("S3", config.balancer.open_connections_max());
         Rc::new(Service {
             metadata,
             shard_store,
@@ -216,11 +193,11 @@ impl Service {
             admission,
             ids: RefCell::new(ids),
             verifier: RefCell::new(verifier),
-            auth_failures: config.auth_failures,
+            throttle: config.throttle,
             policies: RefCell::new(LruCache::new(POLICY_CACHE_BYTES)),
             settings: config.settings,
             balancer: config.balancer,
-            website_connections: Cell::new(0),
+            connections: RefCell::new(connections),
             dates: RefCell::default(),
             // Within a process, ids differ by core and count; between processes, by the random
             // part.
@@ -309,18 +286,6 @@ impl Service {
             .probe(head, &self.settings.domains)
     }
 
-    /// Whether a peer is a proxy that is trusted to state the address of its client.
-    pub(crate) fn trusts(&self, peer: SocketAddr) -> bool {
-        self.settings.proxies.is_trusted(peer.ip())
-    }
-
-    /// The client of a request that arrived from `peer`.
-    pub(crate) fn client(&self, peer: SocketAddr, head: &RequestHead) -> SocketAddr {
-        self.settings
-            .proxies
-            .client(peer, head.header_all("x-forwarded-for"))
-    }
-
     /// Whether a request from `peer` came over TLS: to this port, or to a trusted proxy that says
     /// so.
     pub(crate) fn is_secure(&self, peer: Peer, head: &RequestHead) -> bool {
@@ -336,7 +301,7 @@ impl Service {
         peer: Peer,
         head: &'a RequestHead,
     ) -> Option<&'a [u8]> {
-        if !self.trusts(peer.address?) {
+        if !peer.is_trusted(&self.settings.proxies) {
             return None;
         }
         let protocols = head.header_all("x-forwarded-proto").last()?;
@@ -348,10 +313,10 @@ impl Service {
         Route::of(head, &self.settings.domains)
     }
 
-    pub(crate) async fn verify(
+    pub(crate) async fn verify<'a>(
         &self,
         head: &RequestHead,
-        client: Option<SocketAddr>,
+        client: impl Fn() -> Client<'a>,
         now_s: u64,
         barrier: access::Barrier,
     ) -> S3Result<Verified> {

@@ -78,7 +78,7 @@ pub struct Flags {
     /// Do not serve S3; the node still stores data for the cluster
     #[arg(
         long,
-        conflicts_with_all = ["s3", "s3_health", "trust_proxy", "tls_cert", "tls_key", "website", "sso_issuer"],
+        conflicts_with_all = ["s3", "s3_health", "tls_cert", "tls_key", "website", "sso_issuer"],
         help_heading = "S3"
     )]
     no_s3: bool,
@@ -89,7 +89,7 @@ pub struct Flags {
     /// bucket
     #[arg(long, requires = "s3_health", help_heading = "S3")]
     s3_health_over_bucket: bool,
-    /// Trust X-Forwarded-For and PROXY headers from this network; repeatable
+    /// Trust X-Forwarded-For and PROXY headers from this network, on all HTTP ports; repeatable
     #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>, help_heading = "S3")]
     trust_proxy: Vec<Cidr>,
     /// Address of the cluster port, for traffic between nodes [default: the address given to init

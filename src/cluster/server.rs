@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::ids::NodeId;
-use engine::io::{Listener, Stream, timeout};
+use engine::io::{Event, Listener, Stream, sleep, spawn_urgent, timeout, yield_if_needed};
 use engine::transport::wire;
+use futures_lite::future;
 use prost::Message;
+use s3::accept::{Connections, Slot};
 
 use super::discovery::{self, ClusterSecret};
 use super::join_server::{self, Admission, Candidate};
@@ -18,12 +20,15 @@ use super::{
     RpcKind, RpcResult, encode,
 };
 use crate::identity::NodeRecord;
-use crate::net::accept::{HandshakeSlot, accept};
 
 /// The time limit of a handshake, a hello, and each reply.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be idle between calls.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of connections that have not shown a member's certificate.
+const UNAUTHENTICATED_MAX: usize = 64;
+/// The delay after a failed accept, which usually means that the process is out of file descriptors.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The node behind the cluster port.
 pub(crate) trait Handler: 'static {
@@ -61,19 +66,36 @@ impl<H: Handler> Server<H> {
     /// Serves the cluster port on this core, with one task per connection. Never returns.
     pub async fn run(self, listener: Listener) {
         let server = Rc::new(self);
-        accept(listener, |stream, slot| {
-            let server = Rc::clone(&server);
-            async move {
+        let mut connections = Connections::new("cluster", UNAUTHENTICATED_MAX);
+        loop {
+            let stream = match listener.accept().await {
+                Ok(stream) => stream,
+                Err(error) => {
+                    tracing::warn!("cannot accept a connection on the cluster port: {error}");
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                }
+            };
+            // A peer that connects faster than connections are accepted must not keep the core from its other work.
+            yield_if_needed().await;
+            let slot = Arc::<Slot>::default();
+            slot.set_address(stream.peer_addr().ok());
+            let evicted = Rc::new(Event::new());
+            for other in connections.add(&slot, evicted.clone()) {
+                other.notify();
+            }
+            let server = server.clone();
+            let connection = async move {
                 // A peer that leaves or misbehaves ends only its own connection.
                 if let Err(error) = server.connection(stream, slot).await {
                     tracing::debug!("a connection to the cluster port ended: {error}");
                 }
-            }
-        })
-        .await;
+            };
+            spawn_urgent(future::or(connection, async move { evicted.wait().await }));
+        }
     }
 
-    async fn connection(&self, stream: Stream, slot: HandshakeSlot) -> io::Result<()> {
+    async fn connection(&self, stream: Stream, slot: Arc<Slot>) -> io::Result<()> {
         let mut stream = with_timeout(
             EXCHANGE_TIMEOUT,
             stream.accept_cluster_tls(self.keys.server()),

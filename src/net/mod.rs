@@ -1,6 +1,5 @@
-//! Helpers shared by the ports and by outgoing requests: the accept loop, TLS certificates and an HTTP client.
+//! Helpers shared by the ports and by outgoing requests: TLS certificates and an HTTP client.
 
-pub(crate) mod accept;
 pub(crate) mod http;
 pub(crate) mod oidc;
 mod resolver;

@@ -473,7 +473,7 @@ fn open_s3(
         let files = match port {
             Port::S3 => &s3_tls,
             Port::Website => &website_tls,
-            Port::Replication => &None,
+            Port::Admin | Port::Replication => &None,
         };
         files.as_ref().map(|tls| tls.current())
     };
@@ -490,7 +490,7 @@ fn open_s3(
         started_ms: shared.started_ms,
         balancer,
         credentials,
-        auth_failures: shared.auth_failures.clone(),
+        throttle: shared.throttle.clone(),
         keys: plan.keys.clone(),
         tls: Box::new(tls),
         log: Box::new(log),

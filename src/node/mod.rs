@@ -188,7 +188,7 @@ pub struct NodeContext {
     /// Set while the cluster's root credential is not among those that this node accepts.
     pub has_wrong_credential: Arc<AtomicBool>,
     /// The failed authentications of the S3 port.
-    pub auth_failures: Arc<s3::service::AuthFailures>,
+    pub throttle: Arc<s3::accept::Throttle>,
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
     /// The number of cores that have opened their segments, and of the index entries that they found.
@@ -269,7 +269,7 @@ impl NodeContext {
             initial_state_stored: Latch::closed(),
             start_cancelled: Arc::default(),
             has_wrong_credential: Arc::default(),
-            auth_failures: Arc::default(),
+            throttle: Arc::default(),
             tracer: Arc::default(),
             opened: AtomicUsize::new(0),
             index_entries: AtomicUsize::new(0),

@@ -60,11 +60,7 @@ impl Connector for LocalConnector {
     ) -> Result<Option<LocalTransport>, ureq::Error> {
         let (stream, core_end) = UnixStream::pair()?;
         core_end.set_nonblocking(true)?;
-        let peer = Peer {
-            port: Port::Replication,
-            address: None,
-            tls_version: None,
-        };
+        let peer = Peer::new(Port::Replication, None);
         let socket = core_end.into();
         if !self.0.try_forward(Forwarded { socket, peer }) {
             return Err(io::Error::other("the node has too many requests").into());

@@ -5,31 +5,35 @@
 //! checks its key anew: a revocation takes effect at once.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::hash::BuildHasher;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
+use engine::FixedState;
 use engine::io::{now, unix_ms};
 use raft::state::record::KeyRecord;
+use s3::accept::{Client, Group, Port, Throttle, fingerprint};
 use s3::auth::sigv4::keys::Secret;
 use s3::auth::sigv4::{Verified, Verifier};
-use s3::auth::throttle::{Source, Throttle};
-use s3::error::{Code, S3Result};
+use s3::error::S3Result;
 use s3::http::head::RequestHead;
 use s3::iam::policy::S3_ARN;
 use s3::iam::principal::Principal;
+use s3::limits::{THROTTLED_DELAY, ThrottleLimits};
 use s3::name::BucketName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::error::{ApiError, ApiResult};
 use super::gateway::Backend;
+use super::listener::{Connection, values};
 use super::sessions::Login;
-use super::{App, Client, lock};
+use super::{App, lock};
 use crate::admin::api::Level;
 use crate::admin::client::SERVICE;
 use crate::cluster::CALL_BYTES_MAX;
@@ -37,8 +41,16 @@ use crate::telemetry::event_log::AUDIT;
 
 /// The time limit of receiving a body that is not an object.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an attempt to authenticate waits for the earlier ones from its address.
-const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Verifies the credential of one request against the current keys.
+type Verify = dyn Fn(&mut Verifier) -> S3Result<Verified> + Send + Sync;
+
+/// The credential of a request. It can be verified again for as long as the request lasts.
+#[derive(Clone)]
+pub(super) struct Credential {
+    verify: Arc<Verify>,
+    level_of: fn(&Principal) -> Option<Level>,
+}
 
 /// The holder of a valid credential.
 pub(super) struct Caller {
@@ -50,6 +62,7 @@ pub(super) struct Caller {
     pub(super) level: Option<Level>,
     /// The buckets that its key's permissions name. It may be unable to list all buckets.
     pub(super) buckets: BTreeSet<String>,
+    pub(super) credential: Credential,
 }
 
 /// A person whom a provider has identified.
@@ -83,9 +96,15 @@ impl Caller {
 }
 
 /// Returns the admin port's throttle: an address may fail 10 times at once, and then 10 times a
-/// minute.
+/// minute. The longest wait leaves time for the read barrier within the limit of a call to core 0.
 pub(super) fn new_throttle() -> Throttle {
-    Throttle::new(10, Duration::from_secs(6))
+    let limits = ThrottleLimits {
+        burst: 10,
+        interval: Duration::from_secs(6),
+        further_wait_max: Duration::from_secs(12),
+        wait_max: Duration::from_secs(20),
+    };
+    Throttle::new(Port::Admin, limits)
 }
 
 /// Receives a small body.
@@ -136,7 +155,7 @@ pub(super) fn bearer(request: &Parts) -> Option<&str> {
 /// Returns the function that verifies the credentials of a session.
 pub(super) fn check_secret(
     login: Login,
-) -> impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static {
+) -> impl Fn(&mut Verifier) -> S3Result<Verified> + Send + Sync + 'static {
     let secret = Secret::new(login.pair.secret_access_key.as_str());
     move |verifier| {
         verifier.verify_secret(
@@ -150,17 +169,17 @@ pub(super) fn check_secret(
 
 impl App {
     /// Returns the address of a request's client, behind any trusted proxies.
+    pub(super) fn client_of(&self, request: &Parts) -> Option<SocketAddr> {
+        let peer = Connection::of(&request.extensions).peer;
+        peer.client(&self.port.settings.proxies, |name| {
+            values(&request.headers, name)
+        })
+    }
+
+    /// Like [`App::client_of`], for the log.
     pub(super) fn address_of(&self, request: &Parts) -> IpAddr {
-        let forwarded = request
-            .headers
-            .get_all("x-forwarded-for")
-            .iter()
-            .map(|value| value.as_bytes());
-        let Some(client) = Client::of(&request.extensions) else {
-            return IpAddr::from([0; 4]);
-        };
-        let address = self.port.settings.proxies.client(client.address, forwarded);
-        address.ip().to_canonical()
+        self.client_of(request)
+            .map_or(IpAddr::from([0; 4]), |client| client.ip().to_canonical())
     }
 
     /// Verifies a request's session, and returns its credentials and its holder.
@@ -179,33 +198,37 @@ impl App {
         } else {
             level_of_key
         };
-        self.verify(request, check_secret(login), level_of).await
+        let credential = Credential {
+            verify: Arc::new(check_secret(login)),
+            level_of,
+        };
+        self.verify(request, credential, None).await
     }
 
-    /// Fails if a client has failed to authenticate too often.
-    pub(super) fn check_throttle(&self, address: IpAddr) -> ApiResult<()> {
-        let delay = lock(&self.throttle).delay(Source::of(address), now());
-        if delay.is_zero() {
-            return Ok(());
+    /// Returns the error of a single sign-on, or that of the throttle in its place.
+    pub(super) async fn count_failure(&self, request: &Parts, mut error: ApiError) -> ApiError {
+        let client = Client {
+            port: Port::Admin,
+            address: self.client_of(request),
+            fingerprint: 0,
+            slot: &Connection::of(&request.extensions).slot,
+        };
+        if error.status == StatusCode::UNAUTHORIZED
+            && self.throttle.count_failure(client, now()).is_err()
+        {
+            tokio::time::sleep(THROTTLED_DELAY).await;
+            error = ApiError::too_many_attempts();
         }
-        let message = format!(
-            "too many wrong credentials from {address}: try again in {} s",
-            delay.as_secs() + 1
-        );
-        Err(ApiError::new(
-            StatusCode::TOO_MANY_REQUESTS,
-            "TooManyAttempts",
-            message,
-        ))
+        self.log_failure(request, &error);
+        error
     }
 
-    /// Counts and logs an error, if it says that a client's credential is wrong.
-    pub(super) fn count_failure(&self, address: IpAddr, error: &ApiError) {
+    /// Logs an error, if it says that a client's credential is wrong.
+    fn log_failure(&self, request: &Parts, error: &ApiError) {
         if error.status == StatusCode::UNAUTHORIZED {
-            lock(&self.throttle).fail(Source::of(address), now());
             tracing::warn!(
                 target: AUDIT,
-                %address,
+                address = %self.address_of(request),
                 reason = error.body.message,
                 "the admin port refused a credential"
             );
@@ -231,61 +254,47 @@ impl App {
         self.throttled(request, verify).await
     }
 
-    /// Makes an attempt to authenticate, unless the client has failed too often.
+    /// Verifies a credential that the client has chosen, and so may have guessed.
     pub(super) async fn throttled(
         &self,
         request: &Parts,
-        verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static,
+        verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + Sync + 'static,
     ) -> ApiResult<Caller> {
-        let address = self.address_of(request);
-        let source = Source::of(address);
-        // A correct secret takes longer to verify than a wrong one, so timing would reveal the
-        // result of a throttled attempt. Attempts from one address therefore take turns, and the
-        // throttle is checked before each.
-        let turn = self
-            .attempts
-            .acquire_within(source, TURN_TIMEOUT)
-            .await
-            .ok_or_else(|| {
-                ApiError::unavailable(format!(
-                    "other requests from {address} are still being authenticated: try again"
-                ))
-            })?;
-        self.check_throttle(address)?;
-        let turn = Arc::new(Mutex::new(Some(turn)));
-        let verifier_turn = turn.clone();
-        let verify_in_turn = move |verifier: &mut Verifier| {
-            let verified = verify(verifier);
-            // These results go on to wait for the read barrier, which takes seconds without a
-            // quorum, so they release the turn. A wrong secret keeps the turn until its failure
-            // is counted.
-            let waits_for_barrier = match &verified {
-                Ok(_) => true,
-                Err(error) => {
-                    matches!(error.code(), Code::InvalidAccessKeyId | Code::ExpiredToken)
-                }
-            };
-            if waits_for_barrier {
-                lock(&verifier_turn).take();
-            }
-            verified
+        let credential = Credential {
+            verify: Arc::new(verify),
+            level_of: level_of_key,
         };
-        let result = self.verify(request, verify_in_turn, level_of_key).await;
+        // The delay begins now, so that it hides how long the verification takes.
+        let delay = tokio::time::sleep(THROTTLED_DELAY);
+        let throttle = Some(self.throttle.clone());
+        let result = self.verify(request, credential, throttle).await;
         if let Err(error) = &result {
-            self.count_failure(address, error);
+            self.log_failure(request, error);
+            if error.status == StatusCode::TOO_MANY_REQUESTS {
+                delay.await;
+            }
         }
-        drop(turn);
         result
     }
 
     async fn verify(
         &self,
         request: &Parts,
-        verify: impl Fn(&mut Verifier) -> S3Result<Verified> + Send + 'static,
-        level_of: fn(&Principal) -> Option<Level>,
+        credential: Credential,
+        throttle: Option<Arc<Throttle>>,
     ) -> ApiResult<Caller> {
+        let address = self.client_of(request);
+        let fingerprint = fingerprint(|name| values(&request.headers, name));
+        let slot = Connection::of(&request.extensions).slot;
         let identify = async move |backend: Rc<Backend>| {
-            let principal = backend.authenticate(verify).await?;
+            let client = Client {
+                port: Port::Admin,
+                address,
+                fingerprint,
+                slot: &slot,
+            };
+            let throttled = throttle.as_deref().zip(Some(client));
+            let principal = backend.authenticate(throttled, &*credential.verify).await?;
             let name = principal.name().unwrap_or_default().to_owned();
             let buckets = backend
                 .admin
@@ -294,25 +303,23 @@ impl App {
                 .named(&name)
                 .map(|key| named_buckets(&key));
             let person = principal.person_name().zip(principal.session());
-            Ok(Caller {
+            let caller = Caller {
                 name,
                 person: person.map(|(name, session)| SignedInPerson {
                     name: name.to_owned(),
                     subject: session.caller.clone(),
                 }),
-                level: level_of(&principal),
+                level: (credential.level_of)(&principal),
                 buckets: buckets.unwrap_or_default(),
-            })
+                credential,
+            };
+            slot.set_group(Group::Key(FixedState.hash_one(caller.account())));
+            Ok(caller)
         };
-        let caller = self
-            .port
-            .gateway
+        let gateway = &self.port.gateway;
+        gateway
             .call(move |backend| Box::pin(identify(backend)))
-            .await?;
-        if let Some(client) = Client::of(&request.extensions) {
-            client.set_authenticated(&caller.account());
-        }
-        Ok(caller)
+            .await
     }
 }
 

@@ -44,6 +44,14 @@ impl ApiError {
         ApiError::unauthenticated("the session has ended: sign in again")
     }
 
+    pub(super) fn too_many_attempts() -> ApiError {
+        ApiError::new(
+            StatusCode::TOO_MANY_REQUESTS,
+            "TooManyAttempts",
+            "your address has sent too many wrong credentials: check yours, and try again in a minute",
+        )
+    }
+
     pub(super) fn denied(message: impl Into<String>) -> ApiError {
         ErrorCode::Denied.with(message).into()
     }

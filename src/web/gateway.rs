@@ -13,6 +13,7 @@ use engine::io::{spawn, spawn_urgent};
 use flume::{Receiver, Sender};
 use futures_lite::future::BoxedLocal;
 use s3::Forwarded;
+use s3::accept::{Client, Throttle};
 use s3::auth::sigv4::{Verified, Verifier};
 use s3::error::{Fault, S3Result};
 use s3::iam::principal::Principal;
@@ -213,11 +214,13 @@ impl Backend {
     /// Verifies a credential as the S3 port does. Only the root credential works without a quorum.
     pub(super) async fn authenticate(
         &self,
+        throttled: Option<(&Throttle, Client<'_>)>,
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> ApiResult<Principal> {
         let verifier = self.verifier()?;
-        match authenticate(&self.admin.metadata, verifier, verify).await {
+        match authenticate(&self.admin.metadata, verifier, throttled, verify).await {
             Ok(verified) => Ok(verified.principal),
+            Err(error) if error.not_before().is_some() => Err(ApiError::too_many_attempts()),
             Err(error) if error.status() >= 500 && error.status() != 501 => {
                 Err(ApiError::unavailable(format!(
                     "cannot verify the key ({}): without a quorum, only the root credential works",

@@ -33,7 +33,6 @@ mod rights;
 mod sessions;
 mod sso;
 
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::Router;
@@ -45,17 +44,21 @@ use axum::routing::{any, get, post};
 use error::ApiError;
 pub use gateway::Gateway;
 use keyed_semaphore::KeyedSemaphore;
-use listener::Client;
-use s3::auth::throttle::{Source, Throttle};
+use listener::{Connection, Listener};
+use s3::accept::Throttle;
 use s3::service::Settings;
 use tokio::sync::Semaphore;
 
 use crate::config::sso::SsoConfig;
 use crate::data_dir::Addresses;
-use crate::error::{Error, Result};
+use crate::error::Result;
 use crate::health::NodeHealth;
 use crate::net::tls::FileTls;
 use crate::telemetry::metrics::{self, StatsRegistry};
+
+/// The maximum numbers of connections of the two ports.
+const ADMIN_CONNECTIONS_MAX: usize = 192;
+const METRICS_CONNECTIONS_MAX: usize = 64;
 
 /// No script, style or connection from elsewhere, no markup from strings, and no framing.
 const CONTENT_SECURITY_POLICY: &str = "\
@@ -91,9 +94,7 @@ struct App {
     port: Port,
     sessions: Mutex<sessions::Sessions>,
     sso: Option<sso::Sso>,
-    throttle: Mutex<Throttle>,
-    /// Lets each address make one attempt to authenticate at a time.
-    attempts: KeyedSemaphore<Source>,
+    throttle: Arc<Throttle>,
     /// Limit the zip files that are being sent, in all and by [`auth::Caller::account`].
     archives: Arc<Semaphore>,
     account_archives: KeyedSemaphore<String>,
@@ -115,33 +116,32 @@ pub(crate) fn start(port: Port) -> Result<()> {
                 "this port serves only /metrics, /health/live and /health/ready\n".to_owned(),
             )
         });
-        listen("metrics", address, None, router)?;
+        let listener = Listener {
+            name: "metrics",
+            connections_max: METRICS_CONNECTIONS_MAX,
+            settings: port.settings.clone(),
+            tls: None,
+            router,
+        };
+        listener.start(address)?;
     }
     let address = port.addresses.admin;
-    let tls = port.tls.clone();
     let app = Arc::new(App {
         sso: port.sso.clone().map(sso::Sso::new),
         port,
         sessions: Mutex::default(),
-        throttle: Mutex::new(auth::new_throttle()),
-        attempts: KeyedSemaphore::new(1),
+        throttle: Arc::new(auth::new_throttle()),
         archives: Arc::new(Semaphore::new(archive::ARCHIVES_MAX)),
         account_archives: KeyedSemaphore::new(archive::ARCHIVES_PER_ACCOUNT),
     });
-    listen("admin", address, tls, router(app))
-}
-
-fn listen(
-    name: &'static str,
-    address: SocketAddr,
-    tls: Option<Arc<FileTls>>,
-    router: Router,
-) -> Result<()> {
-    listener::start(name, address, tls, router).map_err(|error| {
-        Error::refused(format!(
-            "cannot listen on {address} for the {name} port: {error}"
-        ))
-    })
+    let listener = Listener {
+        name: "admin",
+        connections_max: ADMIN_CONNECTIONS_MAX,
+        settings: app.port.settings.clone(),
+        tls: app.port.tls.clone(),
+        router: router(app),
+    };
+    listener.start(address)
 }
 
 /// The routes that need no credentials, and cannot reach the cores.
@@ -203,8 +203,10 @@ fn router(app: Arc<App>) -> Router {
 
 /// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.
 async fn protect(State(app): State<Arc<App>>, request: Request, next: Next) -> Response {
-    let is_tls =
-        Client::of(request.extensions()).is_some_and(|client| client.tls_version.is_some());
+    let is_tls = Connection::of(request.extensions())
+        .peer
+        .tls_version
+        .is_some();
     if app.port.tls.is_some() && !is_tls {
         return ApiError::denied(
             "this port serves the console and the API only over TLS: use https://",

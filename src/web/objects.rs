@@ -17,8 +17,8 @@ use engine::io::unix_ms;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use s3::Forwarded;
+use s3::accept::is_forwarding_header;
 use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
-use s3::service::{Peer, Port};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -27,7 +27,7 @@ use super::api::json;
 use super::auth::read_body;
 use super::error::{ApiError, ApiResult};
 use super::sessions::Login;
-use super::{App, Client};
+use super::{App, Connection};
 use crate::net::http::{Endpoint, Signing, s3_target};
 
 pub(super) const FORWARD: &str = "/api/console/s3";
@@ -36,8 +36,8 @@ pub(super) const SHARE: &str = "/api/console/share";
 /// The time limit of a request until its response begins. It includes an upload of one part, or a
 /// copy.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The headers of a request that are passed on, besides `x-amz-*`.
-const REQUEST_HEADERS: [&str; 9] = [
+/// The headers of a request that are passed on, besides `x-amz-*` and those of proxies.
+const REQUEST_HEADERS: [&str; 7] = [
     "content-length",
     "content-type",
     "content-md5",
@@ -45,8 +45,6 @@ const REQUEST_HEADERS: [&str; 9] = [
     "if-none-match",
     "range",
     "user-agent",
-    "x-forwarded-for",
-    "x-forwarded-proto",
 ];
 /// The headers of a response that are passed on, besides `x-amz-*`.
 const RESPONSE_HEADERS: [&str; 5] = [
@@ -172,9 +170,11 @@ pub(super) async fn share(State(app): State<Arc<App>>, request: Request) -> ApiR
     }))
 }
 
-/// Returns the `x-amz-*` headers and the `listed` headers.
+/// Returns the `x-amz-*` headers, those of proxies, and the `listed` headers.
 fn forwarded_headers(headers: &HeaderMap, listed: &[&str]) -> HeaderMap {
-    let is_selected = |name: &str| listed.contains(&name) || name.starts_with("x-amz-");
+    let is_selected = |name: &str| {
+        listed.contains(&name) || name.starts_with("x-amz-") || is_forwarding_header(name)
+    };
     headers
         .iter()
         .filter(|(name, _)| is_selected(name.as_str()))
@@ -250,15 +250,9 @@ pub(super) async fn exchange(
         .map_err(ApiError::invalid)?;
 
     let (local_end, core_end) = UnixStream::pair().map_err(s3_failed)?;
-    let client = Client::of(&original.extensions);
-    let peer = Peer {
-        port: Port::S3,
-        address: client.map(|client| client.address),
-        tls_version: client.and_then(|client| client.tls_version),
-    };
     app.port.gateway.forward(Forwarded {
         socket: core_end.into_std().map_err(s3_failed)?.into(),
-        peer,
+        peer: Connection::of(&original.extensions).peer,
     })?;
     let exchange = async {
         let (mut sender, connection) =

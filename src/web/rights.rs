@@ -23,6 +23,7 @@ use super::api::json;
 use super::auth::{check_secret, read_json};
 use super::error::{ApiError, ApiResult};
 use super::gateway::Backend;
+use super::listener::{Connection, values};
 use crate::cluster::RpcError;
 use crate::text::quoted;
 
@@ -92,15 +93,19 @@ pub(super) async fn check(State(app): State<Arc<App>>, request: Request) -> ApiR
     let (login, caller) = app.session(&request).await?;
     let question: RightsRequest = read_json(body).await?;
     let actions = question.validate()?;
-    let known = [
-        (Key::SourceIp, app.address_of(&request).to_string()),
+    let mut known = vec![
         (Key::CurrentTime, iso8601_string(unix_ms())),
         (Key::EpochTime, (unix_ms() / 1000).to_string()),
     ];
+    let peer = Connection::of(&request.extensions).peer;
+    let source_ip = peer.source_ip(&app.port.settings.proxies, |name| {
+        values(&request.headers, name)
+    });
+    known.extend(source_ip.map(|address| (Key::SourceIp, address.to_string())));
     let account = caller.account();
     let answers = app.port.gateway.run_operation(&account, move |backend| {
         Box::pin(async move {
-            let principal = backend.authenticate(check_secret(login)).await?;
+            let principal = backend.authenticate(None, check_secret(login)).await?;
             let answers = answer(&backend, &principal, &known, &actions, &question.places);
             timeout(TIME_LIMIT, answers).await.map_err(|_| {
                 ApiError::unavailable("checking the policies has timed out: ask about fewer places")

@@ -1,7 +1,7 @@
 //! The console's sessions. A session is a random token that stands for a [`Login`], in the memory
 //! of one node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ pub(super) const SESSION: &str = "/api/console/session";
 pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 /// The maximum number of sessions of one access key or person. At the limit, its oldest session ends.
 const KEY_SESSIONS_MAX: usize = 32;
-/// The maximum number of sessions of all keys. At the limit, the oldest session ends.
-const SESSIONS_MAX: usize = 4096;
+/// The maximum number of sessions of all keys. At the limit, the key with the most loses its oldest.
+const SESSIONS_MAX: usize = if cfg!(test) { 128 } else { 4096 };
 /// The maximum number of tickets of one session.
 const TICKETS_MAX: usize = 16;
 
@@ -100,18 +100,24 @@ pub(super) fn new_token() -> String {
 
 impl Sessions {
     fn open(&mut self, login: Login, account: String) -> String {
-        let has_same_key = |session: &Session| session.account == account;
-        let key_session_count = self
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for session in &self.0 {
+            *counts.entry(&session.account).or_default() += 1;
+        }
+        let loser = if counts.get(account.as_str()) >= Some(&KEY_SESSIONS_MAX) {
+            Some(account.as_str())
+        } else if self.0.len() >= SESSIONS_MAX {
+            let accounts = self.0.iter().rev().map(|session| session.account.as_str());
+            accounts.max_by_key(|account| counts[account])
+        } else {
+            None
+        };
+        let oldest = self
             .0
             .iter()
-            .filter(|session| has_same_key(session))
-            .count();
-        if key_session_count >= KEY_SESSIONS_MAX
-            && let Some(oldest) = self.0.iter().position(has_same_key)
-        {
+            .position(|session| Some(session.account.as_str()) == loser);
+        if let Some(oldest) = oldest {
             self.0.remove(oldest);
-        } else if self.0.len() >= SESSIONS_MAX {
-            self.0.remove(0);
         }
         let token = new_token();
         self.0.push(Session {
@@ -336,6 +342,16 @@ mod tests {
             [&other, &own[0], &own[1]].map(|token| sessions.find(token).is_some()),
             [true, false, true]
         );
+    }
+
+    #[test]
+    fn at_the_limit_a_key_with_many_sessions_loses_one() {
+        let mut sessions = Sessions::default();
+        let modest = open(&mut sessions, "modest");
+        for number in 0..SESSIONS_MAX {
+            open(&mut sessions, &(number / KEY_SESSIONS_MAX).to_string());
+        }
+        assert!(sessions.find(&modest).is_some() && sessions.0.len() == SESSIONS_MAX);
     }
 
     #[test]

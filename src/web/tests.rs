@@ -131,7 +131,7 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
 #[test]
 fn idle_connections_cannot_lock_a_client_out() {
     let address = serve(Arc::default());
-    let idle: Vec<_> = (0..200)
+    let idle: Vec<_> = (0..ADMIN_CONNECTIONS_MAX + 8)
         .map(|_| TcpStream::connect(address).unwrap())
         .collect();
     assert!(send(address, "GET /health/live", "").starts_with("HTTP/1.1 200 "));

@@ -139,9 +139,11 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     ex.access.audit.get_mut().form_access_key = claimed_access_key.map(str::to_owned);
     let verified = ex
         .service
-        .authenticate(ex.access.client, Barrier::First, |verifier| {
-            verifier.verify_form(&form.fields, ex.now_ms / 1000)
-        })
+        .authenticate(
+            || ex.access.as_client(ex.head),
+            Barrier::First,
+            |verifier| verifier.verify_form(&form.fields, ex.now_ms / 1000),
+        )
         .await?;
     let admitted = ex.admit_caller(&verified).await?;
     let policy = form

@@ -123,7 +123,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         started_ms: io::unix_ms(),
         balancer,
         credentials: credentials(),
-        auth_failures: Arc::default(),
+        throttle: Arc::default(),
         keys: Arc::default(),
         tls: Box::new(|_| None),
         log: Box::new(|_| {}),

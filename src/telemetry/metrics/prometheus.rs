@@ -117,7 +117,7 @@ fn requests(out: &mut Families, cores: &Cores) {
     sample_cores(family, cores, |stats| stats.bytes_out as f64);
     let family = out.gauge("hamster_connections", "Open S3 connections", &["core"]);
     sample_cores(family, cores, |stats| stats.connections_open as f64);
-    let help = "S3 connections refused because the core was at its connection limit";
+    let help = "S3 connections evicted or refused because the core was at its connection limit";
     let family = out.counter("hamster_connections_refused_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.connections_refused as f64);
     let help = "Requests refused with SlowDown because they had queued for too long";

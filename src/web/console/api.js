@@ -86,10 +86,10 @@ async function send(path, options) {
   }
 }
 
-async function post(path, request) {
+async function post(path, request, headers = {}) {
   const { body } = await send(path, {
     method: "POST",
-    headers: { "content-type": "application/json" },
+    headers: { "content-type": "application/json", ...headers },
     body: JSON.stringify(request),
   });
   return body && JSON.parse(body);
@@ -116,8 +116,15 @@ function beginSession({ token: given, ...described }) {
   localStorage.setItem("token", token);
 }
 
+/** Returns a random id of this browser, by which a node tells it from a guesser at the same address. */
+function deviceId() {
+  const id = localStorage.getItem("device") ?? crypto.getRandomValues(new Uint32Array(4)).join("-");
+  localStorage.setItem("device", id);
+  return id;
+}
+
 export const signIn = async (credential) =>
-  beginSession(await post("api/console/sign-in", credential));
+  beginSession(await post("api/console/sign-in", credential, { "x-hamster-device": deviceId() }));
 
 export const ssoOffer = async () => JSON.parse((await send("api/console/sso", {})).body);
 

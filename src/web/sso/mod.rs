@@ -12,7 +12,6 @@ mod flow;
 mod roles;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use engine::io::{Instant, now, unix_ms};
 use raft::state::record::WebIdentity;
-use s3::auth::throttle::Source;
+use s3::accept::network;
 use s3::auth::web_identity::Claims;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -49,9 +48,10 @@ pub(super) const CHOOSE: &str = "/api/console/sso/choose";
 /// How long the discovery document is used, and how long a failure to fetch it is remembered.
 const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
 const FAILURE_LIFETIME: Duration = Duration::from_secs(3);
-/// The maximum number of calls to the provider at a time, in all and for one client.
+/// The maximum number of calls to the provider at a time, in all and for one address. Further calls take turns, so a
+/// stranger at the same address can only delay a sign-in.
 const CALLS_MAX: usize = 16;
-const CALLS_PER_CLIENT: usize = 2;
+const CALLS_PER_CLIENT: usize = 4;
 /// The maximum number of people who are choosing a role.
 const CHOICES_MAX: usize = 1024;
 /// The maximum length of an authorisation code, bytes.
@@ -64,7 +64,7 @@ pub(super) struct Sso {
     /// The last attempt to fetch the discovery document, and until when it counts.
     discovery: tokio::sync::Mutex<Option<(Instant, ApiResult<Arc<Discovery>>)>>,
     calls: Arc<Semaphore>,
-    client_calls: KeyedSemaphore<Source>,
+    client_calls: KeyedSemaphore<u64>,
     choices: Mutex<BTreeMap<TokenHash, Choice>>,
 }
 
@@ -166,15 +166,16 @@ impl Sso {
         }
     }
 
-    /// Calls the provider for a client. The thread keeps the permits, so a client cannot get them back by disconnecting.
+    /// Calls the provider for a client, which is a [`network`]. The thread keeps the permits, so a client cannot get them
+    /// back by disconnecting.
     async fn call<T: Send + 'static>(
         &self,
-        client: IpAddr,
+        client: u64,
         call: impl FnOnce(Provider) -> Result<T, String> + Send + 'static,
     ) -> ApiResult<T> {
         let client_permit = self
             .client_calls
-            .acquire_within(Source::of(client), FETCH_TIMEOUT)
+            .acquire_within(client, FETCH_TIMEOUT)
             .await
             .ok_or_else(busy)?;
         let permit = timeout(FETCH_TIMEOUT, self.calls.clone().acquire_owned())
@@ -195,7 +196,7 @@ impl Sso {
     }
 
     /// Returns the discovery document. Strangers can ask for it, so the provider is asked only now and then.
-    async fn discovery(&self, client: IpAddr) -> ApiResult<Arc<Discovery>> {
+    async fn discovery(&self) -> ApiResult<Arc<Discovery>> {
         let mut last = timeout(FETCH_TIMEOUT, self.discovery.lock())
             .await
             .map_err(provider_failed)?;
@@ -204,8 +205,9 @@ impl Sso {
         {
             return result.clone();
         }
+        // The result is everybody's, so it must not wait behind the calls of one address.
         let result = self
-            .call(client, |provider| provider.discover().map(Arc::new))
+            .call(network(None), |provider| provider.discover().map(Arc::new))
             .await;
         let lifetime = if result.is_ok() {
             DISCOVERY_LIFETIME
@@ -217,7 +219,7 @@ impl Sso {
     }
 
     /// Verifies the provider's response, and uses its flow up.
-    async fn identify(&self, client: IpAddr, response: SsoFinish) -> ApiResult<Identified> {
+    async fn identify(&self, client: u64, response: SsoFinish) -> ApiResult<Identified> {
         let flow = lock(&self.flows).resume(&response.flow, &response.state, now())?;
         let issuer = self.config.issuer.as_str();
         if response.iss.is_some_and(|named| named != issuer) {
@@ -251,13 +253,8 @@ impl Sso {
     }
 
     /// Returns the ID token for a code, and the provider's keys. They are fetched each time, so a new key works at once.
-    async fn redeem(
-        &self,
-        client: IpAddr,
-        flow: &Flow,
-        code: String,
-    ) -> ApiResult<(String, String)> {
-        let discovery = self.discovery(client).await?;
+    async fn redeem(&self, client: u64, flow: &Flow, code: String) -> ApiResult<(String, String)> {
+        let discovery = self.discovery().await?;
         let verifier = flow.verifier.clone();
         let registration = self.config.registration.clone();
         let redeemed = self.call(client, move |provider| {
@@ -313,9 +310,9 @@ pub(super) async fn describe(State(app): State<Arc<App>>) -> Response {
     })
 }
 
-pub(super) async fn start(State(app): State<Arc<App>>, request: Parts) -> ApiResult<Response> {
+pub(super) async fn start(State(app): State<Arc<App>>) -> ApiResult<Response> {
     let sso = app.sso()?;
-    let discovery = sso.discovery(app.address_of(&request)).await?;
+    let discovery = sso.discovery().await?;
     let flow = lock(&sso.flows).begin(now());
     let registration = &sso.config.registration;
     let url = discovery.authorisation_url(&[
@@ -338,10 +335,12 @@ pub(super) async fn finish(State(app): State<Arc<App>>, request: Request) -> Api
     let sso = app.sso()?;
     let (request, body) = request.into_parts();
     let response = read_sign_in(&request, body).await?;
-    let client = app.address_of(&request);
-    app.check_throttle(client)?;
-    let person = sso.identify(client, response).await;
-    let person = person.inspect_err(|error| app.count_failure(client, error))?;
+    // Nothing in a response can be guessed, so earlier failures never keep a valid one out.
+    let client = network(app.client_of(&request));
+    let person = match sso.identify(client, response).await {
+        Ok(person) => person,
+        Err(error) => return Err(app.count_failure(&request, error).await),
+    };
     begin_session(&app, &request, person, None).await
 }
 

@@ -255,12 +255,12 @@ def test_a_signature_covers_the_operation_the_body_and_the_service(node):
     assert call(node, "get-status")[1].keys() == node.status().keys()
 
 
-def test_guessing_blocks_the_address_but_neither_the_key_nor_open_sessions(node):
+def test_guessing_is_slow_but_blocks_neither_the_key_nor_open_sessions(node):
     token, wrong = bearer(node), caller(node, node.access_key, "wrong-secret")
     with concurrent.futures.ThreadPoolExecutor(30) as pool:
         statuses = list(pool.map(lambda _: sign_in(wrong, source="127.0.0.7")[0], range(30)))
-    assert statuses.count(401) <= 11 and statuses.count(429) >= 19, statuses
-    assert sign_in(node, source="127.0.0.7")[0] == 429 and sign_in(node)[0] == 200
+    assert statuses.count(401) <= 13 and statuses.count(429) >= 17, statuses
+    assert sign_in(node, source="127.0.0.7")[0] == sign_in(node)[0] == 200
     assert send(node, "POST", "/api/v1/get-status", headers=token, source="127.0.0.7")[0] == 200
     assert sign_in(wrong, source="127.0.0.8") == sign_in(caller(node, "UNKNOWN", "wrong-secret"), source="127.0.0.8")
     assert "refused a credential" in node.log() and "wrong-secret" not in node.log()

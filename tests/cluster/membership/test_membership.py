@@ -95,7 +95,7 @@ def test_idle_unauthenticated_connections_do_not_block_the_cluster_and_admin_por
         for port in [node.cluster_port, node.admin_port] * 100:
             stack.enter_context(socket.create_connection((node.host, port)))
         assert node.verb("status")[0] == 0 and node.is_ready()
-    node.wait_logged("unauthenticated connections")
+    node.wait_logged("too many connections")
 
 
 def test_a_removed_node_loses_its_connections_its_tokens_and_the_use_of_the_ca_key(lab):

@@ -176,7 +176,8 @@ def test_conditions_see_the_request_and_the_object(server, s3, bucket):
     for tagging, expected in [("open=yes", "ok"), ("open=no", DENIED)]:
         s3.put_object(Bucket=bucket, Key="k", Tagging=tagging)
         assert outcome(client.get_object, Bucket=bucket, Key="k") == expected
-    forged = {"x-forwarded-for": "192.0.2.1", "x-forwarded-proto": "https"}
+    assert RawClient(user).request("PUT", f"/{bucket}/near").status == 200
+    forged = {"x-forwarded-for": "127.0.0.1", "x-forwarded-proto": "https"}
     assert [
         RawClient(user).request("PUT", f"/{bucket}/{key}", headers=forged).status for key in ("near", "secure")
     ] == [403, 403]

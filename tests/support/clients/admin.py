@@ -43,9 +43,10 @@ def call(caller, operation, **request):
     return send(caller, "POST", path, request, signature(caller, path, request))[:2]
 
 
-def sign_in(caller, **options):
+def sign_in(caller, headers=(), **options):
     pair = {"access_key_id": caller.access_key, "secret_access_key": caller.secret_key}
-    return send(caller, "POST", "/api/console/sign-in", pair, {"content-type": "application/json"}, **options)[:2]
+    headers = {"content-type": "application/json", **dict(headers)}
+    return send(caller, "POST", "/api/console/sign-in", pair, headers, **options)[:2]
 
 
 def bearer(caller):

@@ -1,0 +1,139 @@
+//! Limits the connections of a listener. A new connection is never refused: the oldest of whoever holds the most is closed.
+//!
+//! "The most" is decided in four steps. Strangers, the website's visitors and all keys together are compared first, so that no number
+//! of addresses can take more than an equal part from the keys. Then come the keys, their addresses, and the clients at an address.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use super::network;
+
+/// Finding whom to evict takes a pass over all connections, so each pass frees this fraction of the limit.
+const EVICTION_DIVISOR: usize = 64;
+
+/// A connection's group, key, network and fingerprint.
+type Holder = [u64; 4];
+
+/// On whose behalf a connection is open.
+#[derive(Clone, Copy)]
+pub enum Group {
+    /// Anyone who has shown no valid credential.
+    Strangers,
+    /// Anyone on the website port.
+    Visitors,
+    /// The key or the person with this hash.
+    Key(u64),
+}
+
+/// What is known of one connection. It counts against its listener's limit until it is dropped.
+#[derive(Default)]
+pub struct Slot {
+    holder: [AtomicU64; 4],
+    /// Identifies the last client that was right about a short secret on this connection, for the [`Throttle`](super::Throttle).
+    pub(super) proof: AtomicU64,
+}
+
+impl Slot {
+    /// Counts the connection towards a group. A new slot is one of the strangers'.
+    pub fn set_group(&self, group: Group) {
+        let (group, key) = match group {
+            Group::Strangers => (0, 0),
+            Group::Visitors => (1, 0),
+            Group::Key(key) => (2, key),
+        };
+        self.holder[0].store(group, Ordering::Relaxed);
+        self.holder[1].store(key, Ordering::Relaxed);
+    }
+
+    /// Counts the connection towards an address.
+    pub fn set_address(&self, address: Option<SocketAddr>) {
+        self.holder[2].store(network(address), Ordering::Relaxed);
+    }
+
+    /// Counts the connection towards one of the clients at its address. The connections that have sent nothing are one client.
+    pub fn set_fingerprint(&self, fingerprint: u64) {
+        self.holder[3].store(fingerprint, Ordering::Relaxed);
+    }
+
+    fn holder(&self) -> Holder {
+        self.holder
+            .each_ref()
+            .map(|part| part.load(Ordering::Relaxed))
+    }
+}
+
+/// The connections of a listener, each with the handle `T` that closes it.
+pub struct Connections<T> {
+    port: &'static str,
+    limit: usize,
+    /// Oldest first. Some may have closed.
+    entries: Vec<(Weak<Slot>, T)>,
+}
+
+impl<T> Connections<T> {
+    /// Creates a table of at most `limit` connections. `port` is the listener's name in the log.
+    pub fn new(port: &'static str, limit: usize) -> Connections<T> {
+        Connections {
+            port,
+            limit,
+            entries: Vec::new(),
+        }
+    }
+
+    /// Adds a connection. Returns the handles of those that the caller must close.
+    #[must_use]
+    pub fn add(&mut self, slot: &Arc<Slot>, handle: T) -> Vec<T> {
+        let mut evicted = Vec::new();
+        if self.entries.len() >= self.limit.min(self.entries.capacity()) {
+            self.entries.retain(|(slot, _)| slot.strong_count() > 0);
+            let kept_max = self.limit - self.limit.div_ceil(EVICTION_DIVISOR);
+            if self.entries.len() > kept_max {
+                evicted = self.evict(kept_max);
+            }
+            self.entries.reserve(self.entries.len());
+        }
+        self.entries.push((Arc::downgrade(slot), handle));
+        evicted
+    }
+
+    /// Removes all but `kept_count` connections, and returns their handles.
+    fn evict(&mut self, kept_count: usize) -> Vec<T> {
+        tracing::warn!(
+            port = self.port,
+            "a port has too many connections; closing the oldest of whoever holds the most"
+        );
+        let holders: Vec<Holder> = self
+            .entries
+            .iter()
+            .map(|(slot, _)| slot.upgrade().map(|slot| slot.holder()).unwrap_or_default())
+            .collect();
+        let mut is_evicted = vec![false; holders.len()];
+        for index in &by_claim(&holders)[kept_count..] {
+            is_evicted[*index] = true;
+        }
+        let mut is_evicted = is_evicted.into_iter();
+        self.entries
+            .extract_if(.., |_| is_evicted.next() == Some(true))
+            .map(|(_, handle)| handle)
+            .collect()
+    }
+}
+
+/// Returns the indexes of the connections, which are given oldest first, from the best claim to the worst. The clients of an address take
+/// turns to name their newest connection, and so do the addresses of a key, the keys of a group, and the groups.
+fn by_claim(holders: &[Holder]) -> Vec<usize> {
+    // Each connection's turn, and its index.
+    let mut order: Vec<(usize, usize)> = (0..holders.len()).rev().map(|index| (0, index)).collect();
+    for depth in (1..=Holder::default().len()).rev() {
+        let mut counts: BTreeMap<&[u64], usize> = BTreeMap::new();
+        for (turn, index) in &mut order {
+            let count = counts.entry(&holders[*index][..depth]).or_default();
+            *count += 1;
+            *turn = *count;
+        }
+        order.sort_by_key(|(turn, _)| *turn);
+    }
+    order.into_iter().map(|(_, index)| index).collect()
+}

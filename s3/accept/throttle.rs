@@ -1,0 +1,342 @@
+//! Slows down the guessing of secrets, without locking out their owners. The admin port and the S3 port each have a [`Throttle`].
+//!
+//! A long secret cannot be guessed, so the right one is always accepted. An address that fails too often only gets a late `SlowDown` in
+//! place of each further error, which makes its flood cheap.
+//!
+//! A short secret can be guessed, so a right attempt may be answered no sooner than a wrong one: nothing that an attacker can observe
+//! may depend on the result of an attempt before its turn. Once an address has failed too often on such a secret, its attempts therefore
+//! queue. The owner can share that address, and is protected in three ways:
+//!
+//! - An attempt is refused only if the queue is long, so a guesser who waits for each answer only delays the others.
+//! - A client with an attempt in the queue may fill only its front, so a flood under one fingerprint leaves room for other clients.
+//! - Each [`Standing`] has a queue of its own, so no flood from a stranger reaches those who have proved the secret before.
+
+use std::collections::BTreeMap;
+use std::hash::BuildHasher;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use engine::FixedState;
+use engine::io::{self, Instant};
+
+use super::{Port, Slot, network};
+use crate::error::{Code, S3Error, S3Result};
+use crate::limits::{S3_THROTTLE, THROTTLED_DELAY, ThrottleLimits};
+
+/// The maximum number of entries of each table. Beyond it, the half with the earliest times is forgotten.
+const ENTRIES_MAX: usize = 16_384;
+
+/// The sender of a request that has not been authenticated yet.
+#[derive(Clone, Copy)]
+pub struct Client<'a> {
+    /// The port of its connection.
+    pub port: Port,
+    /// See [`Peer::client`](super::Peer::client).
+    pub address: Option<SocketAddr>,
+    /// See [`fingerprint`](super::fingerprint).
+    pub fingerprint: u64,
+    /// Its connection.
+    pub slot: &'a Slot,
+}
+
+/// What a right attempt shows.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) enum Proof {
+    /// The client has a presigned URL, a form or temporary credentials, which an owner may give to strangers.
+    Delegated,
+    /// The client has the secret itself.
+    Secret,
+}
+
+/// What a client has shown of a short secret before.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Standing {
+    Stranger,
+    /// A client with this address and fingerprint has given this proof.
+    Known(Proof),
+    /// It has proved the secret on this connection.
+    Connected,
+    /// It has signed in on another port, which forwards its request.
+    SignedIn,
+}
+
+/// A network, and the hash of the access key id with a short secret; `None` for all other credentials.
+type Target = (u64, Option<u64>);
+/// A target, and the fingerprint of one of its clients.
+type ClientId = (Target, u64);
+
+/// A time for each of a bounded number of keys.
+struct Times<K>(BTreeMap<K, Instant>);
+
+impl<K: Ord> Times<K> {
+    fn insert(&mut self, key: K, time: Instant) {
+        if self.0.len() >= ENTRIES_MAX {
+            let mut times: Vec<Instant> = self.0.values().copied().collect();
+            let (_, &mut median, _) = times.select_nth_unstable(ENTRIES_MAX / 2);
+            self.0.retain(|_, time| *time > median);
+        }
+        self.0.insert(key, time);
+    }
+
+    /// Returns how long it is until a key's time; zero if that has passed, or the key has none.
+    fn remaining(&self, key: &K, now: Instant) -> Duration {
+        self.0.get(key).map_or(Duration::ZERO, |time| *time - now)
+    }
+}
+
+struct Tables {
+    /// When the last failure in each queue will be forgotten.
+    debts: Times<(Target, Standing)>,
+    /// The turn of each client's last attempt.
+    turns: Times<(ClientId, Standing)>,
+    /// When each client last gave each proof.
+    known: Times<(ClientId, Proof)>,
+}
+
+/// The recent failures on one port of a node.
+pub struct Throttle {
+    port: Port,
+    limits: ThrottleLimits,
+    tables: Mutex<Tables>,
+    /// The time from which no attempt has to wait, in nanoseconds. A right attempt on a connection that was right before then
+    /// need not take the lock.
+    waits_until: AtomicU64,
+}
+
+impl Default for Throttle {
+    /// Creates the throttle of the S3 port.
+    fn default() -> Throttle {
+        Throttle::new(Port::S3, S3_THROTTLE)
+    }
+}
+
+/// An attempt's place in a queue.
+struct Turn {
+    standing: Standing,
+    wait: Duration,
+}
+
+impl Throttle {
+    /// Creates the throttle of a port.
+    pub fn new(port: Port, limits: ThrottleLimits) -> Throttle {
+        let tables = Tables {
+            debts: Times(BTreeMap::new()),
+            turns: Times(BTreeMap::new()),
+            known: Times(BTreeMap::new()),
+        };
+        Throttle {
+            port,
+            limits,
+            tables: Mutex::new(tables),
+            waits_until: AtomicU64::new(0),
+        }
+    }
+
+    /// Counts a wrong credential that nobody can guess. `began` is the time before it was verified.
+    ///
+    /// # Errors
+    /// A `SlowDown` that must be sent [`THROTTLED_DELAY`] after `began`, if the client's address has failed too often.
+    pub fn count_failure(&self, client: Client<'_>, began: Instant) -> S3Result<()> {
+        let id = ((network(client.address), None), client.fingerprint);
+        let has_failed = true;
+        match self.enqueue(id, None, has_failed, io::now()) {
+            Some(_) => Ok(()),
+            None => Err(self.refuse(client, began)),
+        }
+    }
+
+    /// Waits until a client may learn the result of its attempt on the short secret of `credential`. `proof` is `None` if the
+    /// attempt was wrong.
+    ///
+    /// # Errors
+    /// As for [`Throttle::count_failure`], if the queue is too long.
+    pub(crate) async fn await_turn(
+        &self,
+        client: Client<'_>,
+        credential: u64,
+        proof: Option<Proof>,
+        began: Instant,
+    ) -> S3Result<()> {
+        let id = (
+            (network(client.address), Some(credential)),
+            client.fingerprint,
+        );
+        let mark = |proof: Proof| FixedState.hash_one((id, proof));
+        let marked = client.slot.proof.load(Ordering::Relaxed);
+        let standing = if client.port == self.port {
+            (marked == mark(Proof::Secret)).then_some(Standing::Connected)
+        } else {
+            Some(Standing::SignedIn)
+        };
+        let is_recorded = proof.is_some_and(|proof| standing.is_some() || marked == mark(proof));
+        if is_recorded && began.as_nanos() >= self.waits_until.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let turn = self
+            .enqueue(id, standing, proof.is_none(), io::now())
+            .ok_or_else(|| self.refuse(client, began))?;
+        if !turn.wait.is_zero() {
+            self.warn(client);
+            Box::pin(io::sleep(turn.wait)).await;
+        }
+        if let Some(proof) = proof {
+            self.succeed(id, proof, &turn, io::now());
+            if standing.is_none() {
+                client.slot.proof.store(mark(proof), Ordering::Relaxed);
+            }
+        }
+        Ok(())
+    }
+
+    fn tables(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives an attempt the next turn in its queue; `None` if that is too far away. An attempt that has to wait counts as a failure
+    /// until its turn, or later attempts would reveal its result. `standing` is that of its connection, if that has one.
+    fn enqueue(
+        &self,
+        id: ClientId,
+        standing: Option<Standing>,
+        has_failed: bool,
+        now: Instant,
+    ) -> Option<Turn> {
+        let limits = self.limits;
+        let (target, _) = id;
+        let mut tables = self.tables();
+        let known = [Proof::Secret, Proof::Delegated]
+            .into_iter()
+            .find(|proof| tables.known.0.contains_key(&(id, *proof)));
+        let standing = standing
+            .or(known.map(Standing::Known))
+            .unwrap_or(Standing::Stranger);
+        let wait_max = match target {
+            (_, None) => Duration::ZERO,
+            _ if tables.turns.remaining(&(id, standing), now).is_zero() => limits.wait_max,
+            _ => limits.further_wait_max,
+        };
+        let allowance = limits.interval * (limits.burst - 1);
+        let debt = tables.debts.remaining(&(target, standing), now);
+        let wait = debt.saturating_sub(allowance);
+        if wait > wait_max {
+            return None;
+        }
+        if has_failed || !wait.is_zero() {
+            let debt = debt + limits.interval;
+            tables.debts.insert((target, standing), now + debt);
+            let next_turn = now + debt.saturating_sub(allowance);
+            self.waits_until
+                .fetch_max(next_turn.as_nanos(), Ordering::Relaxed);
+        }
+        if !wait.is_zero() {
+            tables.turns.insert((id, standing), now + wait);
+        }
+        Some(Turn { standing, wait })
+    }
+
+    /// Remembers a client whose attempt was right, and takes back the failure that its wait has counted.
+    fn succeed(&self, id: ClientId, proof: Proof, turn: &Turn, now: Instant) {
+        let (target, _) = id;
+        let mut tables = self.tables();
+        tables.known.insert((id, proof), now);
+        if !turn.wait.is_zero()
+            && let Some(expiry) = tables.debts.0.get_mut(&(target, turn.standing))
+        {
+            *expiry -= self.limits.interval;
+        }
+    }
+
+    fn warn(&self, client: Client<'_>) {
+        tracing::warn!(
+            port = ?self.port,
+            address = client.address.map(|address| address.ip().to_canonical().to_string()),
+            "throttling an address because it sends wrong credentials too often; if it is a \
+             proxy, name it in --trust-proxy"
+        );
+    }
+
+    fn refuse(&self, client: Client<'_>, began: Instant) -> S3Error {
+        self.warn(client);
+        let error = Code::SlowDown.with(
+            "Too many requests from this address had wrong credentials. Check them, and try \
+             again later.",
+        );
+        error.delayed_until(began + THROTTLED_DELAY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TARGET: Target = (1, Some(7));
+    const START: Instant = Instant(1);
+
+    /// Sends wrong guesses at once, and returns how many get a turn.
+    fn flood(throttle: &Throttle, fingerprint: impl Fn(u64) -> u64, now: Instant) -> usize {
+        (0..1000)
+            .filter_map(|number| throttle.enqueue((TARGET, fingerprint(number)), None, true, now))
+            .count()
+    }
+
+    fn wait_of(throttle: &Throttle, id: ClientId) -> Option<Duration> {
+        let turn = throttle.enqueue(id, None, false, START)?;
+        throttle.succeed(id, Proof::Secret, &turn, START);
+        Some(turn.wait)
+    }
+
+    #[test]
+    fn a_flood_under_one_fingerprint_only_delays_a_new_client_once() {
+        let throttle = Throttle::default();
+        flood(&throttle, |_| 1, START);
+        assert_eq!(wait_of(&throttle, (TARGET, 1)), None);
+        let first_wait = S3_THROTTLE.further_wait_max + S3_THROTTLE.interval;
+        assert_eq!(wait_of(&throttle, (TARGET, 2)), Some(first_wait));
+        assert_eq!(wait_of(&throttle, (TARGET, 2)), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn no_flood_of_strangers_reaches_a_known_client_another_key_or_another_address() {
+        let throttle = Throttle::default();
+        let known = (TARGET, u64::MAX);
+        wait_of(&throttle, known);
+        flood(&throttle, |number| number, START);
+        for other in 2..3 * ENTRIES_MAX as u64 {
+            throttle.enqueue(((other, None), 0), None, true, START);
+        }
+        assert!(throttle.tables().debts.0.len() <= ENTRIES_MAX);
+        assert_eq!(wait_of(&throttle, (TARGET, 5000)), None);
+        for id in [known, ((1, Some(8)), 0), ((2, Some(7)), 0)] {
+            assert_eq!(wait_of(&throttle, id), Some(Duration::ZERO));
+        }
+        flood(&throttle, |_| u64::MAX, START);
+        let connected = throttle.enqueue(known, Some(Standing::Connected), false, START);
+        assert!(connected.is_some_and(|turn| turn.wait.is_zero()));
+    }
+
+    #[test]
+    fn the_holder_of_a_presigned_url_does_not_share_a_queue_with_the_owner() {
+        let throttle = Throttle::default();
+        wait_of(&throttle, (TARGET, u64::MAX));
+        for number in 0..1000 {
+            let turn = throttle
+                .enqueue((TARGET, number), None, false, START)
+                .unwrap();
+            throttle.succeed((TARGET, number), Proof::Delegated, &turn, START);
+        }
+        flood(&throttle, |number| number, START);
+        assert_eq!(wait_of(&throttle, (TARGET, u64::MAX)), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn changing_the_fingerprint_buys_no_further_guesses() {
+        let throttle = Throttle::default();
+        flood(&throttle, |number| number, START);
+        for second in 1..10 {
+            let now = START + Duration::from_secs(second);
+            assert_eq!(flood(&throttle, |number| second * 1000 + number, now), 5);
+        }
+    }
+}
