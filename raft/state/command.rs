@@ -233,7 +233,7 @@ pub(crate) trait CommandSpec {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome>;
 
-    /// Whether S3 requests make this command, so that [`Authorised`] can carry it.
+    /// Whether S3 requests make this command, so that the [`Authority`] for it includes its bucket.
     fn is_s3_write(&self) -> bool;
 
     /// Returns false if an enumeration in the command has a value from a later release.

@@ -23,6 +23,8 @@ pub const OLDEST_GENERATION: u32 = 8;
 pub const CHECK_GENERATION: u32 = 9;
 /// The generation that ordered versions by their commit, and kept the decisions of an outdated site from its replica.
 pub const FAILOVER_GENERATION: u32 = 9;
+/// The generation from which apply authorises the commands of admin operations too.
+pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use raft::state::command::AccessVersion;
+use raft::state::command::{AccessVersion, Authority};
 use raft::state::record::KeyRecord;
 use serde_json::json;
 
@@ -258,6 +258,18 @@ impl Principal {
         match self {
             Principal::Key(identity) => Some(identity),
             Principal::Anonymous | Principal::Root(_) => None,
+        }
+    }
+
+    /// Returns the records on which the caller's own rights depend, and their expiry.
+    pub fn authority(&self) -> Authority {
+        let identity = self.identity();
+        Authority {
+            keys: identity
+                .map(|identity| identity.records.clone())
+                .unwrap_or_default(),
+            expires_ms: identity.and_then(|identity| identity.expires_ms),
+            ..Authority::default()
         }
     }
 

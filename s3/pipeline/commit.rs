@@ -143,19 +143,15 @@ impl Exchange<'_, '_> {
 
     /// Returns the versions of the records that have allowed the request.
     pub(crate) fn authority(&self) -> Authority {
-        let identity = self.access.principal.identity();
         let bucket = self.access.bucket.as_ref();
         let source = self.access.source.as_ref();
         Authority {
-            keys: identity
-                .map(|identity| identity.records.clone())
-                .unwrap_or_default(),
             bucket: bucket.and_then(|bucket| bucket.record.access_version),
             source: source.map(|source| source.access_version()),
-            expires_ms: identity.and_then(|identity| identity.expires_ms),
             requester: bucket
                 .is_some_and(|bucket| bucket.record.logs_changes())
                 .then(|| self.requester()),
+            ..self.access.principal.authority()
         }
     }
 

@@ -182,6 +182,7 @@ macro_rules! operations {
             kind: u16,
             body: &[u8],
         ) -> RpcResult<Vec<u8>> {
+            let admin = &Admin { authorise: caller.authorise.clone(), ..admin.clone() };
             let is_poll = is_poll(admin, kind, body);
             match kind {
                 $($kind => {
@@ -401,6 +402,7 @@ async fn run<O: Operation>(
     let Caller {
         description: caller,
         level,
+        ..
     } = caller;
     let requirement = O::requirement(&request);
     if let Err(denial) = requirement.check(operation, level) {

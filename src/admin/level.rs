@@ -5,7 +5,9 @@
 //! assigns the levels, and its dispatch enforces them.
 
 use std::fmt;
+use std::rc::Rc;
 
+use raft::state::command::Authority;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -73,11 +75,16 @@ impl fmt::Display for Requirement {
     }
 }
 
+/// Checks a caller against this core's current records. Returns those that give it its level; `None`
+/// if it has lost that level.
+pub(crate) type Authorise = Rc<dyn Fn() -> Option<Authority>>;
+
 /// The authenticated caller of an operation.
-#[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     /// Who the caller is, for the audit log.
     pub description: &'a str,
     /// The highest level that the caller may use.
     pub level: Level,
+    /// `None` for this node's own key: apply already ignores the commands of a removed member.
+    pub authorise: Option<Authorise>,
 }

@@ -41,7 +41,8 @@ use engine::io::Stream;
 use engine::placement::plan::Topology;
 pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
 use raft::Metadata;
-use raft::state::command::{CommandKind, Outcome};
+use raft::state::command::{Authority, CommandKind, Outcome};
+use raft::state::generation::ADMIN_AUTHORITY_GENERATION;
 use raft::state::record::{Member, MemberState};
 
 use crate::cluster::join_server::{Admission, Candidate};
@@ -53,6 +54,9 @@ use crate::identity::NodeRecord;
 use crate::jobs::consumers::destination::Connector;
 use crate::jobs::drives::DriveKeeper;
 use crate::text::quoted;
+
+/// The maximum number of times that a command is proposed while its caller's key keeps changing.
+const ATTEMPTS_MAX: usize = 5;
 
 /// The parts of a node that admin operations use.
 #[derive(Clone)]
@@ -79,6 +83,8 @@ pub(crate) struct Admin {
     pub backups: Rc<backup::Exports>,
     /// Makes the clients with which targets are tested.
     pub connector: Arc<dyn Connector>,
+    /// Checks the caller of the running operation; see [`api::Caller::authorise`].
+    pub authorise: Option<level::Authorise>,
 }
 
 impl Admin {
@@ -128,9 +134,44 @@ impl Admin {
         self.member(&self.record.node_id().to_string())
     }
 
-    /// Commits a command, and returns its outcome.
-    async fn commit(&self, command: CommandKind) -> RpcResult<Outcome> {
-        Ok(self.metadata.commit(command).await?)
+    /// Commits a command under its caller's authority, and returns its outcome. Operations change the metadata in no other way.
+    ///
+    /// An operation can wait for seconds, so apply hands the command back if the caller's records have changed, as it does with the
+    /// write of an S3 request. The caller is then checked again.
+    async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
+        let Some(authorise) = &self.authorise else {
+            return Ok(self.metadata.commit(command).await?);
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            self.metadata.read_barrier().await?;
+            let authority = authorise().ok_or_else(lost_authority)?;
+            // Until the upgrade is complete, the check above is the last one.
+            if self.metadata.generation() >= ADMIN_AUTHORITY_GENERATION {
+                command = command.under(authority);
+            }
+            match self.metadata.commit(command).await? {
+                Outcome::Stale(returned) => command = *returned,
+                Outcome::CredentialsExpired => return Err(lost_authority()),
+                outcome => return Ok(outcome),
+            }
+            self.metadata.wait_for_cores().await?;
+        }
+        Err(ErrorCode::Unavailable
+            .with("your key keeps changing, so the change was not made: try again"))
+    }
+
+    /// Returns the check of the other member that has this public key.
+    fn authorise_member(&self, key: &[u8]) -> level::Authorise {
+        let metadata = self.metadata.clone();
+        let key = key.to_vec();
+        Rc::new(move || {
+            let members = metadata.members();
+            let is_member = members.iter().any(|member| member.record.admits(&key));
+            is_member.then(|| Authority {
+                member_key: Some(key.clone()),
+                ..Authority::default()
+            })
+        })
     }
 
     /// Finds a member by name, number or id. Ignores removed members.
@@ -157,6 +198,13 @@ fn needs_consent(consequences: &str) -> RpcError {
     ))
 }
 
+fn lost_authority() -> RpcError {
+    ErrorCode::Denied.with(
+        "your credential was revoked, has expired or has lost its level during the operation, so \
+         the change was not made: use another credential",
+    )
+}
+
 fn unexpected(outcome: &Outcome) -> RpcError {
     ErrorCode::Internal.with(format!("the command had an unexpected outcome: {outcome}"))
 }
@@ -178,11 +226,18 @@ impl Handler for Admin {
         join::admit(self, candidate).await
     }
 
-    async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>> {
+    async fn call(
+        &self,
+        caller: &str,
+        key: Option<&[u8]>,
+        kind: u16,
+        body: &[u8],
+    ) -> RpcResult<Vec<u8>> {
         // The cluster port has checked that the caller holds a member's key.
         let caller = api::Caller {
             description: caller,
             level: api::Level::Local,
+            authorise: key.map(|key| self.authorise_member(key)),
         };
         api::dispatch(self, caller, kind, body).await
     }

@@ -45,7 +45,14 @@ pub(crate) trait Handler: 'static {
     async fn admit(&self, candidate: Candidate) -> RpcResult<Admission>;
 
     /// Runs an admin operation for an authorised peer, and returns the encoded response. `caller` describes it for the log.
-    async fn call(&self, caller: &str, kind: u16, body: &[u8]) -> RpcResult<Vec<u8>>;
+    /// `key` is its public key, unless that is this node's own.
+    async fn call(
+        &self,
+        caller: &str,
+        key: Option<&[u8]>,
+        kind: u16,
+        body: &[u8],
+    ) -> RpcResult<Vec<u8>>;
 }
 
 /// The cluster port of a node.
@@ -157,6 +164,7 @@ impl<H: Handler> Server<H> {
             return Ok(());
         }
         let caller = describe_caller(&hello, &stream, &self.handler.members());
+        let foreign_key = (hello.node != self.record.node).then_some(&key[..]);
         loop {
             let (kind, body) =
                 with_timeout(IDLE_TIMEOUT, wire::receive(&mut stream, CALL_BYTES_MAX)).await?;
@@ -166,7 +174,7 @@ impl<H: Handler> Server<H> {
                     Ok(encode(RpcKind::MemberList, &self.handler.members()))
                 }
                 Ok(_) if kind == RpcKind::GetCaKey as u16 => self.ca_key(&body),
-                Ok(_) => self.handler.call(&caller, kind, &body).await,
+                Ok(_) => self.handler.call(&caller, foreign_key, kind, &body).await,
                 Err(error) => Err(error),
             };
             match reply {

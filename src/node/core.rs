@@ -366,6 +366,7 @@ fn new_admin(
         ),
         backups: Rc::default(),
         connector: plan.ports.connector.clone(),
+        authorise: None,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The routes of the admin operations, one for each row of the table. Bodies are JSON, or protobuf
 //! for the CLI.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use axum::Router;
@@ -68,11 +69,15 @@ async fn run(app: Arc<App>, row: &'static Row, request: Request) -> ApiResult<Re
         (row.request_from_json)(&body).map_err(ApiError::invalid)?
     };
     let account = caller.account();
+    let credential = caller.credential;
     let operation_call = app.port.gateway.run_operation(&account, move |backend| {
         Box::pin(async move {
+            let verifying = backend.clone();
+            let authorise = move || credential.authority(&verifying, level);
             let caller = Caller {
                 description: &description,
                 level,
+                authorise: Some(Rc::new(authorise)),
             };
             Ok(api::dispatch(&backend.admin, caller, row.kind, &arguments).await?)
         })

@@ -16,6 +16,7 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use engine::FixedState;
 use engine::io::{now, unix_ms};
+use raft::state::command::Authority;
 use raft::state::record::KeyRecord;
 use s3::accept::{Client, Group, Port, Throttle, fingerprint};
 use s3::auth::sigv4::keys::Secret;
@@ -50,6 +51,15 @@ type Verify = dyn Fn(&mut Verifier) -> S3Result<Verified> + Send + Sync;
 pub(super) struct Credential {
     verify: Arc<Verify>,
     level_of: fn(&Principal) -> Option<Level>,
+}
+
+impl Credential {
+    /// Returns the records that give the credential this level now; `None` if it no longer has it.
+    pub(super) fn authority(&self, backend: &Backend, level: Level) -> Option<Authority> {
+        let verified = (self.verify)(&mut backend.verifier().ok()?.borrow_mut()).ok()?;
+        let principal = verified.principal;
+        ((self.level_of)(&principal) >= Some(level)).then(|| principal.authority())
+    }
 }
 
 /// The holder of a valid credential.

@@ -584,6 +584,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
         source: Some(named),
         expires_ms: Some(7),
         requester: None,
+        member_key: None,
     };
     let write = CommandKind::DeleteBucket(DeleteBucket {
         name: "b".into(),
@@ -604,7 +605,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
 /// prost lists the tags of a `oneof` twice. A kind that is missing from the second list would be
 /// encoded, but no node could decode it.
 #[test]
-fn every_kind_decodes_and_exactly_the_s3_writes_can_be_authorised() {
+fn every_kind_decodes_and_can_be_authorised_once() {
     let source = include_str!("../command.rs");
     let (_, variants) = source.split_once("pub enum CommandKind {").unwrap();
     let (variants, _) = variants.split_once("\n}").unwrap();
@@ -623,8 +624,8 @@ fn every_kind_decodes_and_exactly_the_s3_writes_can_be_authorised() {
         let authorised = Authorised::decode(&field[..]).unwrap();
         assert_eq!(
             authorised.kind.is_some(),
-            kind.is_s3_write(),
-            "the tags of Authorised::kind disagree with is_s3_write about {tag}"
+            !matches!(kind, CommandKind::Authorised(_)),
+            "add {tag} to the tags of Authorised::kind"
         );
     }
 }

@@ -14,6 +14,7 @@ from support.clients.access import ACCOUNT, fetch, key_verb, new_key, outcome, p
 from support.clients.admin import bearer, call, send
 from support.nodes.lab import BUCKET, Lab, until
 from support.services.provider import TOOLS, Provider, add_node, role_flags
+from support.services.tokens import held_issuer
 
 pytestmark = pytest.mark.skipif(not all(map(shutil.which, TOOLS)), reason="no node, npm or openssl")
 PEOPLE = {
@@ -271,6 +272,30 @@ def test_a_response_works_once_and_only_in_its_own_tab(cluster, visit):
     stranger = visit()
     assert [stranger.finish({**own, "code": ""})[0] for _ in range(12)][::11] == [401, 429]
     assert 429 in [thief.finish({**own, "state": "guess"})[0] for _ in range(12)]
+
+
+def test_a_stranger_at_the_same_address_does_not_block_sign_on(visit):
+    """Regression: ten failures blocked it for everyone behind that address."""
+    ann = visit()
+    assert any(ann.finish({"flow": "", "state": "", "code": ""})[0] == 429 for _ in range(30))
+    assert ann.sign_in("u-ann")[0] == 200
+
+
+def test_an_operation_of_a_person_does_not_outlast_their_session(cluster, visit):
+    eve, leader = visit(), cluster.leader()
+    key_verb(leader, "create", "fleeting", "--admin", *role_flags(cluster.provider, "groups=guests"))
+
+    def create_role(issuer):
+        trust = {"issuer": issuer, "audience": "a", "subjects": ["*"]}
+        return eve.post("v1/create-key", {"name": "backdoor", "web_identity": trust})
+
+    try:
+        assert eve.sign_in("u-eve")[0] == 200
+        with held_issuer(create_role) as result:
+            key_verb(leader, "rotate", "fleeting")
+        assert result.result()[0] == 403 and call(leader, "show-key", name="backdoor")[0] == 404
+    finally:
+        key_verb(leader, "revoke", "fleeting")
 
 
 def test_a_provider_that_hangs_harms_only_sign_on(cluster, visit):

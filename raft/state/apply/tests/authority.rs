@@ -75,6 +75,7 @@ fn authority(world: &World) -> Authority {
     let key = read::keys(&rows).unwrap().remove(0);
     Authority {
         requester: None,
+        member_key: None,
         keys: vec![AccessVersion {
             name: key.name,
             version: key.access_version,
@@ -180,4 +181,30 @@ fn records_get_no_access_version_while_a_member_would_not_store_it() {
     );
     let authority = authority(&world);
     assert_eq!([authority.bucket, authority.keys[0].version], [None, None]);
+}
+
+/// Regression: a revoked administrator's request, which had waited for an issuer, created a role.
+#[test]
+fn an_admin_command_needs_its_key_or_its_member_and_ignores_the_policy_of_its_bucket() {
+    let watch = CommandKind::WatchBucket(WatchBucket {
+        bucket: "b".into(),
+        lease_ms: 1000,
+        is_resumable: true,
+    });
+    let stale = Outcome::Stale(Box::new(watch.clone()));
+    let mut world = cluster(9);
+    let of_key = Authority {
+        keys: authority(&world).keys,
+        ..Authority::default()
+    };
+    let of_stranger = Authority {
+        member_key: Some(vec![7; 32]),
+        ..Authority::default()
+    };
+    let command = watch.clone().under(of_key);
+    assert_eq!(command.generation(), 9);
+    assert_eq!(world.run(command.clone()), Outcome::Done);
+    run_as(&mut world, 10, revoke_key());
+    assert_eq!(world.run(command), stale);
+    assert_eq!(world.run(watch.under(of_stranger)), stale);
 }

@@ -4,6 +4,7 @@ use crate::state::apply::{Change, Session};
 use crate::state::command::{Authorised, Authority, CommandKind, Outcome};
 use crate::state::generation::is_legacy;
 use crate::state::kv::Reader;
+use crate::state::read;
 use crate::state::record::Bytes16;
 use crate::{Error, Result};
 
@@ -50,12 +51,19 @@ impl<R: Reader> Session<'_, R> {
                 return Ok(false);
             }
         }
+        if let Some(key) = &authority.member_key {
+            let members = read::members(&self.rows)?;
+            if !members.iter().any(|member| member.record.admits(key)) {
+                return Ok(false);
+            }
+        }
         if let Some(source) = &authority.source
             && self.has_changed(&source.name, source.version)?
         {
             return Ok(false);
         }
-        let Some(bucket) = write.scope().bucket() else {
+        // No policy of a bucket applies to an admin operation.
+        let Some(bucket) = write.scope().bucket().filter(|_| write.is_s3_write()) else {
             return Ok(true);
         };
         Ok(!self.has_changed(bucket, authority.bucket)?)

@@ -1,4 +1,4 @@
-//! The command that carries a client's write together with the versions of the records that allowed it.
+//! The command that carries a client's write or an operator's change together with the versions of the records that allowed it.
 //!
 //! A node authorises a request when it arrives, but the write takes effect later, at its place in the log. Apply refuses the write
 //! if one of those records has changed in between, and the node then authorises it again.
@@ -10,7 +10,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
-use crate::state::generation::OLDEST_GENERATION;
+use crate::state::generation::{ADMIN_AUTHORITY_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, Requester};
 
@@ -20,16 +20,23 @@ pub struct Authorised {
     /// What allowed the write.
     #[prost(message, required, tag = "1")]
     pub authority: Authority,
-    /// The write: one of the commands that S3 requests make. `None` if the decoder does not know its kind.
-    #[prost(oneof = "CommandKind", tags = "16, 17, 18, 19, 20, 21, 22, 23, 29, 30")]
+    /// The write: any command but another of this kind. `None` if the decoder does not know its kind.
+    #[prost(
+        oneof = "CommandKind",
+        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 44, 45, 46, 47, 48, 49, 50, 51, 52"
+    )]
     pub kind: Option<CommandKind>,
 }
 
 impl CommandSpec for Authorised {
     fn generation(&self) -> u32 {
-        self.kind
-            .as_ref()
-            .map_or(OLDEST_GENERATION, CommandKind::generation)
+        match &self.kind {
+            Some(write) if write.is_s3_write() && self.authority.member_key.is_none() => {
+                write.generation()
+            }
+            Some(change) => change.generation().max(ADMIN_AUTHORITY_GENERATION),
+            None => OLDEST_GENERATION,
+        }
     }
 
     fn scope(&self) -> Scope<'_> {
@@ -53,7 +60,7 @@ impl CommandSpec for Authorised {
     fn is_known(&self) -> bool {
         self.kind
             .as_ref()
-            .is_some_and(|write| write.is_s3_write() && write.is_known())
+            .is_some_and(|write| !matches!(write, CommandKind::Authorised(_)) && write.is_known())
     }
 
     fn new_blob(&self) -> Option<&BlobRecord> {
@@ -87,6 +94,9 @@ pub struct Authority {
     /// The request, for the event of the write. It is given only if the bucket logs changes.
     #[prost(message, optional, boxed, tag = "5")]
     pub requester: Option<Box<Requester>>,
+    /// The public key of the other member that has asked for an admin operation. Since generation 9.
+    #[prost(bytes = "vec", optional, tag = "6")]
+    pub member_key: Option<Vec<u8>>,
 }
 
 /// An access key or a bucket, as a node saw it.
@@ -101,11 +111,11 @@ pub struct AccessVersion {
 }
 
 impl CommandKind {
-    /// Wraps a write in its authority. The write must be of a kind that [`Authorised::kind`] lists.
+    /// Wraps a write in its authority. The write must not have one already.
     pub fn under(self, authority: Authority) -> CommandKind {
         assert!(
-            self.is_s3_write(),
-            "only the write of an S3 request has an authority"
+            !matches!(self, CommandKind::Authorised(_)),
+            "a write has only one authority"
         );
         CommandKind::Authorised(Box::new(Authorised {
             authority,

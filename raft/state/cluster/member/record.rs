@@ -128,6 +128,11 @@ pub struct MemberRecord {
 }
 
 impl MemberRecord {
+    /// Whether the holder of this public key acts as the member: the key is pinned, and the member was not removed.
+    pub fn admits(&self, public_key: &[u8]) -> bool {
+        self.state() != MemberState::Removed && self.public_key == public_key
+    }
+
     /// Whether `key` is the pinned key, or no key is pinned yet.
     pub fn has_key(&self, key: &[u8]) -> bool {
         self.public_key.is_empty() || self.public_key == key
