@@ -9,7 +9,7 @@ use engine::io::now;
 use super::Out;
 use super::remote::{LINE_INTERVAL, POLL_INTERVAL, Remote, STUCK_TIMEOUT, UNREACHABLE_TIMEOUT};
 use super::status::page::Page;
-use super::status::rules::write_rules;
+use super::status::rules::{describe_scan, write_rules};
 use crate::admin::api::{
     FailedCopiesRequest, ListFailedCopies, ListRules, RulesRequest, VerifyReplicas, VerifyRequest,
 };
@@ -131,9 +131,12 @@ fn name_of(rule: &Rule) -> String {
     }
 }
 
-/// Writes a line for each rule whose target fails.
-pub(super) fn write_errors(page: &mut Page, rules: &[Rule]) {
+/// Writes a line for each rule that scans its bucket, and for each whose target fails.
+pub(super) fn write_details(page: &mut Page, rules: &[Rule]) {
     for rule in rules {
+        if let Some(scan) = describe_scan(rule) {
+            page.text += &format!("\n{}: {scan}\n", name_of(rule));
+        }
         if let Some(error) = &rule.last_error {
             page.text += &format!("\n{}: {error}\n", name_of(rule));
         }
@@ -145,7 +148,7 @@ fn status(remote: &Remote, bucket: Option<String>, limit: usize, out: Out<'_>) -
     let rules = replication_rules(remote, bucket)?;
     let mut page = Page::default();
     write_rules(&mut page, &rules);
-    write_errors(&mut page, &rules);
+    write_details(&mut page, &rules);
     if rules.is_empty() {
         page.text.push_str("No replication rule is enabled.");
     }
@@ -342,7 +345,7 @@ fn wait_for_changes(remote: &Remote, bucket: &str, out: Out<'_>) -> Result<()> {
         }
         Ok(Some(format!(
             "{}, with a backlog of {}",
-            json_name(rule.state()),
+            describe_scan(rule).unwrap_or_else(|| json_name(rule.state())),
             counted(rule.backlog, "change")
         )))
     })?;

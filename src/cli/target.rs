@@ -309,7 +309,7 @@ fn show(remote: &Remote, name: String, out: Out<'_>) -> Result<()> {
     let mut page = Page::default();
     page.text = describe(&target);
     write_rules(&mut page, &rules);
-    replication::write_errors(&mut page, &rules);
+    replication::write_details(&mut page, &rules);
     remote.print(
         out,
         &serde_json::json!({"target": target, "rules": rules}),

@@ -3,7 +3,7 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{ESTIMATE_GENERATION, FAILOVER_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord, TargetServer};
 
@@ -220,10 +220,12 @@ pub struct SaveConsumer {
 impl CommandSpec for SaveConsumer {
     fn generation(&self) -> u32 {
         if self.progress.loss.is_some() {
-            FAILOVER_GENERATION
-        } else {
-            OLDEST_GENERATION
+            return FAILOVER_GENERATION;
         }
+        if self.progress.estimate.is_some() {
+            return ESTIMATE_GENERATION;
+        }
+        OLDEST_GENERATION
     }
 
     fn scope(&self) -> Scope<'_> {

@@ -107,6 +107,56 @@ pub struct ConsumerProgress {
     /// Set while a spot check finds that the replica lacks what was copied there. Since generation 9.
     #[prost(message, optional, tag = "20")]
     pub loss: Option<ReplicaLoss>,
+    /// How far `scan` has come, once its versions are counted.
+    #[prost(message, optional, tag = "30")]
+    pub estimate: Option<ScanEstimate>,
+}
+
+/// How far a [`Scan`] has come.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct ScanEstimate {
+    /// The versions that were copied, were found at the replica, or have failed.
+    #[prost(message, required, tag = "1")]
+    pub done: VersionCount,
+    /// All versions of the scan, when they were counted.
+    #[prost(message, required, tag = "2")]
+    pub total: VersionCount,
+    /// When the scan is expected to end, milliseconds since 1970; `None` while its pace is unknown.
+    #[prost(uint64, optional, tag = "3")]
+    pub end_ms: Option<u64>,
+}
+
+/// A number of versions, with their size. Subtraction stops at zero.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct VersionCount {
+    /// The versions, including delete markers.
+    #[prost(uint64, tag = "1")]
+    pub versions: u64,
+    /// Their size, bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+}
+
+impl std::ops::Add for VersionCount {
+    type Output = VersionCount;
+
+    fn add(self, other: VersionCount) -> VersionCount {
+        VersionCount {
+            versions: self.versions + other.versions,
+            bytes: self.bytes + other.bytes,
+        }
+    }
+}
+
+impl std::ops::Sub for VersionCount {
+    type Output = VersionCount;
+
+    fn sub(self, other: VersionCount) -> VersionCount {
+        VersionCount {
+            versions: self.versions.saturating_sub(other.versions),
+            bytes: self.bytes.saturating_sub(other.bytes),
+        }
+    }
 }
 
 /// The finding that a replica has lost objects.

@@ -34,7 +34,7 @@ pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{VersionKind, VersionPointer, VersionRecord, public_id};
 pub use super::changes::consumer::{
     ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, ReplicaLoss, Scan,
-    TargetOutage, Verification, VerificationPhase,
+    ScanEstimate, TargetOutage, Verification, VerificationPhase, VersionCount,
 };
 pub use super::changes::event::{
     EventKind, EventRecord, Recipient, Requester, Sequencer, VersionSummary,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::page::Page;
 use crate::health::Severity;
 use crate::health::report::{Rule, RuleState, json_name};
-use crate::text::duration;
+use crate::text::{bytes, counted, duration};
 
 const HEADS: [&str; 9] = [
     "bucket", "target", "rule", "state", "lag", "backlog", "done", "failed", "missed",
@@ -30,6 +30,22 @@ pub fn write_rules<'a>(page: &mut Page, rules: impl IntoIterator<Item = &'a Rule
     if !rows.is_empty() {
         page.marked_table(HEADS, rows);
     }
+}
+
+/// Says how far a rule's scan has come, if that is known.
+pub fn describe_scan(rule: &Rule) -> Option<String> {
+    let scan = rule.replication.as_ref()?.scan?;
+    let mut text = format!(
+        "scanned {} of {} ({} of {})",
+        scan.done_versions,
+        counted(scan.total_versions, "version"),
+        bytes(scan.done_bytes),
+        bytes(scan.total_bytes)
+    );
+    if let Some(eta) = scan.eta_seconds {
+        text += &format!(", about {} left", duration(Duration::from_secs(eta)));
+    }
+    Some(text)
 }
 
 fn row(rule: &Rule) -> [String; 9] {

@@ -15,7 +15,9 @@ use raft::state::record::EncryptionRecord;
 use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 pub(crate) use targets::Moment;
-pub use targets::{FailedCopy, Outage, Replication, Rule, RuleState, TargetLoad, Verification};
+pub use targets::{
+    FailedCopy, Outage, Replication, Rule, RuleState, ScanProgress, TargetLoad, Verification,
+};
 
 use super::{Check, Health, Warning, count_badly_linked};
 use crate::config::master_keys::format_fingerprint;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use raft::metadata::ConsumerState;
-use raft::state::record::{DeferredRecord, VerificationPhase};
+use raft::state::record::{ConsumerProgress, DeferredRecord, VerificationPhase};
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -95,6 +95,45 @@ pub struct Replication {
     /// The running or the last verification.
     #[prost(message, optional, tag = "5")]
     pub verification: Option<Verification>,
+    /// How far its scan of the bucket has come; absent without a scan, and until the versions are counted.
+    #[prost(message, optional, tag = "30")]
+    pub scan: Option<ScanProgress>,
+}
+
+/// How far the first copy of a bucket, or a later scan, has come. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct ScanProgress {
+    /// The versions and delete markers that were copied, were found at the replica, or have failed.
+    #[prost(uint64, tag = "1")]
+    pub done_versions: u64,
+    /// All that the scan covers. Later changes are in the rule's backlog instead.
+    #[prost(uint64, tag = "2")]
+    pub total_versions: u64,
+    /// The size of the versions that are done, bytes.
+    #[prost(uint64, tag = "3")]
+    pub done_bytes: u64,
+    /// The size of all versions, bytes.
+    #[prost(uint64, tag = "4")]
+    pub total_bytes: u64,
+    /// The estimated seconds until the scan ends; absent while the target fails, or the pace is unknown.
+    #[prost(uint64, optional, tag = "5")]
+    pub eta_seconds: Option<u64>,
+}
+
+impl ScanProgress {
+    fn new(progress: &ConsumerProgress, now_ms: u64) -> Option<ScanProgress> {
+        let estimate = progress.estimate.filter(|_| progress.scan.is_some())?;
+        let end_ms = estimate
+            .end_ms
+            .filter(|end_ms| *end_ms > now_ms && progress.outage.is_none());
+        Some(ScanProgress {
+            done_versions: estimate.done.versions,
+            total_versions: estimate.total.versions,
+            done_bytes: estimate.done.bytes,
+            total_bytes: estimate.total.bytes,
+            eta_seconds: end_ms.map(|end_ms| (end_ms - now_ms).div_ceil(1000)),
+        })
+    }
 }
 
 /// A comparison of a bucket with its replica. Field numbers are frozen.
@@ -256,6 +295,7 @@ impl Rule {
             replica: rule.bucket.clone(),
             failed: record.failed,
             verification,
+            scan: ScanProgress::new(progress, moment.now_ms),
         });
         let last_error = state.outage().map(|outage| outage.error.clone());
         let rule_state = if last_error.is_some() {

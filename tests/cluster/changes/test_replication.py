@@ -4,6 +4,7 @@ import contextlib
 import http.server
 import json
 import os
+import re
 import signal
 import subprocess
 import threading
@@ -13,7 +14,7 @@ import pytest
 
 from support.book import Page
 from support.clients.access import caller, new_key, outcome, policy, statement
-from support.clients.changes import Writers, caught_up, history, overflow, root, versioned
+from support.clients.changes import Writers, caught_up, history, overflow, owner, root, versioned
 from support.clients.generator import relay
 from support.clients.replication import (
     BOX,
@@ -346,6 +347,69 @@ def test_bandwidth_is_limited_and_a_large_copy_holds_up_no_small_one(lab, remote
     node.does("target", "update", "b", "--bandwidth", "none")
     caught_up(node)
     assert contents(replica) == contents(source)
+
+
+def scan_of(node, holds, what):
+    """Waits until the only rule reports a scan for which `holds(rule, scan)`. Returns the scan."""
+
+    def find():
+        (rule,) = node.report("replication", "status")["rules"]
+        scan = rule["replication"].get("scan")
+        return scan and holds(rule, scan) and scan
+
+    return until(find, 90, what)
+
+
+def test_the_first_copy_shows_its_totals_and_an_eta_through_an_outage_and_a_change_of_owner(lab, remote):
+    for _ in range(3):
+        lab.add()
+    lab.settle()
+    node, site = lab.nodes[0], remote.add()
+    source, replica = connect(node, site)
+    size, count, bandwidth = 256 * KIB, 200, 256 * KIB
+    for number in range(count):
+        source.put_object(Bucket=BOX, Key=f"in/{number // 2:03}", Body=os.urandom(size if number >= 20 else 0))
+    source.delete_object(Bucket=BOX, Key="in/000")
+    source.put_object(Bucket=BOX, Key="outside", Body=os.urandom(MIB))
+    totals = (count + 1, (count - 20) * size)
+    node.does("target", "update", "b", "--bandwidth", "256KiB")
+    replicate(node, prefix="in/")
+
+    def check(scan):
+        assert (scan["total_versions"], scan["total_bytes"]) == totals
+        assert scan["done_versions"] <= len(history(replica, BOX))
+
+    # The empty versions come first, and must not make the rest look quick.
+    scan = scan_of(node, lambda _, scan: scan["done_versions"] >= 20 and scan["eta_seconds"], "an ETA")
+    check(scan)
+    assert scan["eta_seconds"] > (scan["total_bytes"] - scan["done_bytes"]) / bandwidth / 2
+    source.put_object(Bucket=BOX, Key="in/later")
+    line = r"photos/in/ -> b/photos: scanned \d+ of 201 versions \(.* of 45.0 MiB\), about .* left"
+    assert re.search(line, node.does("replication", "status"))
+
+    first = owner(lab)
+    first.kill()
+    node = lab.running()[0]
+    before = scan_of(node, lambda *_: True, "the saved figures")
+    check(before)
+    check(scan_of(node, lambda _, scan: scan["done_versions"] > before["done_versions"], "the next owner's progress"))
+
+    site.kill()
+    scan = scan_of(node, lambda rule, _: rule["state"] == "failing", "the outage")
+    assert scan["eta_seconds"] is None
+    site.start()
+    check(scan)
+    check(scan_of(node, lambda _, scan: scan["eta_seconds"], "an ETA after the outage"))
+
+    command = [binary(), "replication", "wait", BOX, "--data-dir", node.data_dir]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as waiting:
+        try:
+            assert "of 201 versions" in waiting.stdout.readline()
+        finally:
+            node.does("target", "update", "b", "--bandwidth", "none")
+        output = waiting.communicate(timeout=120)[0]
+    assert waiting.returncode == 0, output
+    assert caught_up(node)[0]["replication"]["scan"] is None
 
 
 def test_a_frozen_replica_is_reported_and_the_source_still_stops(lab, remote):

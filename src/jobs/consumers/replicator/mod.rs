@@ -14,6 +14,7 @@
 
 mod compare;
 mod deferred;
+mod estimate;
 mod log;
 mod probe;
 mod scan;
@@ -127,10 +128,8 @@ pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
         replicator.work_off(DeferredState::Waiting),
         replicator.work_off(DeferredState::Failed),
     );
-    let sources = future::or(
-        future::or(replicator.follow_log(), replicator.keep_scanning()),
-        set_aside,
-    );
+    let scans = future::or(replicator.keep_estimating(), replicator.keep_scanning());
+    let sources = future::or(future::or(replicator.follow_log(), scans), set_aside);
     future::or(future::or(task_stops, replicator.keep_probing()), sources).await
 }
 

@@ -4,14 +4,15 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
-use engine::io::{Semaphore, now, timeout, unix_ms, yield_if_needed};
+use engine::io::{Semaphore, now, sleep, unix_ms, yield_if_needed};
+use futures_lite::future;
 use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::catalog::list::Listed;
-use raft::state::record::{DeferredRecord, DeferredState, Scan, VersionSummary};
+use raft::state::record::{DeferredRecord, DeferredState, Scan, VersionCount, VersionSummary};
 
 use super::compare::{Copies, Original};
-use super::{Entry, Replicator, verify};
+use super::{Entry, Replicator, estimate, verify};
 use crate::copier::listing::{self, Version};
 use crate::jobs::consumers::PAUSE_FACTOR;
 use crate::jobs::consumers::destination::ReplicaKind;
@@ -41,11 +42,18 @@ pub(super) struct State {
     requested: Condition,
     /// Keys after the scan's position whose versions were copied early, because they have changed.
     caught_up: RefCell<BTreeSet<String>>,
+    /// The versions of the present scan that this worker has handled.
+    pub(super) handled: Cell<VersionCount>,
 }
 
 impl State {
     pub(super) fn number(&self) -> u64 {
         self.number.get()
+    }
+
+    /// Waits until a scan begins after the one with this number.
+    pub(super) async fn wait_for_next(&self, number: u64) {
+        self.requested.wait_until(|| self.number() != number).await;
     }
 
     /// Remembers that the scan with this number need not be waited for at a key.
@@ -125,9 +133,11 @@ impl Replicator {
                 },
                 None => new,
             });
+            progress.estimate = None;
         });
         self.scans.number.update(|number| number + 1);
         self.scans.caught_up.take();
+        self.scans.handled.take();
         self.scans.requested.changed();
     }
 
@@ -165,7 +175,7 @@ impl Replicator {
     }
 
     /// Returns the versions of a key that a walk is about.
-    fn select<'h>(
+    pub(super) fn select<'h>(
         &self,
         range: &Scan,
         purpose: Purpose,
@@ -199,8 +209,7 @@ impl Replicator {
                 let began = now();
                 self.spot_check().await?;
                 let pause = REPLICA_PROBE_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
-                let is_requested = || self.scans.number() != number;
-                let _ = timeout(pause, self.scans.requested.wait_until(is_requested)).await;
+                future::or(self.scans.wait_for_next(number), sleep(pause)).await;
             }
         }
     }
@@ -275,7 +284,7 @@ impl Replicator {
         let Some(&newest) = selected.last() else {
             return Ok(None);
         };
-        let count = selected.len();
+        let count = estimate::count(selected.iter().map(|original| &original.version));
         let copies = Copies {
             kind,
             rule: &self.rule,
@@ -287,10 +296,10 @@ impl Replicator {
         } else {
             selected
         };
+        let up_to_date = count - estimate::count(outdated.iter().map(|original| &original.version));
+        self.note_handled(walk, up_to_date);
         let mut unconfirmed = None;
         if walk.purpose == Purpose::Verify {
-            let up_to_date = (count - outdated.len()) as u64;
-            self.update_verification(|verification| verification.compared += up_to_date);
             let is_current = history
                 .last()
                 .is_some_and(|last| last.version == newest.version);
@@ -403,10 +412,23 @@ impl Replicator {
         if walk.purpose == Purpose::Verify {
             self.conclude_key(key, visit.unconfirmed, &effects).await?;
         }
+        self.note_handled(
+            walk,
+            estimate::count(entries.iter().map(|entry| &entry.record.version)),
+        );
         walk.in_flight.borrow_mut().remove(key);
         self.save_position(walk);
         self.keys.changed();
         Ok(())
+    }
+
+    /// Counts versions that a walk has done with.
+    fn note_handled(&self, walk: &Walk, count: VersionCount) {
+        if walk.purpose == Purpose::Verify {
+            self.update_verification(|verification| verification.compared += count.versions);
+        } else if walk.number == self.scans.number() {
+            self.scans.handled.update(|handled| handled + count);
+        }
     }
 
     /// Saves the last key up to which a walk has handled all keys.

@@ -116,7 +116,6 @@ impl Replicator {
             _ => false,
         };
         self.update_verification(|verification| {
-            verification.compared += effects.len() as u64;
             verification.repaired += effects
                 .iter()
                 .filter(|effect| **effect == Effect::Changed)
