@@ -13,7 +13,9 @@ import {
 } from "./api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
 import { emptyDialog } from "./delete.js";
+import { events } from "./events.js";
 import { bytes, counted, href, number } from "./format.js";
+import { replication } from "./replication.js";
 import { rightsAt } from "./rights.js";
 import { cors, count, lifecycle } from "./rules.js";
 import {
@@ -193,6 +195,8 @@ const SETTINGS = [
   ["Versioning", versioning, "GetBucketVersioning", "PutBucketVersioning"],
   ["Object Lock", lock, "GetBucketObjectLockConfiguration", "PutBucketObjectLockConfiguration"],
   ["Lifecycle", lifecycle, "GetLifecycleConfiguration", "PutLifecycleConfiguration"],
+  ["Replication", replication, "GetReplicationConfiguration", "PutReplicationConfiguration"],
+  ["Events", events, "GetBucketNotification", "PutBucketNotification"],
   ["Policy", policy, "GetBucketPolicy", "PutBucketPolicy"],
   ["CORS", cors, "GetBucketCORS", "PutBucketCORS"],
   ["Website", website, "GetBucketWebsite", "PutBucketWebsite", "DeleteBucketWebsite"],

@@ -1,8 +1,25 @@
-// The settings of a bucket that are lists of rules: lifecycle and CORS.
+// Shows and edits the settings of a bucket that are lists of rules, and describes two of them:
+// lifecycle and CORS.
 
-import { parseXml, s3, setting, xml } from "./api.js";
+import { parseXml, s3, session, setting, xml } from "./api.js";
 import { bytes, counted, words } from "./format.js";
-import { badge, checkbox, edit, field, h, input, name, notice, pairEditor, table } from "./ui.js";
+import {
+  badge,
+  button,
+  checkbox,
+  dialog,
+  field,
+  h,
+  input,
+  name,
+  notice,
+  pairEditor,
+  poll,
+  prose,
+  refresh,
+  table,
+  toast,
+} from "./ui.js";
 
 const METHODS = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 const TAGS_MAX = 10;
@@ -12,48 +29,93 @@ export const count = (name, value, min = 1) => input(name, { type: "number", min
 /** An element with a value of a form; nothing if that is empty. */
 const optional = (element, value) => value !== "" && xml(element, value);
 
+/** Returns the children of an element apart from these, so that a form keeps what it does not know. */
+export const others = (element, ...names) =>
+  element?.children.filter((child) => !names.includes(child.name)) ?? [];
+
+/** The `save` of a setting that has nothing but its rules. */
+const saveIn = (root) => (request, rules) =>
+  rules.length > 0 ? s3("PUT", request, xml(root, rules)) : s3("DELETE", request);
+
+const warnings = (risks) => risks.map((risk) => notice("warn", risk));
+
 /**
- * Shows the rules of a kind, and lets the user change them. `kind.form(rule)` returns the `fields`
- * for a rule or a new one, and how to `build` it from their values.
+ * Shows the rules of a kind, and lets the user change them. A kind has these functions:
+ * - `rulesIn(configuration)` returns the rules, and `save(request, rules, configuration)` replaces them.
+ * - `describe(rule, reports)` returns the cells of a row.
+ * - `form(rule, bucket)` returns the `fields` for a rule or a new one, and how to `build` it from
+ *   their values. Without `build`, the fields say why there can be no rule.
+ * - `risks(rule, replacement, bucket)`, if present, returns the texts to which the user must agree.
+ * - `reports(bucket)`, if present, returns the state of the rules, which administrators see.
  */
-async function ruleList(kind, bucket, mayChange, reload) {
+export async function ruleList(kind, bucket, mayChange, reload) {
   const request = { bucket, [kind.parameter]: "" };
-  const load = async () => (await setting(request))?.xml.children ?? [];
+  const load = async () => {
+    const configuration = (await setting(request))?.xml;
+    return { configuration, rules: configuration ? kind.rulesIn(configuration) : [] };
+  };
   // The rules are read again for each change, so that one made meanwhile is not lost.
   const replace = async (old, ...added) => {
-    const all = await load();
-    const index = old ? all.findIndex((rule) => String(rule) === String(old)) : all.length;
+    const { configuration, rules } = await load();
+    const index = old ? rules.findIndex((rule) => String(rule) === String(old)) : rules.length;
     if (index < 0) throw new Error("Somebody has changed this rule meanwhile. Reload the page.");
-    const next = all.map(kind.normalise).toSpliced(index, 1, ...added);
-    if (next.length > 0) await s3("PUT", request, xml(kind.root, next));
-    else await s3("DELETE", request);
+    await kind.save(request, rules.toSpliced(index, 1, ...added), configuration);
   };
-  const editor = (text, rule, title) => {
-    let form;
-    const fields = () => {
-      form = kind.form(rule);
-      return form.fields;
+  const risksOf = async (rule, replacement) =>
+    (await kind.risks?.(rule, replacement, bucket)) ?? [];
+  const change = async (title, content, options) => {
+    if (!(await dialog(title, content, options))) return;
+    toast("Saved");
+    await reload();
+  };
+  const editRule = async (rule, title) => {
+    const { fields, build } = await kind.form(rule, bucket);
+    const submit = async (values) => {
+      const built = parseXml(String(build(values)));
+      const risks = await risksOf(rule, built);
+      const consent = { action: "Save anyway", danger: true };
+      if (risks.length > 0 && !(await dialog("Save the rule?", warnings(risks), consent)))
+        throw new Error("Nothing was saved.");
+      await replace(rule, built);
     };
-    return edit(text, fields, (values) => replace(rule, form.build(values)), reload, { title });
+    await change(title, fields, build && { action: "Save", submit });
   };
-  const remover = (rule) =>
-    edit(
-      "Remove",
-      () => h("p", "The rule no longer applies."),
-      () => replace(rule),
-      reload,
-      { title: "Remove the rule?", danger: true },
+  const removeRule = async (rule) => {
+    const effect = h("p", kind.removal ?? "The rule no longer applies.");
+    await change("Remove the rule?", [effect, warnings(await risksOf(rule))], {
+      action: "Remove",
+      danger: true,
+      submit: () => replace(rule),
+    });
+  };
+  const actions = (rule) =>
+    h(
+      ".actions",
+      button("Edit", () => editRule(rule, "Edit rule")),
+      button("Remove", () => removeRule(rule), "danger"),
     );
-  const row = (rule) => [
-    ...kind.describe(rule),
-    mayChange && h(".actions", editor("Edit", rule, "Edit rule"), remover(rule)),
-  ];
-  const all = await load();
-  return h(
-    ".stack",
-    all.length > 0 ? table([...kind.columns, "|number"], all.map(row)) : h("p.muted", kind.none),
-    mayChange && h(".actions", editor("Add rule", undefined, "Add rule")),
-  );
+  const { rules } = await load();
+  const list = (reports) =>
+    table(
+      [...kind.columns, ...(reports ? ["State"] : []), "|number"],
+      rules.map((rule) => [...kind.describe(rule, reports), mayChange && actions(rule)]),
+    );
+  const element = h(".stack", rules.length > 0 ? list() : h("p.muted", kind.none));
+  if (kind.reports && session.level && rules.length > 0) {
+    poll(element, async () => {
+      try {
+        refresh(element, list(await kind.reports(bucket)));
+      } catch (error) {
+        refresh(
+          element,
+          list(),
+          notice("error", "The rules' state is unknown: ", prose(error.message)),
+        );
+      }
+    });
+  }
+  const add = button("Add rule", () => editRule(undefined, "Add rule"));
+  return h(".stack", element, mayChange && h(".actions", add));
 }
 
 const filterOf = (rule) => rule?.find("Filter", "And") ?? rule?.find("Filter") ?? rule;
@@ -188,19 +250,20 @@ function lifecycleRule(values, tags) {
   );
 }
 
+/** A rule of the older form has a prefix without a filter, and the forms cannot be mixed. */
+function withFilter(rule) {
+  const wrap = (child) => (child.name === "Prefix" ? xml("Filter", child) : child);
+  return parseXml(String(xml("Rule", rule.children.map(wrap))));
+}
+
 const LIFECYCLE = {
   parameter: "lifecycle",
-  root: "LifecycleConfiguration",
   columns: ["Rule", "Applies to", "Actions"],
   none: "No rules: nothing expires.",
   describe: describeLifecycle,
   form: lifecycleForm,
-  // A rule of the older form has a prefix without a filter, and the forms cannot be mixed.
-  normalise: (rule) =>
-    xml(
-      "Rule",
-      rule.children.map((child) => (child.name === "Prefix" ? xml("Filter", child) : child)),
-    ),
+  rulesIn: (configuration) => configuration.children.map(withFilter),
+  save: saveIn("LifecycleConfiguration"),
 };
 
 const listed = (rule, element) => rule?.all(element).map((value) => value.text);
@@ -242,7 +305,6 @@ function corsForm(rule) {
 
 const CORS = {
   parameter: "cors",
-  root: "CORSConfiguration",
   columns: ["Origins", "Methods", "Headers|wide"],
   none: "No rules: scripts on other sites can use this bucket only if the cluster has a default.",
   describe: (rule) =>
@@ -250,7 +312,8 @@ const CORS = {
       name(listed(rule, element).join(", ")),
     ),
   form: corsForm,
-  normalise: (rule) => rule,
+  rulesIn: (configuration) => configuration.children,
+  save: saveIn("CORSConfiguration"),
 };
 
 export const lifecycle = ({ bucket, may }, reload) =>

@@ -1,7 +1,22 @@
-// The progress of notifications and replication, on the overview.
+// What notifications and replication share: their targets, and their progress on the overview and
+// on a bucket's page.
 
-import { number } from "./format.js";
-import { badge, card, h, table } from "./ui.js";
+import { admin, session } from "./api.js";
+import { bytes, counted, duration, number } from "./format.js";
+import {
+  badge,
+  button,
+  card,
+  dialog,
+  field,
+  h,
+  input,
+  meter,
+  name,
+  prose,
+  select,
+  table,
+} from "./ui.js";
 
 const TONES = {
   active: "ok",
@@ -13,6 +28,8 @@ const TONES = {
 };
 /** The status report has at most this many rules. */
 const RULES_MAX = 100;
+/** The number of failed versions that a dialog lists. */
+const FAILURES_SHOWN = 100;
 const UNITS = [
   ["d", 86400],
   ["h", 3600],
@@ -26,11 +43,81 @@ function lag(ms) {
   return `${Math.floor(seconds / size)} ${unit}`;
 }
 
-function problems({ replication, missed }) {
+function problems({ replication, held, missed }) {
   return [
     replication?.failed > 0 && badge(`${number(replication.failed)} failed`, "warn"),
+    held > 0 && badge(`${number(held)} held up`, "warn"),
     missed > 0 && badge(`${number(missed)} missed`, "warn"),
   ];
+}
+
+function scanOf({ replication }) {
+  const scan = replication?.scan;
+  if (!scan) return null;
+  const versions = `${number(scan.done_versions)} of ${counted(scan.total_versions, "version")}`;
+  const size = `${bytes(scan.done_bytes)} of ${bytes(scan.total_bytes)}`;
+  const eta = scan.eta_seconds === null ? "" : `, about ${duration(scan.eta_seconds)} left`;
+  // The bar is full only when both counts are.
+  const fraction = Math.min(
+    scan.done_versions / scan.total_versions,
+    scan.total_bytes > 0 ? scan.done_bytes / scan.total_bytes : 1,
+  );
+  return [meter(fraction, "Scanned"), h("small.line", `Scanned ${versions} (${size})${eta}`)];
+}
+
+async function showFailures(rule) {
+  const { copies } = await admin("list-failed-copies", { rule: rule.number });
+  const shown = copies.slice(0, FAILURES_SHOWN);
+  const item = (copy) =>
+    h("li", name(copy.key), h("small.line", name(`Version ${copy.version_id}: ${copy.error}`)));
+  const all = `\`hamster replication status ${rule.bucket} --limit ${rule.replication.failed}\``;
+  await dialog("Versions that cannot be copied", [
+    h("p", "They are retried from time to time."),
+    h("ul", shown.map(item)),
+    rule.replication.failed > shown.length && h("small", prose(`${all} lists all of them.`)),
+  ]);
+}
+
+/** Shows the state of one rule in detail; nothing for a rule that has none. */
+export function progressOf(rule) {
+  if (!rule) return null;
+  const { refused } = rule;
+  const counts = `backlog ${number(rule.backlog)}, done ${number(rule.done)}`;
+  return [
+    h(
+      ".actions",
+      badge(rule.state ?? "unknown", TONES[rule.state]),
+      problems(rule),
+      rule.replication?.failed > 0 && button("Show failures", () => showFailures(rule)),
+    ),
+    h("small.line", `Lag ${lag(rule.lag_ms)}, ${counts}`),
+    scanOf(rule),
+    rule.last_error && h("small.problem", name(rule.last_error)),
+    refused && h("small.problem", name(`${refused.event} of ${refused.key}: ${refused.error}`)),
+  ];
+}
+
+/** Returns the state of a bucket's rules, which fit on one page. */
+export const rulesOf = async (bucket) => (await admin("list-rules", { bucket })).rules;
+
+/** Returns the targets of these kinds; null if the session may not list targets. */
+export async function targetsOf(...kinds) {
+  if (!session.level) return null;
+  const { targets } = await admin("list-targets");
+  return targets.filter((target) => kinds.includes(target.kind));
+}
+
+/** Lets the user choose one of `targets`, or else type a name. */
+export function targetField(targets, chosen) {
+  if (!targets) {
+    const hint = "The name of a target that an administrator has opened to this bucket.";
+    return field("Target", input("target", { required: true, value: chosen }), hint);
+  }
+  const options = targets.map((target) => [target.name, `${target.name} (${target.address})`]);
+  // A disabled rule can outlive its target.
+  if (chosen && !targets.some((target) => target.name === chosen))
+    options.push([chosen, `${chosen} (does not exist)`]);
+  return field("Target", select("target", options, chosen));
 }
 
 function row(rule) {
@@ -39,7 +126,7 @@ function row(rule) {
     replication ? `${rule.bucket}/${replication.prefix}` : rule.bucket,
     replication ? `${rule.target}/${replication.replica}` : rule.target,
     replication ? `Replication (${replication.id})` : "Notifications",
-    [badge(rule.state ?? "unknown", TONES[rule.state]), problems(rule)],
+    [badge(rule.state ?? "unknown", TONES[rule.state]), problems(rule), scanOf(rule)],
     lag(rule.lag_ms),
     number(rule.backlog),
     number(rule.done),
@@ -49,7 +136,15 @@ function row(rule) {
 /** A card with each rule and the age of the oldest change that its target lacks; nothing if there is no rule. */
 export function rulesCard({ rules = [] }) {
   if (rules.length === 0) return null;
-  const heads = ["Bucket", "Target", "Rule", "State", "Lag|number", "Backlog|number", "Done|number"];
+  const heads = [
+    "Bucket",
+    "Target",
+    "Rule",
+    "State",
+    "Lag|number",
+    "Backlog|number",
+    "Done|number",
+  ];
   return card(
     "Notifications and replication",
     h(
