@@ -40,10 +40,10 @@ pub const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else
 pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
 /// The longest pause between two attempts at a failing target.
 pub const TARGET_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
-/// The maximum number of notifications that a consumer delivers at a time.
+/// The maximum number of notifications that a consumer reads at a time.
 pub const NOTIFICATION_PAGE_EVENTS: usize = if cfg!(sim) { 8 } else { 1024 };
-/// The number of requests that a consumer sends to a webhook at the same time.
-pub const WEBHOOK_LANES: usize = if cfg!(sim) { 2 } else { 16 };
+/// The number of requests that a consumer sends to a webhook or to Kafka at the same time.
+pub const NOTIFICATION_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
 /// A copy of at least this many bytes would hold up others, so it has a queue and threads of its own.
 pub const LARGE_COPY_BYTES: u64 = if cfg!(sim) { 100 << 10 } else { 4 << 20 };
 /// The maximum number of events that replication reads at a time.

@@ -2,6 +2,15 @@
 
 use std::time::Duration;
 
+/// The maximum length of an error that is stored, in characters.
+const ERROR_CHARS_MAX: usize = 400;
+
+/// Returns an error's text, which another server may have chosen, in the form in which it is stored and shown.
+pub fn storable(error: &str) -> String {
+    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    error.chars().take(ERROR_CHARS_MAX).map(printable).collect()
+}
+
 /// Formats a number of bytes with a binary unit.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];

@@ -45,7 +45,7 @@ pub struct ConsumerState {
     pub overrun: u64,
     /// The time of the first event of the backlog, milliseconds since 1970.
     pub oldest_event_ms: Option<u64>,
-    /// One of the versions whose copy has failed.
+    /// One of the versions whose copy has failed, or of the notifications that were refused.
     pub first_failure: Option<DeferredRecord>,
 }
 
@@ -76,7 +76,12 @@ impl ConsumerState {
             .progress
             .outage
             .as_ref()
-            .filter(|_| !self.record.has_ended())
+            .filter(|_| !self.record.has_ended() || self.record.held() > 0)
+    }
+
+    /// Returns the number of changes that the consumer has yet to handle, without failed copies.
+    pub fn pending(&self) -> u64 {
+        self.backlog + self.record.waiting + self.record.held()
     }
 
     /// Returns the key of an object that the replica has lost, unless an operator has accepted that.
@@ -371,6 +376,24 @@ impl Metadata {
     ) -> Result<Chunk<DeferredRecord>> {
         let read =
             move |view: &View<'_>| read::deferred(view, consumer, state, start.as_deref(), max);
+        self.0.readers.background(read).await
+    }
+
+    /// Returns for each key the first notifications that a consumer has set aside; see [`read::deferred_events`].
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn deferred_events(
+        &self,
+        consumer: u64,
+        keys: &[String],
+        max: usize,
+    ) -> Result<Vec<Vec<DeferredRecord>>> {
+        let keys = keys.to_vec();
+        let read = move |view: &View<'_>| {
+            let rows = |key: &String| read::deferred_events(view, consumer, key, max);
+            keys.iter().map(rows).collect()
+        };
         self.0.readers.background(read).await
     }
 

@@ -27,6 +27,8 @@ pub const FAILOVER_GENERATION: u32 = 9;
 pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
 /// The generation that added the totals and the expected end of a replication rule's scan.
 pub const ESTIMATE_GENERATION: u32 = 9;
+/// The generation that added the rows of notifications that are set aside.
+pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

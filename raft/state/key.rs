@@ -18,6 +18,7 @@
 //! | blobs to reclaim | `g` data id of the first (16) |
 //! | event of a change log | `l` bucket NUL sequence number (8, big-endian) |
 //! | version that replication has set aside | `r` consumer (8, big-endian), state (1), key NUL id (16) |
+//! | notification that was set aside | the same, with its sequence number (16, big-endian) as the id |
 //!
 //! Rows of one kind sort in the order in which S3 lists them: by bucket, then by the key's UTF-8 bytes, then versions
 //! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
@@ -304,25 +305,23 @@ pub fn deferred_in(consumer: u64, state: DeferredState) -> Vec<u8> {
     [&[TAG_DEFERRED], &consumer.to_be_bytes()[..], &[state as u8]].concat()
 }
 
+/// The prefix of a key's `r/` rows.
+pub fn deferred_of_key(consumer: u64, state: DeferredState, key: &str) -> Vec<u8> {
+    [&deferred_in(consumer, state), key.as_bytes(), &[0]].concat()
+}
+
 /// The `r/` row of a version.
 pub fn deferred_version(consumer: u64, state: DeferredState, key: &str, id: Bytes16) -> Vec<u8> {
-    [
-        &deferred_in(consumer, state),
-        key.as_bytes(),
-        &[0],
-        &id.to_bytes(),
-    ]
-    .concat()
+    [&deferred_of_key(consumer, state, key)[..], &id.to_bytes()].concat()
 }
 
 /// The `r/` row that holds a record.
 pub fn deferred(consumer: u64, record: &DeferredRecord) -> Vec<u8> {
-    deferred_version(
-        consumer,
-        record.state(),
-        &record.key,
-        record.version.version_id,
-    )
+    let id = match record.event {
+        Some(_) => u128::from(record.sequence).to_be_bytes().into(),
+        None => record.version.version_id,
+    };
+    deferred_version(consumer, record.state(), &record.key, id)
 }
 
 /// The `c/` row with this number.

@@ -1,7 +1,6 @@
 //! Calls admin operations from the CLI, either with the certificate and the address in a node's
 //! data directory, or over the admin API with an admin key.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use super::level::Level;
 use crate::cluster::REPLY_BYTES_MAX;
 use crate::cluster::client::{Effect, call_at, is_closed};
 use crate::error::{Error, Result};
-use crate::net::http::{Endpoint, Signer, Signing};
+use crate::net::http::{Endpoint, Signer, Signing, may_have_arrived};
 use crate::{data_dir, identity};
 
 /// The service for which requests to the admin API are signed.
@@ -65,20 +64,7 @@ fn effect_of<O: Operation>(request: &O::Request) -> Effect {
 }
 
 fn no_response(endpoint: &Endpoint, error: &ureq::Error, effect: Effect) -> Error {
-    let may_have_arrived = match error {
-        ureq::Error::Timeout(stage) => {
-            !matches!(stage, ureq::Timeout::Resolve | ureq::Timeout::Connect)
-        }
-        ureq::Error::Io(error) => matches!(
-            error.kind(),
-            ErrorKind::ConnectionReset
-                | ErrorKind::ConnectionAborted
-                | ErrorKind::UnexpectedEof
-                | ErrorKind::TimedOut
-        ),
-        _ => false,
-    };
-    let advice = if may_have_arrived {
+    let advice = if may_have_arrived(error) {
         effect.advice()
     } else {
         "check --endpoint and --ca"

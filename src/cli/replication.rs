@@ -131,7 +131,7 @@ fn name_of(rule: &Rule) -> String {
     }
 }
 
-/// Writes a line for each rule that scans its bucket, and for each whose target fails.
+/// Writes a line for each rule that scans its bucket, and for each whose target fails or refuses a notification.
 pub(super) fn write_details(page: &mut Page, rules: &[Rule]) {
     for rule in rules {
         if let Some(scan) = describe_scan(rule) {
@@ -139,6 +139,15 @@ pub(super) fn write_details(page: &mut Page, rules: &[Rule]) {
         }
         if let Some(error) = &rule.last_error {
             page.text += &format!("\n{}: {error}\n", name_of(rule));
+        }
+        if let Some(refused) = &rule.refused {
+            page.text += &format!(
+                "\n{} does not accept {} of {}: {}\n",
+                name_of(rule),
+                refused.event.as_deref().unwrap_or_default(),
+                quoted(&refused.key),
+                refused.error
+            );
         }
     }
 }

@@ -97,6 +97,8 @@ pub enum CheckKind {
     TargetBehind,
     /// Changes will never reach a target, or may not have reached it.
     ChangesMissed,
+    /// A target does not accept some notifications.
+    NotificationRefused,
     /// Versions cannot be replicated.
     ReplicationFailed,
     /// Replication lists a bucket, because its change log was full.
@@ -183,6 +185,7 @@ impl CheckKind {
             | Self::TargetFailing
             | Self::TargetBehind
             | Self::ChangesMissed
+            | Self::NotificationRefused
             | Self::ReplicationFailed
             | Self::ReplicationResynchronising => Severity::Warn,
             Self::ReplicationScanning

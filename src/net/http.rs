@@ -43,6 +43,25 @@ pub fn config() -> ConfigBuilder<AgentScope> {
         .user_agent(concat!("hamster/", env!("CARGO_PKG_VERSION")))
 }
 
+/// Whether the server may have received a request that has failed with this error.
+pub fn may_have_arrived(error: &ureq::Error) -> bool {
+    match error {
+        ureq::Error::Timeout(stage) => {
+            !matches!(stage, ureq::Timeout::Resolve | ureq::Timeout::Connect)
+        }
+        ureq::Error::Io(error) => matches!(
+            error.kind(),
+            ErrorKind::ConnectionReset
+                | ErrorKind::ConnectionAborted
+                | ErrorKind::BrokenPipe
+                | ErrorKind::UnexpectedEof
+                | ErrorKind::TimedOut
+        ),
+        ureq::Error::Protocol(_) | ureq::Error::LargeResponseHeader(..) => true,
+        _ => false,
+    }
+}
+
 /// The URL of a server, without a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {

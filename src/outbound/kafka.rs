@@ -10,6 +10,7 @@ use std::time::Duration;
 use engine::io::{Instant, now, unix_ms};
 use futures_lite::future::BoxedLocal;
 use raft::state::record::{KafkaServer, SaslMechanism};
+use rskafka::client::error::{Error, ProtocolError};
 use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
 use rskafka::client::{ClientBuilder, Credentials, SaslConfig};
 use rskafka::record::Record;
@@ -18,7 +19,7 @@ use tokio::runtime::Runtime;
 
 use super::pool::Pool;
 use super::records_document;
-use crate::jobs::consumers::destination::{Message, Sink, Target};
+use crate::jobs::consumers::destination::{Fault, Message, Sink, SinkError, Target};
 use crate::net::tls_client;
 
 const THREADS: usize = 4;
@@ -56,8 +57,8 @@ struct Producer {
 struct OwnRuntime(Option<Runtime>);
 
 impl OwnRuntime {
-    fn run<T>(&self, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
-        let runtime = self.0.as_ref().ok_or("the client has ended")?;
+    fn run<T>(&self, work: impl Future<Output = Result<T, SinkError>>) -> Result<T, SinkError> {
+        let runtime = self.0.as_ref().ok_or("the client has ended".to_owned())?;
         let result = runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, work).await });
         result.map_err(|_| format!("Kafka did not respond within {} s", CALL_TIMEOUT.as_secs()))?
     }
@@ -85,7 +86,7 @@ impl Kafka {
 }
 
 impl Sink for Kafka {
-    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), String>> {
+    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>> {
         let topic = self.topic.clone();
         let call = self.pool.run(move |_| {
             let to_record = |message: Message| {
@@ -96,7 +97,7 @@ impl Sink for Kafka {
         Box::pin(async move { call.await? })
     }
 
-    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), String>> {
+    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>> {
         let topic = self.topic.clone();
         let call = self
             .pool
@@ -116,7 +117,7 @@ fn record(key: String, value: String) -> Record {
 
 impl Topic {
     /// Writes records. After a failure the producer is dropped, so that no request of it can follow the next attempt.
-    fn produce(&self, records: Vec<Record>) -> Result<(), String> {
+    fn produce(&self, records: Vec<Record>) -> Result<(), SinkError> {
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let known = idle()
             .pop()
@@ -130,7 +131,7 @@ impl Topic {
         Ok(())
     }
 
-    fn connect(&self) -> Result<Producer, String> {
+    fn connect(&self) -> Result<Producer, SinkError> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -193,7 +194,7 @@ impl Topic {
 
 impl Producer {
     /// Writes to all partitions at the same time, and to each one batch after the other.
-    async fn write(&self, records: Vec<Record>) -> Result<(), String> {
+    async fn write(&self, records: Vec<Record>) -> Result<(), SinkError> {
         let mut by_partition: BTreeMap<usize, Vec<Record>> = BTreeMap::new();
         for record in records {
             let mut crc = flate2::Crc::new();
@@ -210,17 +211,33 @@ impl Producer {
                 for batch in batches(records) {
                     partition.produce(batch, Compression::NoCompression).await?;
                 }
-                Ok::<(), rskafka::client::error::Error>(())
+                Ok::<(), Error>(())
             }));
         }
         for task in tasks {
             let written = task
                 .await
                 .map_err(|error| format!("the Kafka client failed: {error}"))?;
-            written.map_err(|error| format!("cannot write to Kafka: {error}"))?;
+            written.map_err(write_failed)?;
         }
         Ok(())
     }
+}
+
+fn write_failed(error: Error) -> SinkError {
+    let fault = match &error {
+        Error::ServerError {
+            protocol_error:
+                ProtocolError::MessageTooLarge
+                | ProtocolError::RecordListTooLarge
+                | ProtocolError::InvalidRecord
+                | ProtocolError::PolicyViolation,
+            ..
+        } => Fault::Refused,
+        _ => Fault::Unavailable,
+    };
+    let text = format!("cannot write to Kafka: {error}");
+    SinkError { fault, text }
 }
 
 /// Divides records into batches of at most [`BATCH_BYTES_MAX`].

@@ -14,7 +14,7 @@ use sha2::Sha256;
 
 use super::pool::Pool;
 use super::records_document;
-use crate::jobs::consumers::destination::{Message, Sink, Target};
+use crate::jobs::consumers::destination::{Fault, Message, Sink, SinkError, Target};
 use crate::net::http;
 
 const THREADS: usize = 32;
@@ -48,7 +48,7 @@ impl Webhook {
     fn post(
         &self,
         request: impl FnOnce() -> (String, String) + Send + 'static,
-    ) -> BoxedLocal<Result<(), String>> {
+    ) -> BoxedLocal<Result<(), SinkError>> {
         let receiver = self.receiver.clone();
         let call = self.pool.run(move |_| {
             let (id, document) = request();
@@ -59,14 +59,14 @@ impl Webhook {
 }
 
 impl Sink for Webhook {
-    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), String>> {
+    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>> {
         self.post(move || {
             let document = records_document(messages.iter().map(|message| message.record.as_str()));
             (request_id(&messages), document)
         })
     }
 
-    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), String>> {
+    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>> {
         self.post(move || (format!("test_{:032x}", random_u128()), document))
     }
 }
@@ -103,12 +103,13 @@ fn signature(
 
 impl Receiver {
     /// The errors name neither the URL nor anything from the response, because read-only administrators see them.
-    fn post(&self, id: &str, document: &str) -> Result<(), String> {
+    fn post(&self, id: &str, document: &str) -> Result<(), SinkError> {
         let Target { record, secrets } = &self.target;
         let agent = self
             .agent
             .get_or_init(|| http::client(&record.ca))
-            .as_ref()?;
+            .as_ref()
+            .map_err(String::clone)?;
         let timestamp_s = unix_ms() / 1000;
         let mut request = agent
             .post(&secrets.url)
@@ -126,18 +127,32 @@ impl Receiver {
             .config()
             .timeout_global(Some(REQUEST_TIMEOUT))
             .build();
-        let response = request.send(document).map_err(|error| match error {
-            ureq::Error::BadUri(_) => "the webhook's URL is not valid".to_owned(),
-            error => format!("the POST failed: {error}"),
-        })?;
+        let response = request.send(document).map_err(post_failed)?;
         let status = response.status();
         let mut body = response.into_body().into_reader().take(RESPONSE_BYTES_MAX);
         if let Err(error) = std::io::copy(&mut body, &mut std::io::sink()) {
             tracing::debug!(%error, "cannot read the rest of a webhook's response");
         }
-        if !status.is_success() {
-            return Err(format!("the webhook responded with {status}"));
-        }
-        Ok(())
+        let fault = match status.as_u16() {
+            200..300 => return Ok(()),
+            400 | 409 | 413 | 415 | 422 => Fault::Refused,
+            _ => Fault::Failed,
+        };
+        let text = format!("the webhook responded with {status}");
+        Err(SinkError { fault, text })
+    }
+}
+
+fn post_failed(error: ureq::Error) -> SinkError {
+    if matches!(error, ureq::Error::BadUri(_)) {
+        return "the webhook's URL is not valid".to_owned().into();
+    }
+    SinkError {
+        fault: if http::may_have_arrived(&error) {
+            Fault::Failed
+        } else {
+            Fault::Unavailable
+        },
+        text: format!("the POST failed: {error}"),
     }
 }

@@ -14,7 +14,7 @@ const OF_CLUSTERS: &[&str] = &[
     "hash-ignores-rows",
     "refused-notification-skipped",
     "dropped-notifications-not-counted",
-    "one-key-in-several-lanes",
+    "notification-overtakes-a-refused-one",
     "cursor-passes-a-copy-in-flight",
     "overflow-without-a-scan",
     "failed-copy-forgotten",

@@ -10,8 +10,8 @@ use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 use futures_lite::future::BoxedLocal;
 use hamster::destination::{
-    Action, Connector, History, KeyPage, Message, Replica, ReplicaKind, Sink, Site, SiteError,
-    Software, Step, Target, Version,
+    Action, Connector, Fault, History, KeyPage, Message, Replica, ReplicaKind, Sink, SinkError,
+    Site, SiteError, Software, Step, Target, Version,
 };
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
@@ -39,7 +39,7 @@ pub struct Destinations {
     pub is_faulty: bool,
     /// All calls fail until then.
     pub down_until: Instant,
-    /// The replica refuses the versions of this key.
+    /// The replica refuses the versions of this key, and the webhook its events.
     pub refused_key: Option<&'static str>,
     /// Whether the replica is another server, which knows only the order of arrival.
     pub keeps_arrival_order: bool,
@@ -164,8 +164,24 @@ impl Connector for Model {
 }
 
 impl Sink for Model {
-    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), String>> {
+    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>> {
+        let is_down = DESTINATIONS.with_borrow(|destinations| now() < destinations.down_until);
         let response = call(|destinations| {
+            let key_of = |message: &Message| {
+                message
+                    .subject
+                    .split_once('/')
+                    .map(|(_, key)| key.to_owned())
+            };
+            if messages
+                .iter()
+                .any(|message| key_of(message).as_deref() == destinations.refused_key)
+            {
+                return Err(SiteError {
+                    is_transient: false,
+                    text: "the webhook refuses this key".to_owned(),
+                });
+            }
             control::trace(|| {
                 format!(
                     "WEBHOOK gets {:?}",
@@ -175,10 +191,20 @@ impl Sink for Model {
             destinations.messages.extend(messages);
             Ok(())
         });
-        Box::pin(async move { response.await.map_err(|error| error.text) })
+        Box::pin(async move {
+            response.await.map_err(|error| {
+                let fault = match (error.is_transient, is_down) {
+                    (false, _) => Fault::Refused,
+                    (true, false) => Fault::Failed,
+                    (true, true) => Fault::Unavailable,
+                };
+                let text = error.text;
+                SinkError { fault, text }
+            })
+        })
     }
 
-    fn deliver_test(&self, _: String) -> BoxedLocal<Result<(), String>> {
+    fn deliver_test(&self, _: String) -> BoxedLocal<Result<(), SinkError>> {
         self.deliver(Vec::new())
     }
 }

@@ -19,6 +19,8 @@ pub const REACHED: &[&str] = &[
     "copy-set-aside",
     "expiry-awaits-replication",
     "failed-copy-succeeds",
+    "notification-held",
+    "notification-refused",
     "notifications-missed",
     "replica-replaced",
     "replication-resynchronises",

@@ -3,7 +3,9 @@
 use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::{ESTIMATE_GENERATION, FAILOVER_GENERATION, OLDEST_GENERATION};
+use crate::state::generation::{
+    DEFERRED_EVENTS_GENERATION, ESTIMATE_GENERATION, FAILOVER_GENERATION, OLDEST_GENERATION,
+};
 use crate::state::kv::Reader;
 use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord, TargetServer};
 
@@ -224,6 +226,10 @@ impl CommandSpec for SaveConsumer {
         }
         if self.progress.estimate.is_some() {
             return ESTIMATE_GENERATION;
+        }
+        let mut records = self.deferred.iter().chain(&self.resolved);
+        if records.any(|record| record.event.is_some()) {
+            return DEFERRED_EVENTS_GENERATION;
         }
         OLDEST_GENERATION
     }

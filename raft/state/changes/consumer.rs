@@ -1,6 +1,6 @@
-//! The records of consumers, and of the versions that replication has set aside (`r/` rows). Field numbers are frozen.
+//! The records of consumers, and of the versions and notifications that they have set aside (`r/` rows). Field numbers are frozen.
 
-use crate::state::record::{Bytes16, Record, ReplicationRule, VersionSummary};
+use crate::state::record::{Bytes16, EventRecord, Record, ReplicationRule, VersionSummary};
 
 /// A reader of one bucket's change log: all notifications for one target, or one replication rule.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -38,6 +38,9 @@ pub struct ConsumerRecord {
     /// The cluster's epoch when the consumer was created, or when an operator last acknowledged its gaps.
     #[prost(uint32, tag = "11")]
     pub epoch: u32,
+    /// An operator has given up the notifications up to this sequence number, so the owner deletes their rows.
+    #[prost(uint64, tag = "12")]
+    pub discarded: u64,
 }
 
 impl ConsumerRecord {
@@ -49,6 +52,11 @@ impl ConsumerRecord {
     /// Whether the consumer will handle no further event.
     pub fn has_ended(&self) -> bool {
         self.end.is_some_and(|end| self.progress.cursor >= end)
+    }
+
+    /// Returns the number of notifications that were refused, or wait for a refused one of their key.
+    pub fn held(&self) -> u64 {
+        if self.rule.is_none() { self.failed } else { 0 }
     }
 
     /// Whether it has ended, and nothing is left to clean up or to report in this `epoch` of the cluster.
@@ -269,7 +277,7 @@ pub enum DeferredState {
     Failed = 1,
 }
 
-/// A version that replication has set aside, so that the cursor can pass it.
+/// A version or a notification that a consumer has set aside, so that the cursor can pass it.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct DeferredRecord {
     /// The version's key.
@@ -290,9 +298,12 @@ pub struct DeferredRecord {
     /// Whether a client has deleted it, and the replica must follow.
     #[prost(bool, tag = "6")]
     pub is_deleted: bool,
-    /// Why its copy has failed.
+    /// Why it has failed; empty for a notification that waits for an earlier one.
     #[prost(string, tag = "7")]
     pub error: String,
+    /// The event of a notification, which the log may no longer have; `None` for replication.
+    #[prost(message, optional, boxed, tag = "8")]
+    pub event: Option<Box<EventRecord>>,
 }
 
 impl Record for DeferredRecord {
@@ -301,6 +312,6 @@ impl Record for DeferredRecord {
     fn check(&self) -> Result<(), &'static str> {
         DeferredState::try_from(self.state).map_err(|_| "unknown state")?;
         crate::state::key::Name::new("-", &self.key).map_err(|_| "invalid key")?;
-        Ok(())
+        self.event.as_deref().map_or(Ok(()), EventRecord::check)
     }
 }

@@ -114,6 +114,9 @@ impl<R: Reader> Session<'_, R> {
                 consumer.epoch = read::settings(&self.rows)?.epoch;
             }
             Steering::Discard if consumer.rule.is_none() => {
+                if consumer.failed > 0 {
+                    consumer.discarded = last;
+                }
                 progress.cursor = last;
                 progress.outage = None;
             }

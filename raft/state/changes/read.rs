@@ -130,6 +130,25 @@ pub fn deferred(
     Ok((versions, next.or(paused)))
 }
 
+/// Reads the first notifications of a key that a consumer has set aside: at most `max`, which is not 0.
+pub fn deferred_events(
+    reader: &impl Reader,
+    consumer: u64,
+    key: &str,
+    max: usize,
+) -> Result<Vec<DeferredRecord>> {
+    let prefix = key::deferred_of_key(consumer, DeferredState::Failed, key);
+    let mut records = Vec::new();
+    reader.scan(&prefix, &key::prefix_end(&prefix), &mut |_, value| {
+        records.push(DeferredRecord::from_row(value)?);
+        if records.len() == max {
+            return Ok(ControlFlow::Break(()));
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(records)
+}
+
 /// Reads the row of a version by its id, even if it is the null version.
 pub fn version_by_id(
     reader: &impl Reader,

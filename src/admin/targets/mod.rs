@@ -24,8 +24,8 @@ use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::health::report::Moment;
 use crate::jobs::consumers::destination::{Replica, ReplicaKind, Target, TargetSecrets};
-use crate::jobs::consumers::storable;
 use crate::text::quoted;
+use crate::text::storable;
 
 /// The time limit of a test message.
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(18);
@@ -199,7 +199,8 @@ pub(super) async fn test(
         connector
             .sink(target)
             .deliver_test(document.to_string())
-            .await?;
+            .await
+            .map_err(|error| error.text)?;
         Ok("it has accepted a test message".to_owned())
     };
     let no_response = |_| {

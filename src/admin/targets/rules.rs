@@ -206,11 +206,9 @@ pub(in crate::admin) async fn discard(admin: &Admin, request: GapRequest) -> Rpc
         ));
     }
     let mut consumers = select(admin, request.bucket.as_deref(), Some(&request.target)).await?;
-    consumers.retain(|state| state.backlog + state.overrun > 0);
-    let changes: u64 = consumers
-        .iter()
-        .map(|state| state.backlog + state.overrun)
-        .sum();
+    let owed = |state: &ConsumerState| state.pending() + state.overrun;
+    consumers.retain(|state| owed(state) > 0);
+    let changes: u64 = consumers.iter().map(owed).sum();
     if changes > 0 && !request.confirmed {
         let count = counted(changes, "change");
         return Err(needs_consent(&format!(

@@ -19,6 +19,7 @@ pub fn has_problem(rule: &Rule) -> bool {
         .is_some_and(|replication| replication.failed > 0);
     rule.state() >= RuleState::Resynchronising
         || has_failures
+        || rule.held > 0
         || rule.missed > 0
         || rule.was_recovered
 }
@@ -63,7 +64,9 @@ fn row(rule: &Rule) -> [String; 9] {
             .map_or("none".to_owned(), |ms| duration(Duration::from_millis(ms))),
         rule.backlog.to_string(),
         rule.done.to_string(),
-        replication.map_or("-".to_owned(), |replication| replication.failed.to_string()),
+        replication
+            .map_or(rule.held, |replication| replication.failed)
+            .to_string(),
         rule.missed.to_string(),
     ]
 }

@@ -75,6 +75,12 @@ pub struct Rule {
     /// The last error, while the target fails.
     #[prost(string, optional, tag = "12")]
     pub last_error: Option<String>,
+    /// The notifications of the backlog that were refused, or wait for a refused one of their key.
+    #[prost(uint64, tag = "13")]
+    pub held: u64,
+    /// One of the refused notifications.
+    #[prost(message, optional, tag = "14")]
+    pub refused: Option<FailedCopy>,
 }
 
 /// The details of a replication rule. Field numbers are frozen.
@@ -168,7 +174,7 @@ pub struct Verification {
     pub differing_keys: Vec<String>,
 }
 
-/// A version that cannot be replicated. Field numbers are frozen.
+/// A version that cannot be replicated, or a notification that was refused. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct FailedCopy {
     /// Its bucket.
@@ -183,15 +189,27 @@ pub struct FailedCopy {
     /// The last error.
     #[prost(string, tag = "4")]
     pub error: String,
+    /// The `eventName` of the notification; absent for replication.
+    #[prost(string, optional, tag = "5")]
+    pub event: Option<String>,
 }
 
 impl FailedCopy {
+    /// Returns one of a consumer's failures.
+    fn example(state: &ConsumerState) -> Option<FailedCopy> {
+        let record = state.first_failure.as_ref()?;
+        // A notification has no error for a moment after the one before it was accepted.
+        (!record.error.is_empty()).then(|| FailedCopy::new(&state.record.bucket, record))
+    }
+
     pub(crate) fn new(bucket: &str, record: &DeferredRecord) -> FailedCopy {
+        let event = record.event.as_ref();
         FailedCopy {
             bucket: bucket.to_owned(),
             key: record.key.clone(),
             version_id: record.version.public_id(),
             error: record.error.clone(),
+            event: event.map(|event| s3::events::name(event.kind()).to_owned()),
         }
     }
 }
@@ -220,10 +238,10 @@ pub struct TargetLoad {
     /// Whether the cluster was recovered since the gaps of one of its rules were last acknowledged.
     #[prost(bool, tag = "7")]
     pub was_recovered: bool,
-    /// The versions that cannot be copied to it.
+    /// The versions that cannot be copied to it, or the notifications that are held up by its refusals.
     #[prost(uint64, tag = "8")]
     pub failed: u64,
-    /// One of those versions.
+    /// One of those that have failed.
     #[prost(message, optional, tag = "9")]
     pub failed_example: Option<FailedCopy>,
     /// Its rules that copy existing versions.
@@ -313,11 +331,13 @@ impl Rule {
             lag_ms: state
                 .oldest_pending_ms()
                 .map(|ms| moment.now_ms.saturating_sub(ms)),
-            backlog: state.backlog + record.waiting,
+            backlog: state.pending(),
             done: progress.done,
             missed: state.missed(),
             was_recovered: record.epoch != moment.epoch,
             last_error,
+            held: record.held(),
+            refused: FailedCopy::example(state).filter(|_| record.rule.is_none()),
         }
     }
 
@@ -362,7 +382,7 @@ impl TargetLoad {
     fn add(&mut self, state: &ConsumerState, moment: Moment) {
         let record = &state.record;
         let age_ms = |time_ms| moment.now_ms.saturating_sub(time_ms);
-        self.backlog += state.backlog + record.waiting;
+        self.backlog += state.pending();
         self.missed += state.missed();
         self.was_recovered |= record.epoch != moment.epoch;
         self.backlog_age_ms = self
@@ -386,7 +406,7 @@ impl TargetLoad {
             });
         }
         match activity(state) {
-            RuleState::Removed => return,
+            RuleState::Removed if record.rule.is_some() => return,
             RuleState::Scanning => self.scanning += 1,
             RuleState::Resynchronising => self.resynchronising += 1,
             RuleState::Incomplete => {
@@ -394,14 +414,11 @@ impl TargetLoad {
                     .lost_key()
                     .map(|key| format!("{}/{key}", record.bucket));
             }
-            RuleState::Active | RuleState::Failing => {}
+            RuleState::Active | RuleState::Removed | RuleState::Failing => {}
         }
         self.failed += record.failed;
         if self.failed_example.is_none() {
-            self.failed_example = state
-                .first_failure
-                .as_ref()
-                .map(|failure| FailedCopy::new(&record.bucket, failure));
+            self.failed_example = FailedCopy::example(state);
         }
     }
 }

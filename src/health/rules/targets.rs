@@ -15,6 +15,7 @@ const REPLICA_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 pub(super) fn check(findings: &mut Findings, target: &TargetLoad) {
     check_progress(findings, target);
     check_gaps(findings, target);
+    check_failures(findings, target);
     check_replicas(findings, target);
 }
 
@@ -88,22 +89,35 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
     }
 }
 
-fn check_replicas(findings: &mut Findings, target: &TargetLoad) {
+fn check_failures(findings: &mut Findings, target: &TargetLoad) {
     let name = &target.name;
-    if let Some(FailedCopy {
-        bucket, key, error, ..
-    }) = &target.failed_example
-    {
-        findings.add(
+    let Some(example) = &target.failed_example else {
+        return;
+    };
+    let FailedCopy { bucket, error, .. } = example;
+    let key = quoted(&example.key);
+    match &example.event {
+        Some(event) => findings.add(
+            CheckKind::NotificationRefused,
+            format!(
+                "the target {name} does not accept {event} of {key} in {bucket}: {error}. Refusals hold up {}",
+                counted(target.failed, "notification")
+            ),
+            format!("make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard {name}`"),
+        ),
+        None => findings.add(
             CheckKind::ReplicationFailed,
             format!(
-                "{} cannot be replicated to {name}, such as {} in {bucket}: {error}",
-                counted(target.failed, "version"),
-                quoted(key)
+                "{} cannot be replicated to {name}, such as {key} in {bucket}: {error}",
+                counted(target.failed, "version")
             ),
             format!("remove the cause, and the copies are retried; `hamster replication status {bucket}` lists them"),
-        );
+        ),
     }
+}
+
+fn check_replicas(findings: &mut Findings, target: &TargetLoad) {
+    let name = &target.name;
     if target.resynchronising > 0 {
         findings.add(
             CheckKind::ReplicationResynchronising,

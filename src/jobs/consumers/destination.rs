@@ -105,13 +105,42 @@ pub struct Message {
     pub record: String,
 }
 
+/// What a failed delivery says about its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Nothing: no message could be delivered now.
+    Unavailable,
+    /// The cause may be one of them, or may pass.
+    Failed,
+    /// The receiver objects to at least one of them.
+    Refused,
+}
+
+/// Why a delivery has failed.
+#[derive(Clone, Debug)]
+pub struct SinkError {
+    /// What that says about the messages.
+    pub fault: Fault,
+    /// The cause, for the operator.
+    pub text: String,
+}
+
+impl From<String> for SinkError {
+    fn from(text: String) -> SinkError {
+        SinkError {
+            fault: Fault::Unavailable,
+            text,
+        }
+    }
+}
+
 /// A receiver of notifications.
 pub trait Sink {
     /// Delivers messages in order, and ends when the receiver has accepted all of them.
-    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), String>>;
+    fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>>;
 
     /// Delivers a document that is no notification.
-    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), String>>;
+    fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>>;
 }
 
 /// An S3 server that holds replicas.

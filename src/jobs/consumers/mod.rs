@@ -7,6 +7,7 @@
 mod claim;
 pub mod destination;
 mod notifier;
+mod queues;
 mod replicator;
 pub(crate) mod secrets;
 pub(crate) mod trim;
@@ -19,7 +20,7 @@ use std::sync::Arc;
 
 use claim::Sighting;
 use destination::{Connector, Sink, Site, Target};
-use engine::io::{Instant, Semaphore, now, random_u64, spawn, yield_if_needed};
+use engine::io::{Instant, now, random_u64, spawn, yield_if_needed};
 use futures_lite::future;
 use raft::Metadata;
 use raft::metadata::{ConsumerState, LogState};
@@ -28,16 +29,16 @@ use raft::state::record::{
 };
 use s3::auth::sigv4::keys::Credentials;
 use worker::Stop;
-pub(crate) use worker::storable;
 
 use super::{Context, Job, JobError, Next};
 use crate::latch::Latch;
+use crate::limits::NOTIFICATION_PAGE_EVENTS;
 use crate::telemetry::metrics::JobProgress;
 
 /// The pause between two scans of the logs is at least this multiple of a scan's duration.
 const PAUSE_FACTOR: u32 = 10;
-/// The maximum number of consumers that hold events in memory for one webhook or Kafka target.
-const PAGES_PER_SINK: usize = 16;
+/// The busy consumers of one webhook or Kafka target divide this many full pages between them.
+const PAGES_PER_SINK: usize = 8;
 
 /// What the consumers need besides their [`Context`].
 #[derive(Clone)]
@@ -84,8 +85,8 @@ impl Outlets {
 /// The client of one revision of a target.
 #[derive(Clone)]
 enum Client {
-    /// The semaphore has [`PAGES_PER_SINK`] units.
-    Sink(Arc<dyn Sink>, Semaphore),
+    /// With the number of events that each consumer reads at a time.
+    Sink(Arc<dyn Sink>, usize),
     Site(Arc<dyn Site>),
 }
 
@@ -172,14 +173,15 @@ impl Consumers {
             };
             let record = &target.record;
             let known = old.remove(&record.name);
-            let client = match &known {
+            let mut client = match &known {
                 Some((known, client)) if known.has_same_client(&target) => client.clone(),
                 _ if record.is_s3() => Client::Site(self.outlets.connector.site(target.clone())),
-                _ => Client::Sink(
-                    self.outlets.connector.sink(target.clone()),
-                    Semaphore::new(PAGES_PER_SINK),
-                ),
+                _ => Client::Sink(self.outlets.connector.sink(target.clone()), 0),
             };
+            if let Client::Sink(_, page) = &mut client {
+                let count = busy(&record.name, consumers).count().max(PAGES_PER_SINK);
+                *page = (PAGES_PER_SINK * NOTIFICATION_PAGE_EVENTS).div_ceil(count);
+            }
             // A replaced client finishes its copies, so it gets the new limit too.
             for client in known.iter().map(|(_, client)| client).chain([&client]) {
                 if let (Client::Site(site), Some(TargetServer::S3(server))) =
@@ -233,7 +235,7 @@ impl Consumers {
                 let consume = async {
                     match worker.rule.clone() {
                         Some(rule) => replicator::run(worker.clone(), rule).await,
-                        None => notifier::run(&worker).await,
+                        None => notifier::run(worker.clone()).await,
                     }
                 };
                 future::or(worker.keep_saving(), consume).await
@@ -250,11 +252,19 @@ impl Consumers {
     }
 }
 
+/// Returns the consumers of a target that have work.
+fn busy<'a>(
+    target: &str,
+    consumers: &'a [ConsumerState],
+) -> impl Iterator<Item = &'a ConsumerState> {
+    consumers
+        .iter()
+        .filter(move |state| state.record.target == target && claim::has_work(state))
+}
+
 /// Returns the number of nodes that have work for a target, and so share its bandwidth; at least 1.
 fn busy_nodes(target: &str, consumers: &[ConsumerState]) -> u64 {
-    let nodes: BTreeSet<u32> = consumers
-        .iter()
-        .filter(|state| state.record.target == target && claim::has_work(state))
+    let nodes: BTreeSet<u32> = busy(target, consumers)
         .filter_map(|state| Some(state.record.owner?.node))
         .collect();
     nodes.len().max(1) as u64

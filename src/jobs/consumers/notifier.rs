@@ -1,164 +1,380 @@
-//! Delivers a bucket's events to a webhook or to Kafka.
+//! Delivers a bucket's events to a webhook or to Kafka, in batches that it takes from the [queues](super::queues).
 //!
-//! A page of events is divided into lanes by key. Each lane sends one request at a time, and stops at its first failure. The
-//! cursor passes an event only when it and all earlier ones were accepted. So every event arrives at least once, and its first
-//! arrival follows those of all earlier events of its key.
+//! An event is sent only with or after all earlier events of its key. So it arrives at least once, and first arrives in order.
+//! A batch that fails is repeated once, and then in ever smaller parts. A single event that still fails is set aside with the
+//! later events of its key. All those rows have the state `Failed`, and only the event that has failed has an error.
 
-use std::hash::BuildHasher;
-use std::sync::Arc;
+use std::cell::Cell;
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
 
-use engine::FixedState;
-use engine::io::{spawn, yield_if_needed};
-use raft::metadata::EventPage;
-use raft::state::record::{Sequencer, TargetRecord, TargetServer};
+use engine::io::{sleep, yield_if_needed};
+use futures_lite::future;
+use raft::state::generation::DEFERRED_EVENTS_GENERATION;
+use raft::state::record::{
+    ChangeLog, ConsumerRecord, DeferredRecord, DeferredState, EventRecord, Sequencer, TargetServer,
+};
 use s3::events::{EventMessage, Origin};
 
 use super::Client;
-use super::destination::{Message, Sink};
-use super::worker::{Forever, Stop, Worker};
-use crate::limits::{NOTIFICATION_PAGE_EVENTS, WEBHOOK_LANES};
+use super::destination::{Fault, Message, SinkError};
+use super::queues::{Courier, Effect, Entry, Pace, Queues, follow_log, work_off};
+use super::worker::{Forever, Stop, Worker, persist};
+use crate::limits::{
+    JOB_POLL_INTERVAL, NOTIFICATION_CONCURRENCY, NOTIFICATION_PAGE_EVENTS, TARGET_BACKOFF_MAX,
+};
+use crate::text::{quoted, storable};
 
-/// Messages with their sequence numbers, in order.
-type Lane = Vec<(u64, Message)>;
+/// The least pause before a request is repeated.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// Each event in a row that has failed adds this to the pause. So a run of bad events is passed soon, and a receiver that
+/// accepts nothing gets ever fewer requests.
+const PAUSE_STEP: Duration = Duration::from_millis(5);
 
-/// The first event that was not accepted, and the reason.
-type Refusal = (u64, String);
+struct Notifier {
+    worker: Rc<Worker>,
+    queues: Queues,
+    epoch: u32,
+    /// See [`ConsumerRecord::discarded`].
+    discarded: u64,
+    /// The number of new events that were set aside with an error since the target has last accepted a request.
+    refusals: Cell<u32>,
+}
 
 /// Delivers events until the worker ends.
-pub(super) async fn run(worker: &Worker) -> Forever {
-    let mut signal = worker.metadata().log_signal(&worker.bucket);
-    let mut failures = 0;
-    // A failing target gets one event at a time, so that the others of its page are not repeated with every attempt.
-    let mut page_events = 1;
-    loop {
-        let (target, Client::Sink(sink, pages)) = worker.client()? else {
+pub(super) async fn run(worker: Rc<Worker>) -> Forever {
+    let (consumer, page) = worker.read(0, 0).await?;
+    let notifier = Rc::new(Notifier {
+        queues: Queues::new(worker.clone(), &consumer),
+        worker,
+        epoch: page.epoch,
+        discarded: consumer.discarded,
+        refusals: Cell::new(0),
+    });
+    let sources = future::or(
+        follow_log(&notifier),
+        work_off(&notifier, DeferredState::Failed),
+    );
+    notifier.queues.run(sources).await
+}
+
+/// Returns the keys of records that are grouped by key.
+fn keys_of<'a>(records: impl Iterator<Item = &'a DeferredRecord>) -> Vec<String> {
+    let mut keys: Vec<String> = records.map(|record| record.key.clone()).collect();
+    keys.dedup();
+    keys
+}
+
+/// Returns how many rows of each of these keys are read at a time.
+fn rows_per_key(keys: &[String]) -> usize {
+    (NOTIFICATION_PAGE_EVENTS / keys.len()).max(2)
+}
+
+fn stored(record: DeferredRecord) -> Entry {
+    Entry {
+        record,
+        is_new: false,
+    }
+}
+
+impl Courier for Notifier {
+    const PLACES: usize = NOTIFICATION_CONCURRENCY;
+    const KEEPS_ORDER: bool = true;
+
+    fn queues(&self) -> &Queues {
+        &self.queues
+    }
+
+    fn pace(&self) -> Result<Pace, Stop> {
+        let (target, Client::Sink(_, page)) = self.worker.client()? else {
             return Err(Stop::Released);
         };
-        let permit = pages.acquire(1).await;
-        let cursor = worker.progress(|progress| progress.cursor);
-        let (consumer, mut page) = worker.read(cursor, page_events).await?;
-        let log = page.log.take().ok_or(Stop::Released)?;
+        let keys = match target.server {
+            Some(TargetServer::Webhook(webhook)) => webhook.batch.max(1) as usize,
+            _ => NOTIFICATION_PAGE_EVENTS,
+        };
+        Ok(Pace {
+            page,
+            window: page,
+            keys,
+        })
+    }
+
+    fn entry_of(&self, sequence: u64, mut event: EventRecord) -> Entry {
+        event
+            .recipients
+            .retain(|recipient| recipient.consumer == self.worker.id);
+        let record = DeferredRecord {
+            key: event.key.clone(),
+            version: event.version,
+            state: DeferredState::Failed.into(),
+            sequence,
+            since_ms: event.at_ms,
+            event: Some(Box::new(event)),
+            ..DeferredRecord::default()
+        };
+        Entry {
+            record,
+            is_new: true,
+        }
+    }
+
+    async fn review(&self, consumer: &ConsumerRecord, log: &ChangeLog) -> bool {
         let goal = consumer.goal(log.last);
-        if cursor >= goal {
-            drop(permit);
-            worker.end_outage();
-            signal.changed().await;
-            continue;
+        let position = self.queues.position.get();
+        if log.trimmed > position {
+            // The count is exact only if the cursor moves with it.
+            self.queues.wait_for_fewer_than(1).await;
+            self.count_missed(log.trimmed.min(goal).saturating_sub(position));
+            self.queues.position.set(log.trimmed);
         }
-        if log.trimmed > cursor {
-            skip_to(worker, log.trimmed.min(goal));
+        let cursor = self.worker.progress(|progress| progress.cursor);
+        if cursor >= goal && !self.queues.has_rows(DeferredState::Failed) {
+            self.worker.end_outage();
         }
-        page.events.retain(|(sequence, _)| *sequence <= goal);
-        let Some(&(last, _)) = page.events.last() else {
-            continue;
-        };
-        let messages = messages(worker, &page).await?;
-        let sequences: Vec<u64> = messages.iter().map(|(sequence, _)| *sequence).collect();
-        let refusal = deliver(&sink, &target, messages).await;
-        drop(permit);
-        let cursor = refusal.as_ref().map_or(last, |(sequence, _)| sequence - 1);
-        worker.update(|progress| {
-            progress.cursor = cursor;
-            progress.done += sequences.partition_point(|sequence| *sequence <= cursor) as u64;
-        });
-        if let Some((_, error)) = refusal {
-            failures += 1;
-            page_events = 1;
-            worker.note_outage(&error);
-            worker.back_off(failures, target.revision).await;
-            continue;
+        // The rows take as much space as the log's events, so they have the same limit.
+        if consumer.failed >= self.worker.metadata().settings().change_log_limit() {
+            self.queues.finish([]);
+            sleep(JOB_POLL_INTERVAL).await;
+            return false;
         }
-        page_events = NOTIFICATION_PAGE_EVENTS.min(2 * page_events);
-        if !sequences.is_empty() {
-            failures = 0;
-            worker.end_outage();
-        }
+        true
     }
-}
 
-/// Counts the events up to a sequence number as missed.
-fn skip_to(worker: &Worker, sequence: u64) {
-    engine::reach!("notifications-missed");
-    let count = sequence - worker.progress(|progress| progress.cursor);
-    tracing::warn!(
-        bucket = worker.bucket,
-        count,
-        "notifications were missed, because the change log was full"
-    );
-    worker.update(|progress| {
-        progress.missed += count;
-        progress.cursor = sequence;
-    });
-}
-
-/// Returns the messages of the page's events that this consumer must deliver.
-async fn messages(worker: &Worker, page: &EventPage) -> Result<Lane, Stop> {
-    let mut messages = Vec::new();
-    for (sequence, event) in &page.events {
-        let Some(recipient) = event.recipient(worker.id) else {
-            continue;
-        };
-        let sequencer = Sequencer {
-            epoch: page.epoch,
-            sequence: *sequence,
-        };
-        let origin = Origin {
-            region: worker.region(),
-            bucket: &worker.bucket,
-            sequencer,
-        };
-        let record = serde_json::to_string(&EventMessage::new(origin, event, &recipient.rule_id));
-        let message = Message {
-            subject: format!("{}/{}", worker.bucket, event.key),
-            id: format!("{}_{sequencer}", worker.bucket),
-            record: record
-                .map_err(|error| Stop::Failed(format!("cannot encode an event: {error}")))?,
-        };
-        messages.push((*sequence, message));
-        yield_if_needed().await;
-    }
-    Ok(messages)
-}
-
-/// Delivers a page in lanes. Returns the earliest refusal.
-async fn deliver(sink: &Arc<dyn Sink>, target: &TargetRecord, messages: Lane) -> Option<Refusal> {
-    let (lanes_max, batch) = match &target.server {
-        Some(TargetServer::Webhook(webhook)) => (WEBHOOK_LANES, webhook.batch.max(1) as usize),
-        _ => (1, NOTIFICATION_PAGE_EVENTS),
-    };
-    let mut lanes = vec![Lane::new(); messages.len().div_ceil(batch).min(lanes_max)];
-    for (sequence, message) in messages {
-        let index = FixedState.hash_one(&message.subject) as usize % lanes.len();
-        lanes[index].push((sequence, message));
-    }
-    // A lane ends with its current request once the worker has dropped this.
-    let is_wanted = Arc::new(());
-    let mut tasks = Vec::new();
-    for lane in lanes.into_iter().filter(|lane| !lane.is_empty()) {
-        let first = lane[0].0;
-        let sink = sink.clone();
-        let is_wanted = Arc::downgrade(&is_wanted);
-        let task = spawn(async move {
-            for requested in lane
-                .chunks(batch)
-                .take_while(|_| is_wanted.strong_count() > 0)
-            {
-                let messages = requested
-                    .iter()
-                    .map(|(_, message)| message.clone())
-                    .collect();
-                if let Err(error) = sink.deliver(messages).await {
-                    return Some((requested[0].0, error));
+    async fn handle(&self, mut entries: Vec<Entry>) -> Result<(), Stop> {
+        let mut held = BTreeSet::new();
+        if self.queues.has_rows(DeferredState::Failed) {
+            let keys = keys_of(entries.iter().map(|entry| &entry.record));
+            let has_failed =
+                |rows: &[DeferredRecord]| rows.first().is_some_and(|first| !first.error.is_empty());
+            for rows in self.read_rows(&keys, has_failed).await? {
+                if has_failed(&rows) || rows.len() == rows_per_key(&keys) {
+                    held.insert(rows[0].key.clone());
+                } else {
+                    // Otherwise a key that keeps changing would never return from its rows to the log.
+                    entries.extend(rows.into_iter().map(stored));
                 }
             }
-            None
-        });
-        tasks.push((first, task));
+        }
+        self.deliver(entries, &mut held).await
     }
-    let mut refusals = Vec::new();
-    for (first, task) in tasks {
-        let cancelled = || Some((first, "the node is stopping".to_owned()));
-        refusals.extend(task.await.unwrap_or_else(cancelled));
+
+    /// Reads the rows again, because they may have changed since the pass has read them.
+    async fn retry(&self, records: Vec<DeferredRecord>) -> Result<(), Stop> {
+        let mut keys = keys_of(records.iter());
+        drop(records);
+        for key in &keys {
+            self.queues.take_over(key).await;
+        }
+        while !keys.is_empty() {
+            let rows = self.read_rows(&keys, |_| false).await?;
+            let rows_max = rows_per_key(&keys);
+            let counts: Vec<usize> = rows.iter().map(Vec::len).collect();
+            let entries = rows.into_iter().flatten().map(stored).collect();
+            let mut held = BTreeSet::new();
+            self.deliver(entries, &mut held).await?;
+            for (key, count) in std::mem::take(&mut keys).into_iter().zip(counts) {
+                if count == rows_max && !held.contains(&key) {
+                    keys.push(key);
+                } else {
+                    self.queues.release(&key);
+                }
+            }
+        }
+        Ok(())
     }
-    refusals.into_iter().min()
+}
+
+impl Notifier {
+    /// Reads the first rows of each key. Waits for their unsaved changes, unless what is saved `suffices`.
+    async fn read_rows(
+        &self,
+        keys: &[String],
+        suffices: impl Fn(&[DeferredRecord]) -> bool,
+    ) -> Result<Vec<Vec<DeferredRecord>>, Stop> {
+        let worker = &self.worker;
+        let metadata = worker.metadata();
+        let max = rows_per_key(keys);
+        let read = async || metadata.deferred_events(worker.id, keys, max).await;
+        let unsaved: Vec<bool> = keys.iter().map(|key| worker.is_unsaved(key)).collect();
+        let rows = persist(read).await?;
+        let mut by_key = rows.iter().zip(unsaved);
+        if by_key.all(|(rows, is_unsaved)| !is_unsaved || suffices(rows)) {
+            return Ok(rows);
+        }
+        worker.flush().await;
+        persist(read).await
+    }
+
+    /// Delivers entries in order, apart from those whose keys are `held`. Adds the keys that fail.
+    async fn deliver(
+        &self,
+        mut entries: Vec<Entry>,
+        held: &mut BTreeSet<String>,
+    ) -> Result<(), Stop> {
+        // After a change of the owner, an event can be both in the log and in a row.
+        entries.sort_by_key(|entry| (entry.record.sequence, entry.is_new));
+        entries.dedup_by_key(|entry| entry.record.sequence);
+        let mut entries = VecDeque::from(entries);
+        let mut size = usize::MAX;
+        let mut failures = 0;
+        loop {
+            size = size.min(self.pace()?.keys);
+            let mut batch = self.next_batch(&mut entries, size, held);
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let (target, Client::Sink(sink, _)) = self.worker.client()? else {
+                return Err(Stop::Released);
+            };
+            let Err(error) = sink.deliver(self.messages(&batch).await?).await else {
+                self.note_accepted(batch);
+                failures = 0;
+                size *= 2;
+                continue;
+            };
+            failures += 1;
+            let is_new = batch.iter().any(|entry| entry.is_new);
+            let may_repeat = is_new && failures == 1 && error.fault != Fault::Refused;
+            let is_final = !may_repeat && batch.len() == 1 && error.fault != Fault::Unavailable;
+            if is_final && self.worker.metadata().generation() >= DEFERRED_EVENTS_GENERATION {
+                let entry = batch.remove(0);
+                held.insert(entry.record.key.clone());
+                self.note_refused(entry, &error.text);
+                failures = 0;
+                continue;
+            }
+            if !may_repeat {
+                size = batch.len().div_ceil(2);
+            }
+            if is_final || error.fault == Fault::Unavailable {
+                self.note_outage(&batch[0].record, &error);
+                self.worker.back_off(failures, target.revision).await;
+            } else if is_new && error.fault == Fault::Failed {
+                let pause = TARGET_BACKOFF_MAX.min(PAUSE_MIN + PAUSE_STEP * self.refusals.get());
+                self.worker.pause(pause, target.revision, || false).await;
+            }
+            for entry in batch.into_iter().rev() {
+                entries.push_front(entry);
+            }
+            if error.fault == Fault::Unavailable {
+                self.drop_trimmed(&mut entries).await?;
+            }
+        }
+    }
+
+    /// Takes up to `size` entries to send, and disposes of those before them that must not be sent.
+    fn next_batch(
+        &self,
+        entries: &mut VecDeque<Entry>,
+        size: usize,
+        held: &BTreeSet<String>,
+    ) -> Vec<Entry> {
+        let mut batch = Vec::new();
+        while batch.len() < size
+            && let Some(entry) = entries.pop_front()
+        {
+            if entry.record.sequence <= self.discarded {
+                self.queues.conclude(entry.record, Effect::Unchanged);
+            } else if !held.contains(&entry.record.key) {
+                batch.push(entry);
+            } else if entry.is_new {
+                engine::reach!("notification-held");
+                let sequence = entry.record.sequence;
+                self.queues.set_aside(entry.record);
+                self.queues.finish([sequence]);
+            }
+        }
+        batch
+    }
+
+    async fn messages(&self, batch: &[Entry]) -> Result<Vec<Message>, Stop> {
+        let worker = &self.worker;
+        let cannot_encode = |why: &str| Stop::Failed(format!("cannot encode an event: {why}"));
+        let mut messages = Vec::new();
+        for Entry { record, .. } in batch {
+            let event = record.event.as_deref();
+            let event = event.ok_or_else(|| cannot_encode("its row is incomplete"))?;
+            let recipient = event.recipient(worker.id);
+            let rule_id = recipient.map_or("", |recipient| &recipient.rule_id);
+            let sequencer = Sequencer {
+                epoch: self.epoch,
+                sequence: record.sequence,
+            };
+            let origin = Origin {
+                region: worker.region(),
+                bucket: &worker.bucket,
+                sequencer,
+            };
+            let json = serde_json::to_string(&EventMessage::new(origin, event, rule_id));
+            messages.push(Message {
+                subject: format!("{}/{}", worker.bucket, event.key),
+                id: format!("{}_{sequencer}", worker.bucket),
+                record: json.map_err(|error| cannot_encode(&error.to_string()))?,
+            });
+            yield_if_needed().await;
+        }
+        Ok(messages)
+    }
+
+    fn note_accepted(&self, batch: Vec<Entry>) {
+        self.refusals.set(0);
+        self.worker.end_outage();
+        self.worker
+            .update(|progress| progress.done += batch.len() as u64);
+        self.queues
+            .finish(batch.iter().map(|entry| entry.record.sequence));
+        for entry in batch.into_iter().filter(|entry| !entry.is_new) {
+            self.queues.conclude(entry.record, Effect::Changed);
+        }
+    }
+
+    fn note_refused(&self, entry: Entry, error: &str) {
+        engine::reach!("notification-refused");
+        let error = storable(error);
+        if !entry.is_new {
+            return self.queues.conclude(entry.record, Effect::Failed(error));
+        }
+        self.queues.record_failure(&entry.record, &error);
+        self.queues.finish([entry.record.sequence]);
+        // One refusal says nothing about the target.
+        if self.refusals.replace(self.refusals.get().saturating_add(1)) > 0 {
+            self.worker.note_outage(&error);
+        }
+    }
+
+    /// Reports why the target can take nothing now, or why an event that cannot be set aside before the upgrade holds up others.
+    fn note_outage(&self, first: &DeferredRecord, error: &SinkError) {
+        if error.fault == Fault::Unavailable {
+            return self.worker.note_outage(&error.text);
+        }
+        let text = format!("{} for an event of {}", error.text, quoted(&first.key));
+        self.worker.note_outage(&text);
+    }
+
+    /// Gives up the entries that the log has lost meanwhile, which the status already reports as missed.
+    async fn drop_trimmed(&self, entries: &mut VecDeque<Entry>) -> Result<(), Stop> {
+        let (_, page) = self.worker.read(0, 0).await?;
+        let trimmed = page.log.ok_or(Stop::Released)?.trimmed;
+        let is_lost = |entry: &Entry| entry.is_new && entry.record.sequence <= trimmed;
+        let lost = entries.iter().filter(|entry| is_lost(entry));
+        self.count_missed(lost.clone().count() as u64);
+        self.queues.finish(lost.map(|entry| entry.record.sequence));
+        entries.retain(|entry| !is_lost(entry));
+        Ok(())
+    }
+
+    fn count_missed(&self, count: u64) {
+        if count == 0 {
+            return;
+        }
+        engine::reach!("notifications-missed");
+        tracing::warn!(
+            bucket = self.worker.bucket,
+            count,
+            "notifications were missed, because the change log was full"
+        );
+        self.worker.update(|progress| progress.missed += count);
+    }
 }

@@ -1,6 +1,7 @@
 //! What notifications and replication share: a claimed consumer, its reads of the log, and the saving of its progress.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,6 +20,7 @@ use tokio::sync::Notify;
 use super::claim::HEARTBEAT_INTERVAL;
 use super::{Client, Shared};
 use crate::limits::{JOB_POLL_INTERVAL, TARGET_BACKOFF_MAX};
+use crate::text::storable;
 
 /// The least time between two saves. A successor repeats at most the work of about this time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
@@ -28,8 +30,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 const BACKOFF_FIRST: Duration = Duration::from_millis(250);
 /// The maximum number of deferred and resolved versions that wait to be saved.
 const UNSAVED_MAX: usize = 16 * DEFERRED_PER_SAVE;
-/// The maximum length of an error that is stored, in characters. Other servers choose its text.
-const ERROR_CHARS_MAX: usize = 400;
 
 /// Why a worker ends.
 pub(super) enum Stop {
@@ -72,11 +72,13 @@ pub(super) struct Worker {
     pub(super) id: u64,
     owner: Owner,
     pub(super) bucket: String,
-    target: String,
+    pub(super) target: String,
     /// The replication rule when the consumer was claimed; `None` for notifications.
     pub(super) rule: Option<ReplicationRule>,
     progress: RefCell<ConsumerProgress>,
     unsaved: RefCell<Unsaved>,
+    /// The keys whose rows have changes that are not saved, each with the number of its last change.
+    unsaved_keys: RefCell<BTreeMap<String, u64>>,
     /// The number of changes of `progress` and `unsaved`, and how many of them are saved.
     changes: Cell<u64>,
     saved_changes: Cell<u64>,
@@ -119,6 +121,7 @@ pub(super) async fn claim(
         rule: record.rule,
         progress: RefCell::new(record.progress),
         unsaved: RefCell::default(),
+        unsaved_keys: RefCell::default(),
         changes: Cell::new(0),
         saved_changes: Cell::new(0),
         saving: Condition::default(),
@@ -140,12 +143,6 @@ pub(super) async fn persist<T>(operation: impl AsyncFn() -> raft::Result<T>) -> 
             Err(error) => return Err(Stop::Failed(error.to_string())),
         }
     }
-}
-
-/// Returns an error's text in the form in which it is stored and shown.
-pub(crate) fn storable(error: &str) -> String {
-    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
-    error.chars().take(ERROR_CHARS_MAX).map(printable).collect()
 }
 
 impl Worker {
@@ -210,14 +207,26 @@ impl Worker {
 
     /// Sets a version aside. It is saved no later than any progress that is made afterwards.
     pub(super) fn defer(&self, version: DeferredRecord) {
+        self.note_row_change(&version.key);
         self.unsaved.borrow_mut().deferred.push(version);
-        self.note_change();
     }
 
     /// Deletes the row of a version that was set aside.
     pub(super) fn resolve(&self, version: DeferredRecord) {
+        self.note_row_change(&version.key);
         self.unsaved.borrow_mut().resolved.push(version);
+    }
+
+    fn note_row_change(&self, key: &str) {
         self.note_change();
+        self.unsaved_keys
+            .borrow_mut()
+            .insert(key.to_owned(), self.changes.get());
+    }
+
+    /// Whether the stored rows of a key are out of date.
+    pub(super) fn is_unsaved(&self, key: &str) -> bool {
+        self.unsaved_keys.borrow().contains_key(key)
     }
 
     /// Waits while too many versions are unsaved.
@@ -266,11 +275,28 @@ impl Worker {
         }
     }
 
-    /// Pauses after this many failures in a row, but only until the target's revision is no longer the one that has failed.
+    /// Makes a [pause](Worker::pause) after this many failures in a row.
     pub(super) async fn back_off(&self, failures: u32, revision: u64) {
         let pause = BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
-        let end = now() + pause.min(TARGET_BACKOFF_MAX);
-        while now() < end && self.target_revision() == Some(revision) {
+        self.pause(pause.min(TARGET_BACKOFF_MAX), revision, || false)
+            .await;
+    }
+
+    /// Pauses, but only until the target no longer has this revision, an outage ends, or the pause `is_needless`.
+    pub(super) async fn pause(
+        &self,
+        time: Duration,
+        revision: u64,
+        is_needless: impl Fn() -> bool,
+    ) {
+        let end = now() + time;
+        let is_failing = || self.progress(|progress| progress.outage.is_some());
+        let mut was_failing = false;
+        while now() < end && self.target_revision() == Some(revision) && !is_needless() {
+            if was_failing && !is_failing() {
+                return;
+            }
+            was_failing = is_failing();
             sleep((end - now()).min(JOB_POLL_INTERVAL)).await;
         }
     }
@@ -316,6 +342,9 @@ impl Worker {
         }
         self.commit(progress, deferred, resolved).await?;
         self.saved_changes.set(changes);
+        self.unsaved_keys
+            .borrow_mut()
+            .retain(|_, change| *change > changes);
         self.saving.changed();
         Ok(())
     }

@@ -47,7 +47,7 @@ pub(super) fn gather(out: &mut Families, consumers: &[ConsumerState]) {
     gauge(
         "hamster_rule_backlog_changes",
         "Changes of the bucket that the rule has yet to handle",
-        |states| sum(states, |state| state.backlog + state.record.waiting),
+        |states| sum(states, ConsumerState::pending),
     );
     gauge(
         "hamster_rule_target_failing",
@@ -57,7 +57,7 @@ pub(super) fn gather(out: &mut Families, consumers: &[ConsumerState]) {
     gauge(
         "hamster_rule_failed_versions",
         "Versions that cannot be replicated, and are retried",
-        |states| sum(states, |state| state.record.failed),
+        |states| sum(states, |state| state.record.failed - state.record.held()),
     );
     gauge(
         "hamster_rule_missed_changes",

@@ -5,26 +5,22 @@
 //! an event that says so, because the source may have lost versions that the replica should keep.
 //!
 //! Versions come from four sources, each with its own places, so that none holds up another:
-//! - `log.rs`: the change log. It sets large versions aside, so that the cursor keeps moving.
-//! - `deferred.rs`: the versions that were set aside, and those whose copies have failed.
+//! - The change log, through the [queues](super::queues). Large versions are set aside, so that the cursor keeps moving.
+//! - The versions that were set aside, and those whose copies have failed, through the queues too.
 //! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`. It skips
 //!   what a listing of the replica shows to be up to date (`compare.rs`).
 //!
 //! One task at a time works on a key. While the replica as a whole fails (`probe.rs`), all steps wait.
 
 mod compare;
-mod deferred;
 mod estimate;
 mod log;
 mod probe;
 mod scan;
 mod verify;
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::io::{Permit, spawn};
 use futures_lite::future;
 use probe::Prober;
 use raft::state::record::{
@@ -33,19 +29,12 @@ use raft::state::record::{
 use s3::request::encryption::check_customer_key;
 
 use super::destination::{Action, CopyRequest, ReplicaKind, Step};
-use super::worker::{Condition, Forever, Stop, Worker, persist, storable};
+use super::queues::{Effect, Entry, Queues, follow_log, purge, work_off};
+use super::worker::{Forever, Stop, Worker, persist};
+use crate::text::storable;
 
 /// How often a step is tried while the replica responds to probes. After that the version counts as failed.
 const ATTEMPTS: u32 = 3;
-
-/// A version to look at.
-#[derive(Clone)]
-struct Entry {
-    /// Its `state` and `error` matter only if it was set aside.
-    record: DeferredRecord,
-    /// Whether the change log has just announced its creation.
-    is_new: bool,
-}
 
 /// The version that a step works on.
 #[derive(Clone, Copy)]
@@ -57,123 +46,44 @@ enum Subject<'a> {
     },
 }
 
-/// The result of the work on one version.
-#[derive(Clone, PartialEq, Eq)]
-enum Effect {
-    Unchanged,
-    Changed,
-    Failed(String),
-}
-
 /// The state that the tasks of one rule share.
 struct Replicator {
     worker: Rc<Worker>,
     rule: ReplicationRule,
     prober: Prober,
-    /// The entries of the keys that the log's tasks work on.
-    log_queues: RefCell<BTreeMap<String, Vec<Entry>>>,
-    /// The sequence numbers of the events that were read and are not done.
-    outstanding: RefCell<BTreeSet<u64>>,
-    /// The last event that was read.
-    position: Cell<u64>,
-    /// The keys that the other tasks work on, or wait for.
-    reserved: RefCell<BTreeSet<String>>,
-    /// Signals a change of the four fields above.
-    keys: Condition,
+    queues: Queues,
     scans: scan::State,
-    deferred: deferred::State,
-    /// Set when the tasks must end, and then perhaps the reason that one of them has found.
-    is_stopped: Cell<bool>,
-    stop_reason: RefCell<Option<Stop>>,
-    stopping: Condition,
-}
-
-/// Ends the tasks when it is dropped.
-struct StopGuard<'a>(&'a Replicator);
-
-impl Drop for StopGuard<'_> {
-    fn drop(&mut self) {
-        self.0.is_stopped.set(true);
-        self.0.stopping.changed();
-    }
 }
 
 /// Replicates until the worker ends.
 pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
     let (consumer, _) = worker.read(0, 0).await?;
     if consumer.end.is_some() {
-        return deferred::purge(&worker).await;
+        return purge(&worker).await;
     }
     let replicator = Rc::new(Replicator {
         rule,
         prober: Prober::default(),
-        log_queues: RefCell::default(),
-        outstanding: RefCell::default(),
-        position: Cell::new(consumer.progress.cursor),
-        reserved: RefCell::default(),
-        keys: Condition::default(),
+        queues: Queues::new(worker.clone(), &consumer),
         scans: scan::State::default(),
-        deferred: deferred::State::new(&consumer),
-        is_stopped: Cell::new(false),
-        stop_reason: RefCell::default(),
-        stopping: Condition::default(),
         worker,
     });
-    let guard = StopGuard(&replicator);
-    let task_stops = async {
-        guard.0.wait_for_stop().await;
-        Err(guard.0.stop_reason.take().unwrap_or(Stop::Released))
-    };
     let set_aside = future::or(
-        replicator.work_off(DeferredState::Waiting),
-        replicator.work_off(DeferredState::Failed),
+        work_off(&replicator, DeferredState::Waiting),
+        work_off(&replicator, DeferredState::Failed),
     );
     let scans = future::or(replicator.keep_estimating(), replicator.keep_scanning());
-    let sources = future::or(future::or(replicator.follow_log(), scans), set_aside);
-    future::or(future::or(task_stops, replicator.keep_probing()), sources).await
+    let sources = future::or(future::or(follow_log(&replicator), scans), set_aside);
+    let work = future::or(replicator.keep_probing(), sources);
+    replicator.queues.run(work).await
 }
 
 impl Replicator {
-    async fn wait_for_stop(&self) {
-        self.stopping.wait_until(|| self.is_stopped.get()).await;
-    }
-
-    /// Runs a task in one of its source's places, until it or the worker ends.
-    fn start_task(
-        self: &Rc<Self>,
-        place: Permit,
-        task: impl AsyncFnOnce(&Replicator) -> Result<(), Stop> + 'static,
-    ) {
-        let replicator = self.clone();
-        spawn(async move {
-            let _place = place;
-            let stopped = async {
-                replicator.wait_for_stop().await;
-                Ok(())
-            };
-            if let Err(reason) = future::or(stopped, task(&replicator)).await {
-                replicator.stop_reason.borrow_mut().get_or_insert(reason);
-                drop(StopGuard(&replicator));
-            }
-        });
-    }
-
-    /// Reserves a key for a task that is not the log's. The log's task for the key then sets its entries aside, and ends.
-    async fn reserve(&self, key: &str) {
-        self.keys
-            .wait_until(|| !self.reserved.borrow().contains(key))
-            .await;
-        self.reserved.borrow_mut().insert(key.to_owned());
-    }
-
     /// Works on the entries of a reserved key, oldest first, and ends the reservation. Returns the effect of each entry.
     async fn replicate_reserved(&self, key: &str, entries: &[Entry]) -> Result<Vec<Effect>, Stop> {
-        self.keys
-            .wait_until(|| !self.log_queues.borrow().contains_key(key))
-            .await;
+        self.queues.take_over(key).await;
         let effects = self.replicate(key, entries).await?;
-        self.reserved.borrow_mut().remove(key);
-        self.keys.changed();
+        self.queues.release(key);
         Ok(effects)
     }
 
@@ -303,24 +213,9 @@ impl Replicator {
     fn record_failures(&self, entries: &[Entry], effects: &[Effect]) {
         for (entry, effect) in entries.iter().zip(effects) {
             if let Effect::Failed(error) = effect {
-                self.record_failure(&entry.record, error);
+                engine::reach!("copy-failed");
+                self.queues.record_failure(&entry.record, error);
             }
         }
-    }
-
-    fn record_failure(&self, record: &DeferredRecord, error: &str) {
-        engine::reach!("copy-failed");
-        tracing::warn!(
-            bucket = self.worker.bucket,
-            key = record.key,
-            version = record.version.public_id(),
-            error,
-            "a version cannot be replicated and will be retried"
-        );
-        self.set_aside(DeferredRecord {
-            state: DeferredState::Failed.into(),
-            error: error.to_owned(),
-            ..record.clone()
-        });
     }
 }

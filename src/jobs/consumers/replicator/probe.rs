@@ -145,7 +145,7 @@ impl Replicator {
                     bucket = worker.bucket,
                     "the replica was replaced or recovered, so all versions are compared again"
                 );
-                self.rescan(None, self.position.get());
+                self.rescan(None, self.queues.position.get());
             }
             worker.update(|progress| progress.replica = Some(replica.identity));
         }

@@ -16,6 +16,7 @@ use super::{Entry, Replicator, estimate, verify};
 use crate::copier::listing::{self, Version};
 use crate::jobs::consumers::PAUSE_FACTOR;
 use crate::jobs::consumers::destination::ReplicaKind;
+use crate::jobs::consumers::queues::Courier;
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, persist};
 use crate::limits::{REPLICA_PROBE_INTERVAL, SCANNED_COPY_CONCURRENCY};
 
@@ -262,7 +263,8 @@ impl Replicator {
                 while purpose == Purpose::Verify && !listing.has_ended && is_current() {
                     self.list_next(&walk, &mut listing).await?;
                 }
-                self.keys
+                self.queues
+                    .keys
                     .wait_until(|| walk.in_flight.borrow().is_empty())
                     .await;
                 return Ok(is_current());
@@ -406,7 +408,7 @@ impl Replicator {
 
     async fn visit(&self, walk: &Walk, key: &str, visit: Visit) -> Result<(), Stop> {
         let entries = &visit.entries;
-        self.reserve(key).await;
+        self.queues.reserve(key).await;
         let effects = self.replicate_reserved(key, entries).await?;
         self.record_failures(entries, &effects);
         if walk.purpose == Purpose::Verify {
@@ -418,7 +420,7 @@ impl Replicator {
         );
         walk.in_flight.borrow_mut().remove(key);
         self.save_position(walk);
-        self.keys.changed();
+        self.queues.keys.changed();
         Ok(())
     }
 

@@ -13,10 +13,10 @@ use raft::state::record::{
     VersionSummary,
 };
 
-use super::deferred::read_chunk;
 use super::scan::Purpose;
 use super::{ATTEMPTS, Effect, Entry, Replicator};
 use crate::jobs::consumers::destination::{KeyPage, SiteError};
+use crate::jobs::consumers::queues::read_chunk;
 use crate::jobs::consumers::worker::{Stop, persist};
 
 /// The maximum number of keys of each kind that a verification names.
@@ -311,7 +311,7 @@ impl Replicator {
                         record,
                         is_new: false,
                     }];
-                    self.reserve(&key).await;
+                    self.queues.reserve(&key).await;
                     let effects = self.replicate_reserved(&key, &entries).await?;
                     match state {
                         DeferredState::Waiting => self.record_failures(&entries, &effects),
