@@ -7,8 +7,9 @@ use raft::state::record::{EventKind, EventRecord, Sequencer, VersionSummary};
 use serde::Serialize;
 
 use crate::OWNER_ID;
+use crate::error::{Code, S3Result};
 use crate::http::time::iso8601_string;
-use crate::http::uri::{EncodeSet, encode_into};
+use crate::http::uri::{EncodeSet, Plus, decode_str, encode_into};
 use crate::iam::access::arn;
 
 /// The name of each kind of event, without `s3:`. AWS has none for legal holds.
@@ -73,6 +74,50 @@ pub(crate) fn select(pattern: &str, name_of: fn(EventKind) -> &'static str) -> u
         }
     }
     kinds
+}
+
+/// The end of a key that a filter tests.
+#[derive(Clone, Copy)]
+pub(crate) enum Affix {
+    Prefix,
+    Suffix,
+}
+
+impl Affix {
+    /// Returns a filter's value without MinIO's wildcard, which adds nothing at the end of a prefix or the start of a suffix.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for a wildcard elsewhere.
+    pub(crate) fn without_wildcard(self, value: &str) -> S3Result<&str> {
+        let literal = match self {
+            Affix::Prefix => value.trim_end_matches('*'),
+            Affix::Suffix => value.trim_start_matches('*'),
+        };
+        if literal.contains('*') {
+            return Err(Code::InvalidArgument
+                .with("A filter may have * only at the end of its prefix, and at the start of its suffix. In a rule, write %2A for the character itself.")
+                .field("ArgumentValue", value));
+        }
+        Ok(literal)
+    }
+
+    /// Returns what the value of a rule's filter may mean; nothing if it means only itself. AWS takes it as URL-encoded
+    /// ("Configuring event notifications using object key name filtering"), and MinIO does not.
+    ///
+    /// # Errors
+    /// As for [`Affix::without_wildcard`].
+    pub(crate) fn readings(self, value: &str) -> S3Result<Vec<String>> {
+        let literal = self.without_wildcard(value)?;
+        let mut readings = vec![literal.to_owned()];
+        if let Ok(decoded) = decode_str(literal.as_bytes(), Plus::Space) {
+            readings.push(decoded.into_owned());
+        }
+        readings.dedup();
+        if readings == [value] {
+            readings.clear();
+        }
+        Ok(readings)
+    }
 }
 
 /// Where an event has happened.

@@ -29,6 +29,8 @@ pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
 pub const ESTIMATE_GENERATION: u32 = 9;
 /// The generation that added the rows of notifications that are set aside.
 pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
+/// The generation that added the filters of notifications that are URL-encoded, or have a wildcard.
+pub const FILTER_READINGS_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -58,23 +58,33 @@ pub(crate) async fn authorise_notifications(
                 .field("ArgumentValue", &rule.arn));
         }
         // Events show the keys and the versions under the prefix.
-        let details = Details {
-            prefix: Some(&rule.prefix),
-            ..Details::default()
-        };
-        for action in [Action::LIST_BUCKET, Action::LIST_BUCKET_VERSIONS] {
-            ex.require(&Check {
-                details,
-                ..ex.check(action)
-            })?;
+        for prefix in rule.prefixes() {
+            authorise_prefix(ex, Action::LIST_BUCKET, prefix)?;
+            authorise_prefix(ex, Action::LIST_BUCKET_VERSIONS, prefix)?;
         }
     }
     Ok(())
 }
 
+/// Fails unless the caller may make a listing of this prefix.
+pub(crate) fn authorise_prefix(
+    ex: &Exchange<'_, '_>,
+    action: Action,
+    prefix: &str,
+) -> S3Result<()> {
+    let details = Details {
+        prefix: Some(prefix),
+        ..Details::default()
+    };
+    ex.require(&Check {
+        details,
+        ..ex.check(action)
+    })
+}
+
 fn sends_the_same(old: &NotificationRule, new: &NotificationRule) -> bool {
     old.target == new.target
         && old.kinds == new.kinds
-        && old.prefix == new.prefix
-        && old.suffix == new.suffix
+        && old.prefixes() == new.prefixes()
+        && old.suffixes() == new.suffixes()
 }

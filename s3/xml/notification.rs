@@ -8,7 +8,7 @@ use super::parse::malformed;
 use super::tree::Element;
 use super::write::Xml;
 use crate::error::{Code, S3Error, S3Result};
-use crate::events;
+use crate::events::{self, Affix};
 use crate::iam::ACCOUNT_ID;
 
 const DOCUMENT_BYTES_MAX: usize = 64 << 10;
@@ -100,6 +100,8 @@ fn parse_rule(rule: &Element, element: RuleElement, arn_name: &str) -> S3Result<
         id,
         target: target_of(&arn)?.to_owned(),
         kinds,
+        prefix_readings: Affix::Prefix.readings(&prefix)?,
+        suffix_readings: Affix::Suffix.readings(&suffix)?,
         prefix,
         suffix,
         arn,

@@ -1,5 +1,6 @@
 //! A bucket's rules for notifications and for replication, which its record holds. Field numbers are frozen.
 
+use crate::state::generation::{FILTER_READINGS_GENERATION, OLDEST_GENERATION};
 use crate::state::record::{BucketRecord, EventKind, Recipient, VersionRecord};
 
 /// The notification configuration (AWS, "PutBucketNotificationConfiguration").
@@ -34,10 +35,10 @@ pub struct NotificationRule {
     /// The set of [`EventKind::bit`]s.
     #[prost(uint32, tag = "3")]
     pub kinds: u32,
-    /// Keys must begin with this.
+    /// The prefix, as the client has written it. Read it with `prefixes()`.
     #[prost(string, tag = "4")]
     pub prefix: String,
-    /// Keys must end with this.
+    /// The suffix, as the client has written it. Read it with `suffixes()`.
     #[prost(string, tag = "5")]
     pub suffix: String,
     /// The target's ARN, as the client has written it.
@@ -52,11 +53,49 @@ pub struct NotificationRule {
     /// The consumer that delivers the bucket's events to the target. Set by apply.
     #[prost(uint64, tag = "9")]
     pub consumer: u64,
+    /// What the prefix may mean; empty if it means only itself.
+    #[prost(string, repeated, tag = "10")]
+    pub prefix_readings: Vec<String>,
+    /// The same for the suffix.
+    #[prost(string, repeated, tag = "11")]
+    pub suffix_readings: Vec<String>,
+}
+
+fn readings_or<'a>(readings: &'a [String], written: &'a String) -> &'a [String] {
+    if readings.is_empty() {
+        return std::slice::from_ref(written);
+    }
+    readings
+}
+
+impl Notifications {
+    /// The generation that a cluster needs for these rules.
+    pub(crate) fn generation(&self) -> u32 {
+        let is_literal = |rule: &NotificationRule| {
+            rule.prefix_readings.is_empty() && rule.suffix_readings.is_empty()
+        };
+        if self.rules.iter().all(is_literal) {
+            return OLDEST_GENERATION;
+        }
+        FILTER_READINGS_GENERATION
+    }
 }
 
 impl NotificationRule {
+    /// Keys must begin with one of these.
+    pub fn prefixes(&self) -> &[String] {
+        readings_or(&self.prefix_readings, &self.prefix)
+    }
+
+    /// Keys must end with one of these.
+    pub fn suffixes(&self) -> &[String] {
+        readings_or(&self.suffix_readings, &self.suffix)
+    }
+
     fn matches(&self, kind: EventKind, key: &str) -> bool {
-        self.kinds & kind.bit() != 0 && key.starts_with(&self.prefix) && key.ends_with(&self.suffix)
+        self.kinds & kind.bit() != 0
+            && self.prefixes().iter().any(|prefix| key.starts_with(prefix))
+            && self.suffixes().iter().any(|suffix| key.ends_with(suffix))
     }
 }
 

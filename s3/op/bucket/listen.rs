@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use engine::budget::Class;
 use engine::io::{Instant, now, sleep, timeout, unix_ms};
 use futures_lite::future;
 use raft::metadata::EventPage;
@@ -15,15 +16,20 @@ use serde::Serialize;
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
-use crate::events::{self, CurrentChange, EventMessage, Origin};
+use crate::events::{self, Affix, CurrentChange, EventMessage, Origin};
 use crate::http::uri::{Plus, decode_str};
+use crate::iam::action::Action;
 use crate::iam::principal::Principal;
 use crate::limits::LISTEN_LEASE;
-use crate::pipeline::{Exchange, outcome};
+use crate::pipeline::{Exchange, outcome, targets};
 
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of events that are read at a time.
 const PAGE_EVENTS: usize = 64;
+/// The lines of a page are sent once they have this size, bytes. One line has at most 7 KiB.
+const LINES_BYTES: usize = 32 << 10;
+/// The memory that is reserved for a page of events and their lines, bytes.
+const PAGE_BYTES: usize = 256 << 10;
 /// The client cannot resume, so its response outlasts a time without a leader, up to this long.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -40,6 +46,8 @@ struct Filter {
     kinds: u32,
     prefix: String,
     suffix: String,
+    /// Whether the request's prefix had a wildcard.
+    has_wildcard: bool,
 }
 
 impl Filter {
@@ -64,11 +72,22 @@ impl Filter {
                 .with("Hamster sends none of these events. Ask for s3:ObjectCreated:* or s3:ObjectRemoved:*.")
                 .field("ArgumentName", "events"));
         }
+        let prefix = query.get("prefix")?.unwrap_or_default();
+        let suffix = query.get("suffix")?.unwrap_or_default();
         Ok(Filter {
             kinds,
-            prefix: query.get("prefix")?.unwrap_or_default().into_owned(),
-            suffix: query.get("suffix")?.unwrap_or_default().into_owned(),
+            prefix: Affix::Prefix.without_wildcard(&prefix)?.to_owned(),
+            suffix: Affix::Suffix.without_wildcard(&suffix)?.to_owned(),
+            has_wildcard: prefix.ends_with('*'),
         })
+    }
+
+    /// The request's own authorisation has covered only the prefix as it was written.
+    fn authorise(&self, ex: &Exchange<'_, '_>) -> S3Result<()> {
+        if self.has_wildcard {
+            targets::authorise_prefix(ex, Action::LIST_BUCKET, &self.prefix)?;
+        }
+        Ok(())
     }
 }
 
@@ -79,6 +98,7 @@ pub(crate) async fn listen(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::AccessDenied.into());
     }
     let filter = Filter::parse(ex)?;
+    filter.authorise(ex)?;
     let _place = ex.service.admission.admit_listener(ex.share()).await?;
     let service = ex.service.clone();
     let mut signal = service.metadata.log_signal(ex.existing_bucket().await?);
@@ -162,6 +182,7 @@ async fn send_page(
 ) -> S3Result<bool> {
     let service = ex.service.clone();
     let bucket = ex.bucket()?.to_owned();
+    let mut memory = ex.holder.acquire(Class::Large, PAGE_BYTES).await?;
     let page = ex
         .scan(
             service
@@ -171,11 +192,17 @@ async fn send_page(
         .await?;
     // This follows the read, so that no event is sent that was committed after the permission had ended.
     ex.authorise_without_commit().await?;
+    filter.authorise(ex)?;
     if !page.continues(*position) {
         return Err(changes_missed());
     }
     let mut lines = Vec::new();
+    let mut is_complete = page.events.len() < PAGE_EVENTS;
     for (sequence, event) in &page.events {
+        if lines.len() >= LINES_BYTES {
+            is_complete = false;
+            break;
+        }
         position.sequence = *sequence;
         let Some(change) = CurrentChange::of(event) else {
             continue;
@@ -195,10 +222,13 @@ async fn send_page(
             )?;
         }
     }
+    drop(page);
+    // The stream makes a copy. A client that stalls with these bytes is disconnected when memory is short.
+    memory.shrink(lines.capacity() + 2 * lines.len());
     if !lines.is_empty() {
         ex.early_reply.stream(ex.body, &lines).await?;
     }
-    Ok(page.events.len() < PAGE_EVENTS)
+    Ok(is_complete)
 }
 
 /// Sends a keepalive, which also finds out that the client has left, and renews the lease.

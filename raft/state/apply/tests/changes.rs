@@ -408,6 +408,26 @@ fn a_version_is_pending_and_does_not_expire_until_it_is_copied() {
 }
 
 #[test]
+fn rows_of_notifications_and_filters_with_readings_wait_for_the_upgrade() {
+    let record = DeferredRecord {
+        event: Some(Box::default()),
+        ..DeferredRecord::default()
+    };
+    let save = SaveConsumer {
+        deferred: vec![record],
+        ..SaveConsumer::default()
+    };
+    assert_eq!(CommandKind::SaveConsumer(Box::new(save)).generation(), 9);
+    let rules = vec![NotificationRule {
+        suffix_readings: vec![String::new()],
+        ..NotificationRule::default()
+    }];
+    let command = setting(Setting::Notifications(Notifications { rules }));
+    assert_eq!(command.generation(), 9);
+    assert_eq!(notify("hook", &["k"]).generation(), 8);
+}
+
+#[test]
 fn the_bytes_of_the_change_log_are_frozen() {
     let mut world = World::with_targets();
     world.done(notify("hook", &["k"]));

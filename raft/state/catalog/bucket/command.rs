@@ -253,7 +253,6 @@ impl Setting {
             | Setting::LegacyTags(_)
             | Setting::LegacyEncryption(_)
             | Setting::DeleteFence(_)
-            | Setting::Notifications(_)
             | Setting::Replication(_)
             | Setting::Policy(_)
             | Setting::LegacyCors(_)
@@ -262,6 +261,7 @@ impl Setting {
             | Setting::NoPublicAccessBlock(_)
             | Setting::Ownership(_)
             | Setting::Grants(_) => OLDEST_GENERATION,
+            Setting::Notifications(notifications) => notifications.generation(),
             Setting::Plain(stored) => stored
                 .setting
                 .as_ref()
