@@ -1,7 +1,16 @@
-//! Exits the process after an error that a running node cannot recover from.
+//! Ends the process after an error that a running node cannot recover from, and decides which panics are such errors.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::Error;
 use crate::telemetry::event_log;
+use crate::text::storable;
+
+thread_local! {
+    /// Whether this thread runs within [`contain`].
+    static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Logs the error and exits with its code. Acknowledged writes are durable already; writes in flight may be lost.
 pub fn exit(error: &Error) -> ! {
@@ -10,4 +19,38 @@ pub fn exit(error: &Error) -> ! {
         std::process::exit(error.exit_code().into());
     }
     engine::io::end_process(&format!("hamster: {error}"), error.exit_code())
+}
+
+/// Makes a panic abort the process before it unwinds, because the other threads could serve state that it has left
+/// inconsistent. Only a panic within [`contain`] is logged and counted instead.
+pub fn abort_on_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if IS_CONTAINED.get() {
+            event_log::count_panic();
+            tracing::error!(
+                thread = std::thread::current().name(),
+                panic = storable(&panic.to_string()),
+                "a bug has failed one call, and the node goes on: please report it"
+            );
+            return;
+        }
+        report(panic);
+        engine::io::close_sockets();
+        std::process::abort();
+    }));
+}
+
+/// Runs work in which a panic does not end the process. That includes the tasks of a tokio runtime on this thread, each of which
+/// fails alone. The work must change no stored state, and the locks that it shares must ignore poisoning.
+///
+/// # Errors
+/// The work itself has panicked.
+pub fn contain<T>(work: impl FnOnce() -> T) -> Result<T, String> {
+    let was_contained = IS_CONTAINED.replace(true);
+    let result = catch_unwind(AssertUnwindSafe(work));
+    IS_CONTAINED.set(was_contained);
+    result.map_err(|_| {
+        "the call has panicked, perhaps at a malformed reply: see the node's log".to_owned()
+    })
 }

@@ -29,4 +29,5 @@ pub mod telemetry;
 mod text;
 pub mod web;
 
+pub use fatal::abort_on_panic;
 pub use jobs::consumers::destination;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    abort_on_panic();
+    hamster::abort_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());
     let is_logged = hamster::telemetry::event_log::finish(result.as_ref().err());
@@ -26,15 +26,4 @@ fn main() -> ExitCode {
             ExitCode::from(error.exit_code())
         }
     }
-}
-
-/// Aborts the process when any thread panics. Release builds do so anyway. In the builds that tests use, the remaining
-/// threads could otherwise serve state that the panic left inconsistent.
-fn abort_on_panic() {
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        report(panic);
-        engine::io::close_sockets();
-        std::process::abort();
-    }));
 }

@@ -135,7 +135,10 @@ impl HttpClient {
             return Ok(body);
         }
         let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-        Err(match (error["message"].as_str(), status) {
+        let message = error["message"].as_str();
+        let message = message
+            .map(|text| text.replace(|letter: char| letter.is_control() && letter != '\n', " "));
+        Err(match (message, status) {
             (None, _) => Error::refused(format!(
                 "{endpoint} responded with {status}: check that --endpoint is the admin port of \
                  an up-to-date Hamster node"

@@ -1,4 +1,4 @@
-//! Divides `--memory` among the buffers of the cores and the caches of the metadata.
+//! Divides `--memory` among the buffers of the cores, the replies of other servers, and the caches of the metadata.
 //!
 //! The budget does not cover the index of the node's shards (up to 48 bytes each), which grows with
 //! the data and cannot be evicted. Nor does it cover the state of connections, each core's caches of
@@ -14,8 +14,10 @@ use crate::error::{Error, Result};
 const MIB: u64 = 1 << 20;
 /// The program, its stacks and rings, and the queues of the logs.
 const OVERHEAD_BYTES: u64 = 32 * MIB;
-/// The least memory for the metadata.
+/// The least memory for the metadata, together with the replies of other servers.
 const METADATA_MIN_BYTES: u64 = 32 * MIB;
+const REPLIES_MIN_BYTES: u64 = 12 * MIB;
+const REPLIES_MAX_BYTES: u64 = 256 * MIB;
 /// The default is this much for each core, and once more for the node.
 const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
 
@@ -26,6 +28,8 @@ pub struct MemoryPlan {
     pub total: u64,
     /// The share of each core.
     pub core: CoreMemory,
+    /// The replies of other servers that are held at a time, bytes.
+    pub replies: usize,
     /// The version records that all cores together cache, bytes.
     pub row_cache: usize,
     /// The share of the metadata store.
@@ -94,10 +98,13 @@ impl MemoryPlan {
         let mut core = CoreMemory::within((for_cores / cores) as usize);
         // The cache of blocks gets half of all memory beyond twice the default of each core.
         core.block_cache += (total / 2 / cores).saturating_sub(DEFAULT_BYTES_PER_CORE) as usize;
-        let metadata = available - cores * core.total() as u64;
+        let rest = available - cores * core.total() as u64;
+        let replies = (rest / 8).clamp(REPLIES_MIN_BYTES, REPLIES_MAX_BYTES);
+        let metadata = rest - replies;
         Ok(MemoryPlan {
             total,
             core,
+            replies: replies as usize,
             row_cache: (metadata / 4) as usize,
             store: StoreMemory::within(metadata / 4 * 3),
         })
@@ -184,7 +191,7 @@ mod tests {
         #[test]
         fn the_parts_never_exceed_the_budget(mib in 90_u64..100_000, cores in 1_u16..200) {
             if let Ok(plan) = MemoryPlan::new(Some(mib * MIB), cores, None) {
-                let parts = u64::from(cores) * plan.core.total() as u64 + plan.row_cache as u64 + plan.store.total();
+                let parts = u64::from(cores) * plan.core.total() as u64 + (plan.replies + plan.row_cache) as u64 + plan.store.total();
                 prop_assert!(OVERHEAD_BYTES + parts <= mib * MIB, "{plan:?}");
             }
         }

@@ -14,6 +14,8 @@ use ureq::http::{HeaderMap, Response};
 use ureq::{Body, SendBody};
 
 use crate::net::http::{Endpoint, Signer, Signing, s3_target};
+use crate::net::replies::read_document;
+use crate::text::storable;
 
 /// The time limit of a request, before the allowance for its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -21,6 +23,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 8000];
 /// The maximum size of a document, bytes.
 const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
+/// The same for the document of an error.
+const ERROR_BYTES_MAX: u64 = 64 << 10;
+/// The time limit of a response's head, once the request is sent. The allowance for a transfer does not extend it.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for the body of a response to a write. AWS may take several minutes to complete an upload.
+const RESULT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The code of a refused HEAD that has found a delete marker.
 pub const DELETE_MARKER: &str = "DeleteMarker";
@@ -114,7 +122,7 @@ fn is_certificate_error(error: &ureq::Error) -> bool {
 /// Parses an XML document.
 pub fn parse<T: DeserializeOwned>(xml: &str) -> Outcome<T> {
     quick_xml::de::from_str(xml)
-        .map_err(|error| Failure::Invalid(format!("cannot parse a response: {error}")))
+        .map_err(|error| Failure::Invalid(storable(&format!("cannot parse a response: {error}"))))
 }
 
 /// Returns a header as text.
@@ -159,6 +167,7 @@ pub struct Call<'a> {
     client: &'a Client,
     method: &'static str,
     target: String,
+    is_for_object: bool,
     headers: Vec<(String, String)>,
     /// The maximum number of object bytes that it transfers, which extends its time limit.
     bytes: u64,
@@ -223,6 +232,7 @@ impl Client {
             client: self,
             method,
             target: s3_target(bucket, key, query),
+            is_for_object: !key.is_empty(),
             headers: Vec::new(),
             bytes: 0,
         }
@@ -273,10 +283,18 @@ impl Call<'_> {
         self.client.retry(|| self.read(self.send()?))
     }
 
-    /// Like [`Call::fetch`], but ignores the body of the response.
+    /// Like [`Call::fetch`], but ignores the body of the response. The HEAD of an object must state its size.
     pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
         self.client.retry(|| {
             let (head, _) = self.send()?.into_parts();
+            let length = header(&head.headers, "content-length");
+            let has_size = length.is_some_and(|length| length.parse::<u64>().is_ok());
+            if self.method == "HEAD" && self.is_for_object && !has_size {
+                return Err(Failure::Invalid(format!(
+                    "{} has answered the HEAD of an object without a Content-Length: check any proxy in front of it",
+                    self.client.endpoint
+                )));
+            }
             Ok(head.headers)
         })
     }
@@ -284,10 +302,15 @@ impl Call<'_> {
     /// Receives the headers and the document of a response.
     pub fn read(&self, response: Response<Body>) -> Outcome<(HeaderMap, String)> {
         let (head, body) = response.into_parts();
-        let text = body
-            .into_with_config()
-            .limit(DOCUMENT_BYTES_MAX)
-            .read_to_string();
+        let is_error = !head.status.is_success();
+        let text = read_document(
+            body,
+            if is_error {
+                ERROR_BYTES_MAX
+            } else {
+                DOCUMENT_BYTES_MAX
+            },
+        );
         Ok((
             head.headers,
             text.map_err(|error| self.transport_failure(&error))?,
@@ -347,6 +370,8 @@ impl Call<'_> {
         let request = agent
             .configure_request(request)
             .timeout_global(Some(limit))
+            .timeout_recv_response(Some(HEAD_TIMEOUT))
+            .timeout_recv_body((self.method != "GET").then_some(RESULT_TIMEOUT))
             .build();
         let response = agent
             .run(request)
@@ -370,7 +395,7 @@ impl Call<'_> {
         let reason = if code.is_empty() {
             status.to_string()
         } else {
-            format!("{code}: {message}")
+            storable(&format!("{code}: {message}"))
         };
         if code.is_empty() && is_marker {
             code = DELETE_MARKER.to_owned();

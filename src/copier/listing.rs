@@ -15,6 +15,9 @@ use super::client::{Client, Failure, Outcome, parse};
 /// The id of a null version.
 pub const NULL: &str = "null";
 
+/// The maximum number of pages of buckets, and of pages that complete no key.
+const PAGES_IN_A_ROW_MAX: u32 = 10_000;
+
 /// The software of a server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ServerKind {
@@ -378,9 +381,14 @@ impl Iterator for Lister<'_> {
     type Item = Outcome<History>;
 
     fn next(&mut self) -> Option<Outcome<History>> {
+        let mut pages = 0;
         while self.needs_next_page()
             && let Some(markers) = self.next.take()
         {
+            pages += 1;
+            if pages > PAGES_IN_A_ROW_MAX {
+                self.pages_left = 0;
+            }
             if let Err(failure) = self.fetch(&markers) {
                 self.listed.clear();
                 self.next = None;
@@ -430,7 +438,7 @@ struct BucketName {
 pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
     let mut names = Vec::new();
     let mut token = None;
-    loop {
+    for _ in 0..PAGES_IN_A_ROW_MAX {
         let query = Vec::from_iter(token.as_deref().map(|token| ("continuation-token", token)));
         let (_, xml) = client.call("GET", "", "", &query).fetch()?;
         let page: BucketList = parse(&xml)?;
@@ -442,6 +450,9 @@ pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
             return Ok(names);
         }
     }
+    Err(Failure::Invalid(
+        "the listing of the buckets has too many pages".to_owned(),
+    ))
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod http;
 pub(crate) mod oidc;
+pub(crate) mod replies;
 mod resolver;
 pub(crate) mod tls;
 pub(crate) mod tls_client;

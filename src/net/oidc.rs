@@ -12,9 +12,10 @@ use serde::Deserialize;
 use ureq::Body;
 use ureq::http::{Response, Uri};
 
+use super::replies::{Account, read_document};
 use super::tls_client;
 use crate::config::sso::Registration;
-use crate::text::quoted;
+use crate::text::{quoted, storable};
 
 /// The time limit of each request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -85,8 +86,7 @@ fn require_safe(url: &str) -> Result<&str, String> {
 
 /// Returns the issuer's key set. `ca` has the trusted CA certificates as PEM, or is empty for those of the system.
 pub fn fetch_keys(issuer: &str, ca: &str) -> Result<String, String> {
-    let provider = Provider::new(issuer, ca)?;
-    provider.keys(&provider.discover()?)
+    Provider::new(issuer, ca)?.call(|provider| provider.keys(&provider.discover()?))
 }
 
 impl Provider {
@@ -101,6 +101,12 @@ impl Provider {
             issuer: require_safe(issuer)?.to_owned(),
             agent: tls_client::agent(config, ca)?,
         })
+    }
+
+    /// Makes requests within the limits of [`Account::call`].
+    pub fn call<T>(self, call: impl FnOnce(Provider) -> Result<T, String>) -> Result<T, String> {
+        let result = Account::default().call(|| call(self))?;
+        result.map_err(|why| storable(&why))
     }
 
     /// Fetches the discovery document.
@@ -214,12 +220,8 @@ impl Discovery {
     }
 }
 
-fn read_text(mut response: Response<Body>) -> Result<String, ureq::Error> {
-    response
-        .body_mut()
-        .with_config()
-        .limit(DOCUMENT_BYTES_MAX)
-        .read_to_string()
+fn read_text(response: Response<Body>) -> Result<String, ureq::Error> {
+    Ok(read_document(response.into_body(), DOCUMENT_BYTES_MAX)?)
 }
 
 fn encode(text: &str) -> String {

@@ -69,6 +69,7 @@ pub fn prepare(
         .unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
     memory.limit_page_size();
+    crate::net::replies::set_limit(memory.replies);
     checks::choose_io(config.io, cores)?;
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use engine::io::{Instant, now, unix_ms};
+use engine::io::{Instant, now, timeout, unix_ms};
 use futures_lite::future::BoxedLocal;
 use raft::state::record::{KafkaServer, SaslMechanism};
 use rskafka::client::error::{Error, ProtocolError};
@@ -20,7 +20,7 @@ use tokio::runtime::Runtime;
 use super::pool::Pool;
 use super::records_document;
 use crate::jobs::consumers::destination::{Fault, Message, Sink, SinkError, Target};
-use crate::net::tls_client;
+use crate::net::{replies, tls_client};
 
 const THREADS: usize = 4;
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -30,8 +30,10 @@ const RETRY_TIME: Duration = Duration::from_secs(2);
 const CONNECTION_TTL: Duration = Duration::from_secs(300);
 /// The maximum size of a batch, bytes. Brokers accept 1 MiB by default.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// The maximum size of a broker's response, bytes.
-const RESPONSE_BYTES_MAX: usize = 32 << 20;
+/// A broker's response may take this fraction of the node's memory for replies. The largest one lists all topics.
+const RESPONSE_SHARE: usize = 8;
+/// The time limit of the wait for a thread and of the call, which a computation that the broker asks for cannot outlast.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The client of one topic.
 pub struct Kafka {
@@ -60,7 +62,7 @@ impl OwnRuntime {
     fn run<T>(&self, work: impl Future<Output = Result<T, SinkError>>) -> Result<T, SinkError> {
         let runtime = self.0.as_ref().ok_or("the client has ended".to_owned())?;
         let result = runtime.block_on(async { tokio::time::timeout(CALL_TIMEOUT, work).await });
-        result.map_err(|_| format!("Kafka did not respond within {} s", CALL_TIMEOUT.as_secs()))?
+        result.map_err(|_| no_response(CALL_TIMEOUT))?
     }
 }
 
@@ -83,27 +85,37 @@ impl Kafka {
             }),
         }
     }
+
+    fn produce(
+        &self,
+        records: impl FnOnce() -> Vec<Record> + Send + 'static,
+    ) -> BoxedLocal<Result<(), SinkError>> {
+        let topic = self.topic.clone();
+        let call = self.pool.run(move |_| topic.produce(records()));
+        Box::pin(async move {
+            let ended = timeout(DELIVERY_TIMEOUT, call).await;
+            ended.map_err(|_| no_response(DELIVERY_TIMEOUT))??
+        })
+    }
 }
 
 impl Sink for Kafka {
     fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>> {
-        let topic = self.topic.clone();
-        let call = self.pool.run(move |_| {
+        self.produce(move || {
             let to_record = |message: Message| {
                 record(message.subject, records_document([message.record.as_str()]))
             };
-            topic.produce(messages.into_iter().map(to_record).collect())
-        });
-        Box::pin(async move { call.await? })
+            messages.into_iter().map(to_record).collect()
+        })
     }
 
     fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>> {
-        let topic = self.topic.clone();
-        let call = self
-            .pool
-            .run(move |_| topic.produce(vec![record("test".to_owned(), document)]));
-        Box::pin(async move { call.await? })
+        self.produce(move || vec![record("test".to_owned(), document)])
     }
+}
+
+fn no_response(limit: Duration) -> String {
+    format!("Kafka did not respond within {} s", limit.as_secs())
 }
 
 fn record(key: String, value: String) -> Record {
@@ -132,6 +144,7 @@ impl Topic {
     }
 
     fn connect(&self) -> Result<Producer, SinkError> {
+        replies::reserve(replies::limit() / RESPONSE_SHARE).map_err(|error| error.to_string())?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build();
@@ -174,7 +187,7 @@ impl Topic {
         };
         let mut builder = ClientBuilder::new(self.server.brokers.clone())
             .client_id("hamster")
-            .max_message_size(RESPONSE_BYTES_MAX)
+            .max_message_size(replies::limit() / RESPONSE_SHARE)
             .backoff_config(backoff);
         if self.server.has_tls {
             builder = builder.tls_config(tls_client::config(&self.target.record.ca)?);

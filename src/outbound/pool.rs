@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use engine::io::spawn_thread;
 
+use crate::net::replies::Account;
+
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Call = Box<dyn FnOnce() + Send>;
@@ -14,6 +16,7 @@ type Call = Box<dyn FnOnce() + Send>;
 pub struct Pool {
     name: &'static str,
     threads_max: usize,
+    account: Account,
     shared: Arc<Shared>,
 }
 
@@ -57,6 +60,7 @@ impl Pool {
         Pool {
             name,
             threads_max,
+            account: Account::default(),
             shared: Arc::default(),
         }
     }
@@ -64,17 +68,18 @@ impl Pool {
     /// Runs a call on a thread. The call is given a function that tells whether its future was dropped, and does not begin if so.
     ///
     /// # Errors
-    /// No thread can be started.
+    /// No thread can be started, or the call has panicked.
     pub fn run<T, F>(&self, call: F) -> impl Future<Output = Result<T, String>> + use<T, F>
     where
         T: Send + 'static,
         F: FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
     {
         let (sender, result) = flume::bounded(1);
+        let account = self.account.clone();
         let queued = self.queue(Box::new(move || {
             if !sender.is_disconnected() {
                 // The send fails only if nobody waits any more.
-                let _ = sender.send(call(&|| sender.is_disconnected()));
+                let _ = sender.send(account.call(|| call(&|| sender.is_disconnected())));
             }
         }));
         async move {
@@ -82,7 +87,7 @@ impl Pool {
             result
                 .recv_async()
                 .await
-                .map_err(|_| "a thread has ended unexpectedly".to_owned())
+                .map_err(|_| "a thread has ended unexpectedly".to_owned())?
         }
     }
 

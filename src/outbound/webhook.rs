@@ -15,12 +15,14 @@ use sha2::Sha256;
 use super::pool::Pool;
 use super::records_document;
 use crate::jobs::consumers::destination::{Fault, Message, Sink, SinkError, Target};
-use crate::net::http;
+use crate::net::{http, tls_client};
 
 const THREADS: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// This much of a response is read, so that its connection can be used again, bytes.
 const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+/// The size of each buffer of a connection, bytes. Nothing else of a response is kept.
+const BUFFER_BYTES: usize = 32 << 10;
 
 /// The client of one webhook.
 pub struct Webhook {
@@ -107,7 +109,13 @@ impl Receiver {
         let Target { record, secrets } = &self.target;
         let agent = self
             .agent
-            .get_or_init(|| http::client(&record.ca))
+            .get_or_init(|| {
+                let config = http::config()
+                    .max_response_header_size(BUFFER_BYTES / 2)
+                    .input_buffer_size(BUFFER_BYTES)
+                    .output_buffer_size(BUFFER_BYTES);
+                tls_client::agent(config.build(), &record.ca)
+            })
             .as_ref()
             .map_err(String::clone)?;
         let timestamp_s = unix_ms() / 1000;

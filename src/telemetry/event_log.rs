@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io::Write;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
@@ -56,6 +56,19 @@ static LOG: OnceLock<EventLog> = OnceLock::new();
 /// Whether the last line is written. The threads that still run fail as the process ends, and their
 /// errors would hide the cause.
 static IS_FINISHED: AtomicBool = AtomicBool::new(false);
+
+/// The number of panics that have failed only one call.
+static PANICS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a panic that the process survives.
+pub fn count_panic() {
+    PANICS.fetch_add(1, Ordering::Relaxed);
+}
+
+/// Returns the number of panics that the process has survived.
+pub fn panics() -> u64 {
+    PANICS.load(Ordering::Relaxed)
+}
 
 /// The format of a line.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]

@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::error::{Error, Result};
+use crate::fatal;
 use crate::net::tls::FileTls;
 
 /// The maximum length of a request head, and of each read from a connection, bytes.
@@ -107,7 +108,12 @@ impl Listener {
         let socket = runtime
             .block_on(TcpListener::bind(address))
             .map_err(cannot_listen)?;
-        let run = move || runtime.block_on(Arc::new(self).accept(socket));
+        let run = move || {
+            // A panic ends only the task of its connection. Without the accept loop, though, the port would be dead.
+            if let Err(why) = fatal::contain(|| runtime.block_on(Arc::new(self).accept(socket))) {
+                fatal::exit(&Error::failed(format!("the {name} port has failed: {why}")));
+            }
+        };
         engine::io::spawn_thread(&format!("{name}-port"), run).map_err(cannot_listen)?;
         Ok(())
     }

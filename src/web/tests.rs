@@ -144,3 +144,43 @@ fn idle_connections_cannot_lock_a_client_out() {
         "the oldest was closed"
     );
 }
+
+/// The panic hook belongs to the process, so the test runs again in a child.
+#[test]
+fn a_panic_on_the_admin_port_fails_its_request_and_one_on_another_thread_aborts() {
+    use std::os::unix::process::ExitStatusExt;
+
+    const CHILD: &str = "HAMSTER_TEST_PANICS";
+    if std::env::var_os(CHILD).is_none() {
+        let child = std::process::Command::new(std::env::current_exe().unwrap())
+            .args(["a_panic_on_the_admin_port", "--nocapture"])
+            .env(CHILD, "1")
+            .output()
+            .unwrap();
+        let said = String::from_utf8_lossy(&child.stderr);
+        assert!(said.contains("a bug on a core"), "{said}");
+        assert_eq!(child.status.signal(), Some(signal_hook::consts::SIGABRT));
+        return;
+    }
+    crate::abort_on_panic();
+    let free = checks::port("--admin", "127.0.0.1:0".parse().unwrap()).unwrap();
+    let router = Router::new()
+        .route(
+            "/bug",
+            get(async || -> String { panic!("a bug in a handler") }),
+        )
+        .route("/", get(async || "well"));
+    let listener = Listener {
+        name: "admin",
+        connections_max: ADMIN_CONNECTIONS_MAX,
+        settings: Arc::default(),
+        tls: None,
+        router,
+    };
+    listener.start(free.address).unwrap();
+    assert_eq!(send(free.address, "GET /bug", ""), "");
+    assert!(send(free.address, "GET /", "").ends_with("well"));
+    assert_eq!(crate::telemetry::event_log::panics(), 1);
+    let core = engine::io::spawn_thread("core", || panic!("a bug on a core")).unwrap();
+    drop(core.join());
+}

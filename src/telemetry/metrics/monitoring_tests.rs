@@ -11,7 +11,7 @@ use super::{Readiness, StatsRegistry};
 use crate::generated_docs::{assert_current, escape};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 9] = [
+const NOT_SHOWN: [(&str, &str); 10] = [
     (
         "hamster_tls_handshake_failures_total",
         "a public port always has some; explains clients that cannot connect",
@@ -27,6 +27,10 @@ const NOT_SHOWN: [(&str, &str); 9] = [
     (
         "hamster_members",
         "`hamster status` lists the members; for comparing with the number of targets",
+    ),
+    (
+        "hamster_panics_total",
+        "each is logged as an error, for which there is an alert",
     ),
     (
         "hamster_log_dropped_total",

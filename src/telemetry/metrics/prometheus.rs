@@ -545,6 +545,9 @@ fn node(out: &mut Families, registry: &StatsRegistry, readiness: Readiness) {
     let help = "Event log lines dropped because standard error could not keep up";
     out.counter("hamster_log_dropped_total", help, &[])
         .sample(&[], counts.dropped as f64);
+    let help = "Panics in outgoing clients and on the admin port, each of which failed one call";
+    out.counter("hamster_panics_total", help, &[])
+        .sample(&[], crate::telemetry::event_log::panics() as f64);
     let family = out.gauge("hamster_build_info", "The running version", &["version"]);
     family.sample(&[env!("CARGO_PKG_VERSION")], 1.0);
 }

@@ -184,7 +184,7 @@ impl Sso {
         let config = self.config.clone();
         let thread = tokio::task::spawn_blocking(move || {
             let _permits = (client_permit, permit);
-            call(Provider::new(&config.issuer, &config.ca)?)
+            Provider::new(&config.issuer, &config.ca)?.call(call)
         });
         let ended = timeout(FETCH_TIMEOUT, thread)
             .await
