@@ -1,8 +1,10 @@
 """Notifications to real webhooks and to a real Kafka, and watchers."""
 
 import datetime
+import itertools
 import json
 import os
+import socket
 import ssl
 import subprocess
 import time
@@ -13,10 +15,12 @@ import urllib3
 from support.book import Page
 from support.clients import admin, sdk
 from support.clients.access import new_key, outcome, statement
-from support.clients.changes import Writers, caught_up, history, overflow, root, rules, versioned
+from support.clients.changes import Writers, caught_up, history, overflow, owner, root, rules, versioned
+from support.clients.wire import RawClient
 from support.nodes.lab import BUCKET, MIB, start_together, until
 from support.nodes.server import binary, clean_env, free_port
 from support.services.broker import PASSWORD, USER, Broker
+from support.services.hostile import Hostile, broker_until
 from support.services.minio import mc, needs_mc
 from support.services.receiver import Receiver, first_arrivals, key_of, notify, sequencer
 from support.terminal import Terminal, field
@@ -206,6 +210,165 @@ def test_a_failing_target_is_reported_delays_no_other_and_resumes(lab, receiver,
     assert sorted(map(key_of, receiver.events())) == sorted(f"k{number}" for number in range(20))
     node.does("target", "remove", "bad")
     other.stop()
+
+
+def delete(node, keys, bucket="box"):
+    """Causes one event for each key of a versioned bucket, in this order."""
+    for start in range(0, len(keys), 500):
+        node.s3(6).delete_objects(
+            Bucket=bucket, Delete={"Objects": [{"Key": key} for key in keys[start : start + 500]]}
+        )
+
+
+def refuse(receiver, status=400):
+    receiver.answer = lambda keys: status if any(key.startswith("bad") for key in keys) else None
+
+
+@pytest.mark.parametrize(
+    ("status", "batch"), [pytest.param(400, 1, marks=pytest.mark.ci), (500, 1), (403, 100), (503, 100)]
+)
+def test_a_refused_event_holds_up_only_its_own_key_and_is_named(lab, receiver, status, batch):
+    """Regression: it held up all later events of its bucket."""
+    node = lab.add()
+    versioned(node.s3(), "box")
+    notify(root(node), "box", receiver.add_to(node, "hook", "--batch", str(batch)))
+    refuse(receiver, status)
+    node.s3().put_object(Bucket="box", Key="bad one")
+    good = [f"good{number}" for number in range(30)]
+    delete(node, [*good[:10], "bad one", *good[10:]])
+    assert sorted(map(key_of, receiver.wait_for(30))) == sorted(good)
+    shown = node.shows(lambda status: [(rule["held"], rule["backlog"]) for rule in status["rules"]] == [(2, 2)])
+    assert shown["rules"][0]["state"] == "active"
+    message = until(lambda: node.checks().get("notification_refused"))
+    assert 'ObjectCreated:Put of "bad one" in box' in message and str(status) in message
+    assert 'ObjectCreated:Put of "bad one"' in node.does("target", "show", "hook")
+    receiver.answer = lambda keys: None
+    receiver.wait_for(32, 90)
+    assert caught_up(node)[0]["done"] == len(receiver.records) == 32
+    node.shows(lambda status: status["health"]["status"] == "OK")
+
+
+def test_many_refused_events_outlive_the_log_and_their_owner_in_order(lab, receiver):
+    node = lab.cluster(3)[0]
+    versioned(node.s3(), "box")
+    notify(root(node), "box", receiver.add_to(node, "hook", "--batch", "100"))
+    refuse(receiver)
+    # More than a consumer keeps in memory.
+    delete(node, ["bad"] * 2500 + [f"bad{number}" for number in range(100)] + ["good"])
+    assert list(map(key_of, receiver.wait_for(1, 120))) == ["good"]
+    node.shows(lambda status: [(rule["held"], rule["backlog"]) for rule in status["rules"]] == [(2600, 2600)])
+    with lab.without(owner(lab)) as survivor:
+        delete(survivor, ["bad", "better"])
+        receiver.wait_for(2)
+        receiver.answer = lambda keys: None
+        # A key that keeps changing returns from its rows to the log.
+        sent = itertools.count(2603)
+        until(lambda: delete(survivor, ["bad"]) or next(sent) and not rules(survivor)[0]["held"], 150)
+        count = next(sent)
+        assert len(receiver.wait_for(count)) == count
+    assert caught_up(node)[0]["missed"] == 0
+
+
+@pytest.mark.ci
+def test_refused_events_can_be_discarded_after_their_rule_is_gone(lab, receiver):
+    node = lab.add()
+    versioned(node.s3(), "box")
+    notify(root(node), "box", receiver.add_to(node, "hook"))
+    refuse(receiver)
+    delete(node, ["bad", "bad", "good"])
+    receiver.wait_for(1)
+    notify(root(node), "box")
+    node.shows(lambda status: [(rule["state"], rule["backlog"]) for rule in status["rules"]] == [("removed", 2)])
+    until(lambda: "notification_refused" in node.checks())
+    assert "never hear of 2 changes" in node.refuses("target", "discard", "hook")
+    node.does("target", "discard", "hook", "--yes")
+    until(lambda: node.verb("target", "remove", "hook")[0] == 0)
+    assert len(receiver.records) == 1
+
+
+@pytest.mark.ci
+def test_a_rare_error_repeats_only_its_own_batch(lab, receiver):
+    """Regression: all later events of its page were sent again."""
+    node, sizes = lab.add(), []
+    versioned(node.s3(), "box")
+    notify(root(node), "box", receiver.add_to(node, "hook", "--batch", "20"))
+    receiver.answer = lambda keys: sizes.append(len(keys)) or (500 if len(sizes) % 15 == 0 else None)
+    delete(node, [f"key{number}" for number in range(1000)])
+    receiver.wait_for(1000)
+    assert len(receiver.records) == 1000 and len(sizes) < 200
+
+
+def test_a_record_that_kafka_refuses_holds_up_no_other(lab):
+    node, too_large = lab.add(), 10
+    broker = Hostile(None, broker_until(None, lambda request: too_large * (b"box/bad" in request)))
+    versioned(node.s3(), "box")
+    notify(root(node), "box", node.report("target", "add", "q", "--kafka", broker.address, "--topic", "events")["arn"])
+    delete(node, ["first", "bad", *(f"key{number}" for number in range(20))])
+    node.shows(lambda status: [(rule["done"], rule["held"]) for rule in status["rules"]] == [(21, 1)])
+    broker.stop()
+
+
+@pytest.mark.ci
+def test_a_filter_as_at_aws_or_at_minio_matches_or_is_refused(lab, receiver):
+    """Regression: such filters were accepted, and matched nothing."""
+    node = lab.add()
+    s3, arn = root(node), receiver.add_to(node, "hook", "--open-to", BUCKET)
+    cases = [
+        ({"prefix": "day%3D1/"}, "day=1/a"),
+        ({"prefix": "my+files/", "suffix": "%C3%BC"}, "my files/ü"),
+        ({"prefix": "c++/*", "suffix": "*.h"}, "c++/a.h"),
+        ({"prefix": "100%"}, "100%/a"),
+        ({"prefix": "a%2Ab"}, "a*b"),
+        ({"prefix": "*", "suffix": "*"}, "other"),
+    ]
+    for filters, key in cases:
+        notify(s3, BUCKET, arn, **filters)
+        (rule,) = s3.get_bucket_notification_configuration(Bucket=BUCKET)["QueueConfigurations"]
+        assert {part["Name"]: part["Value"] for part in rule["Filter"]["Key"]["FilterRules"]} == filters
+        for name in {"other", key}:
+            s3.put_object(Bucket=BUCKET, Key=name)
+    assert list(map(key_of, receiver.wait_for(len(cases)))) == [key for _, key in cases]
+    for filters in ({"prefix": "logs/*/new/"}, {"suffix": ".jp*"}):
+        assert outcome(lambda: notify(s3, BUCKET, arn, **filters)) == "InvalidArgument"
+
+    # No way of writing a prefix gets round a policy.
+    denial = {"effect": "Deny", "Condition": {"StringEquals": {"s3:prefix": "secret/"}}}
+    tenant = new_key(node, statement("*", BUCKET), statement("ListBucket", BUCKET, **denial))
+    for prefix, expected in {"open/*": "ok", "secret/*": "AccessDenied", "secret%2F": "AccessDenied"}.items():
+        assert outcome(lambda: notify(tenant.boto3(), BUCKET, arn, prefix=prefix)) == expected
+    with listen(tenant, prefix="secret/*") as listener:
+        assert b" 403 " in listener.recv(100)
+    with listen(tenant, prefix="*", suffix="*") as listener:
+        assert b" 200 " in listener.recv(4096)
+        s3.put_object(Bucket=BUCKET, Key="heard")
+        until(lambda: b"heard" in listener.recv(4096))
+
+
+def listen(caller, **filters):
+    """Returns a socket with a small buffer, on which ListenBucketNotification was sent."""
+    listener = socket.socket()
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2048)
+    listener.settimeout(60)
+    listener.connect((caller.host, caller.s3_port))
+    query = [("events", "s3:ObjectRemoved:*"), ("events", "s3:ObjectCreated:*"), *filters.items()]
+    listener.sendall(RawClient(caller).prepare("GET", f"/{BUCKET}", query))
+    return listener
+
+
+@pytest.mark.shape(cores=1, drives=1)
+def test_listeners_that_stop_reading_stay_within_the_memory_budget(lab):
+    """Regression: each held a megabyte that the budget did not know of."""
+    node = lab.add(serve_args=["--memory", "128MiB"])
+    node.s3().put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+    listeners = [listen(node.user) for _ in range(100)]
+    assert all(b" 200 " in listener.recv(1000) for listener in listeners)
+    before = node.memory_bytes("VmHWM")
+    delete(node, [f"{number:03}" + '"' * 1020 for number in range(300)], BUCKET)
+    until(lambda: node.metric("hamster_buffers_used_bytes") > MIB, what="the listeners to count")
+    node.check(node.fill("large", 1, 4 * MIB))
+    assert node.memory_bytes("VmHWM") - before < 48 * MIB
+    for listener in listeners:
+        listener.close()
 
 
 def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, receiver):

@@ -13,14 +13,16 @@ from support.nodes.server import HOST, free_port
 
 
 class Receiver:
-    """Collects the records that it accepts. `status` is its response, and `delay` the seconds that it takes."""
+    """Collects the records that it accepts. `status` is its response, and `delay` the seconds that it takes.
+
+    `answer` may give another status for the keys of a request."""
 
     def __init__(self, tls=None):
         self.port, self.tls = free_port(), tls
         self.url = f"{'https' if tls else 'http'}://{HOST}:{self.port}/hook?token=in-the-url"
         self.status, self.delay, self.signing_key = 200, 0, None
         self.records, self.tests, self.requests, self.faults = [], [], [], []
-        self.arrivals = {}
+        self.arrivals, self.answer = {}, lambda keys: None
         self.server = None
         self.start()
 
@@ -74,6 +76,7 @@ class Receiver:
             self.faults.append(error)
             return 401
         document = json.loads(body)
+        status = self.answer(list(map(key_of, document.get("Records", [])))) or status
         if status == 200 and "Records" in document:
             self.records += document["Records"]
             for record in document["Records"]:
