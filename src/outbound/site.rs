@@ -28,11 +28,15 @@ use crate::jobs::consumers::destination::{
 };
 use crate::limits::LARGE_COPY_BYTES;
 use crate::net::http::Signer;
-use crate::net::tls_client;
+use crate::net::{replies, tls_client};
 use crate::web::Gateway;
 
 const SMALL_COPY_THREADS: usize = 48;
 const LARGE_COPY_THREADS: usize = 8;
+/// A listing needs much memory for its reply, which the copies must not lack.
+const LISTING_THREADS: usize = 2;
+/// A page of a listing has about this many bytes.
+const PAGE_BYTES: usize = 512 << 10;
 /// Probes have threads of their own, because copies that hang would hide an outage.
 const PROBE_THREADS: usize = 4;
 /// The replicator repeats failed steps. A limit on bandwidth may slow a transfer down to any rate that a server accepts, and a
@@ -55,6 +59,7 @@ const S3_DOCUMENTS: [&str; 3] = [
 pub struct S3Site {
     small_copies: Pool,
     large_copies: Pool,
+    listings: Pool,
     probes: Pool,
     server: Arc<Server>,
 }
@@ -74,6 +79,7 @@ impl S3Site {
         S3Site {
             small_copies: Pool::new("replicate", SMALL_COPY_THREADS),
             large_copies: Pool::new("replicate-large", LARGE_COPY_THREADS),
+            listings: Pool::new("replicate-list", LISTING_THREADS),
             probes: Pool::new("replicate-probe", PROBE_THREADS),
             server: Arc::new(Server {
                 target,
@@ -128,7 +134,7 @@ impl Site for S3Site {
         prefix: String,
         after: String,
     ) -> BoxedLocal<Result<KeyPage, SiteError>> {
-        self.call(&self.small_copies, move |server, _| {
+        self.call(&self.listings, move |server, _| {
             let page = server.list(&replica, &prefix, &after)?;
             // A server that ignores the marker would keep a comparison at its first page.
             let keys = page.histories.iter().map(|history| &history.key);
@@ -210,8 +216,10 @@ impl Server {
 
     fn list(&self, replica: &Replica, prefix: &str, after: &str) -> Outcome<KeyPage> {
         let client = self.remote()?;
+        // A key with more versions than that is looked up instead. The memory must also suffice for the second listing.
+        let pages_max = PAGES_MAX.min((replies::limit() / 8 / PAGE_BYTES) as u64);
         let page = |lister: Lister<'_>| {
-            let lister = lister.under(prefix).after(after).within_pages(PAGES_MAX);
+            let lister = lister.under(prefix).after(after).within_pages(pages_max);
             let (histories, is_last) = lister.page()?;
             Ok(KeyPage { histories, is_last })
         };
@@ -230,7 +238,7 @@ impl Server {
                     tracing::warn!(
                         target = self.target.record.name,
                         %failure,
-                        "cannot list the replica's versions, so each is looked up, which is slow: give the key s3:ListBucketVersions"
+                        "cannot list the replica's versions, so each is looked up, which is slow: the key needs s3:ListBucketVersions"
                     );
                 });
                 page(Lister::new(client, name, false))
