@@ -34,7 +34,7 @@ pub(crate) async fn reported_version_id(
 /// Writes the id of a version that the request created. As at AWS, `null` is omitted.
 pub(crate) fn write_version_id(lines: &mut ResponseHead<'_>, version: &VersionRecord) {
     if !version.null_version {
-        lines.header("x-amz-version-id", version.version_id.to_hex());
+        lines.header("x-amz-version-id", version.known_id().to_hex());
     }
 }
 

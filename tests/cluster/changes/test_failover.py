@@ -123,7 +123,7 @@ def test_slow_copies_and_the_writes_after_them_are_replicated_in_order(lab, remo
         pages = s3.get_paginator("list_object_versions").paginate(Bucket=BOX, PaginationConfig={"PageSize": 1})
         assert [page["Versions"][0]["VersionId"] for page in pages] == order
         assert s3.head_object(Bucket=BOX, Key="key", VersionId=copies[-1])["VersionId"] == copies[-1]
-    assert verify(node)["repaired"] == 0
+    assert verify(node)["repaired"] == 0 and caught_up(node)[0]["done"] == len(order)
     assert source.delete_object(Bucket=BOX, Key="key", VersionId=copies[-1])["VersionId"] == copies[-1]
     assert copies[-1] not in in_order(source, "key")
 
