@@ -11,7 +11,7 @@ use ureq::http::HeaderMap;
 
 use super::client::{Call, Client, DELETE_MARKER, Failure, Outcome, parse};
 use super::listing::Version;
-use super::placement::is_from_s3;
+use super::placement::{is_from_s3, version_id_of};
 
 const BUFFER_BYTES: usize = 256 << 10;
 /// The maximum number of pages of the open uploads of one key, and of a prefix.
@@ -98,8 +98,15 @@ impl<'a> RemoteBucket<'a> {
             Some(version) => self.call_version(method, (key, version), &[]),
             None => self.call(method, key, &[]),
         };
+        // A proxy's own page has an ETag too.
+        let is_genuine = |headers: &HeaderMap| match version {
+            Some(version) if self.is_versioned => {
+                version_id_of(headers) == version.id && is_from_s3(headers)
+            }
+            _ => is_from_s3(headers),
+        };
         match call("HEAD").fetch_headers() {
-            Ok(headers) if headers.contains_key("etag") => return Ok(Head::Object(headers)),
+            Ok(headers) if is_genuine(&headers) => return Ok(Head::Object(headers)),
             Ok(_) => return Err(misrouted("HEAD")),
             Err(failure) if failure.is(DELETE_MARKER) => return Ok(Head::Marker),
             Err(failure) if failure.status() != Some(404) => return Err(failure),

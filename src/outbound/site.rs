@@ -352,7 +352,7 @@ impl Server {
             Action::Delete(version) => return other::delete(target, key, version),
             Action::Copy(_) if is_ambiguous => {
                 return Err(Failure::Invalid(
-                    "its key has a leading or a double slash, or a segment of dots, so this server may take it for another key".to_owned(),
+                    "its key has an empty or a special segment, such as `..`, so this server may take it for another key".to_owned(),
                 ));
             }
             Action::Copy(request) => request,
@@ -415,7 +415,8 @@ impl Server {
 fn is_ambiguous(key: &str) -> bool {
     let path = key.strip_suffix('/').unwrap_or(key);
     path.split('/')
-        .any(|segment| matches!(segment, "" | "." | ".."))
+        // MinIO stores a key that ends in a slash under a name with this suffix.
+        .any(|segment| matches!(segment, "" | "." | "..") || segment.ends_with("__XLDIR__"))
 }
 
 /// Returns the failure of a version that is encrypted here, and would not be at the replica.

@@ -69,7 +69,9 @@ def test_neither_metadata_nor_a_key_makes_minio_overwrite_another_object(lab, mi
     metadata = {"snowball-auto-extract": "true", "minio-snowball-prefix": "/", "x-amz-key-v2": "of a client"}
     source.put_object(Bucket=BOX, Key="inbox/a", Body=archive.getvalue(), Metadata=metadata)
     source.put_object(Bucket=BOX, Key="inbox/../victim", Body=b"forged")
-    until(lambda: "PENDING" not in [status_of(source, key) for key in ("inbox/a", "inbox/../victim")])
+    source.put_object(Bucket=BOX, Key="folder__XLDIR__")
+    keys = ("inbox/a", "inbox/../victim", "folder__XLDIR__")
+    until(lambda: [status_of(source, key) for key in keys] == ["COMPLETED", "FAILED", "FAILED"])
     assert replica.get_object(Bucket=BOX, Key="victim")["Body"].read() == b"genuine"
     copy = replica.get_object(Bucket=BOX, Key="inbox/a")
     assert copy["Body"].read() == archive.getvalue() and copy["Metadata"]["x-amz-key-v2"] == "of a client"

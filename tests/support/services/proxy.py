@@ -32,7 +32,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         self.server.requests.append((self.command, self.path))
         status = self.server.status_for(self.command, self.path)
-        headers = [("content-length", "0")]
+        headers = [("content-length", "0"), ("etag", '"of-a-static-page"')]
         content = b""
         if status is None:
             with contextlib.closing(http.client.HTTPConnection(*self.server.upstream)) as connection:
