@@ -226,7 +226,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
             selector: Some(selector.unwrap_or(Selector::Current(true))),
             change: Some(change),
             expected: None,
-            as_of_ms: super::import::tags_as_of_ms(self)?,
+            as_of_ms: super::import::as_of_ms(self)?,
         };
         self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.

@@ -4,7 +4,7 @@
 //! | operation | value | effect |
 //! |---|---|---|
 //! | PutObject, CompleteMultipartUpload, DeleteObject | `modified=MS`, `null` for a null version, `follows=ID`, and for a replica `id=ID` and `alias=ID` | see [`Import`] |
-//! | PutObjectTagging | `modified=MS`, for a replica | see `ChangeVersion::as_of_ms` |
+//! | PutObjectTagging, PutObjectLegalHold | `modified=MS`, for a replica | see `ChangeVersion::as_of_ms` |
 //! | DeleteObject with a version id | any, for a replica | removes a delete marker, without `s3:DeleteObjectVersion` |
 //! | CreateMultipartUpload | `mark=HEX` | the upload's id ends with `ff` and these 7 bytes, by which a later run finds it |
 //! | HeadBucket | any | the response has the header too; see [`ReplicaBucket`](crate::replica::ReplicaBucket) |
@@ -87,7 +87,7 @@ fn from_the_future() -> S3Error {
 pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> {
     use Operation::{
         CompleteMultipartUpload, CreateMultipartUpload, DeleteObject, HeadBucket, PutObject,
-        PutObjectTagging,
+        PutObjectLegalHold, PutObjectTagging,
     };
     let (value, is_replica) = match (
         ex.head.header(IMPORT_HEADER),
@@ -112,7 +112,8 @@ pub(crate) fn fields<'r>(ex: &Exchange<'r, '_>) -> S3Result<Option<Fields<'r>>> 
     let takes_header = matches!(
         ex.route.operation,
         PutObject | CompleteMultipartUpload | DeleteObject | CreateMultipartUpload | HeadBucket
-    ) || (is_replica && ex.route.operation == PutObjectTagging);
+    ) || (is_replica
+        && matches!(ex.route.operation, PutObjectTagging | PutObjectLegalHold));
     if !takes_header {
         return Err(fields.invalid());
     }
@@ -206,8 +207,8 @@ pub(crate) fn add_to(
     }))
 }
 
-/// Returns the time at which the original had the tags of the request, if replication sends it.
-pub(crate) fn tags_as_of_ms(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
+/// Returns the time at which the original had the tags or the legal hold of the request, if replication sends it.
+pub(crate) fn as_of_ms(ex: &Exchange<'_, '_>) -> S3Result<Option<u64>> {
     fields(ex)?
         .map(|fields| fields.modified_ms(ex.now_ms))
         .transpose()

@@ -54,6 +54,16 @@ pub struct Lock {
     status: String,
 }
 
+/// Times at which an original had its attributes, milliseconds since 1970. A Hamster keeps those that were set there later,
+/// because its clients may have taken over.
+#[derive(Clone, Copy)]
+pub struct AsOf {
+    /// For the tags.
+    pub tags_ms: u64,
+    /// For the legal hold.
+    pub hold_ms: u64,
+}
+
 /// Whether a change may weaken a retention in governance mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Governance {
@@ -95,52 +105,59 @@ impl RemoteBucket<'_> {
         Attributes::new(tags, &lock)
     }
 
-    /// Releases the legal hold of a version, if it has one.
-    pub fn release_hold(&self, version: (&str, &Version)) -> Outcome<()> {
+    /// Releases the legal hold of a version, if it has one, and a Hamster has not placed it after `as_of_ms`.
+    pub fn release_hold(&self, version: (&str, &Version), as_of_ms: Option<u64>) -> Outcome<()> {
         if self.fetch_lock(version, "legal-hold")?.status == "ON" {
-            self.call_version("PUT", version, &[("legal-hold", "")])
-                .send_document(&Attributes::default().legal_hold_xml())?;
+            let document = Attributes::default().legal_hold_xml();
+            self.put_document(version, "legal-hold", &document, as_of_ms)?;
         }
         Ok(())
     }
 
-    /// Gives a version at a Hamster the tags that its original had at `as_of_ms`. Returns false if it has newer ones.
-    pub fn replicate_tags(
+    /// Sets a version's sub-resource. Returns false if a Hamster keeps what was set there after `as_of_ms`.
+    fn put_document(
         &self,
         version: (&str, &Version),
-        original: &Attributes,
-        as_of_ms: u64,
+        name: &str,
+        document: &str,
+        as_of_ms: Option<u64>,
     ) -> Outcome<bool> {
         let put = self
-            .call_version("PUT", version, &[("tagging", "")])
-            .headers([(s3::REPLICA_HEADER, format!("modified={as_of_ms}"))]);
-        match put.send_document(&original.tagging_xml()) {
-            Err(failure) if failure.is("PreconditionFailed") => Ok(false),
+            .call_version("PUT", version, &[(name, "")])
+            .headers(as_of_ms.map(|ms| (s3::REPLICA_HEADER, format!("modified={ms}"))));
+        match put.send_document(document) {
+            Err(failure) if as_of_ms.is_some() && failure.is("PreconditionFailed") => Ok(false),
             result => result.map(|_| true),
         }
     }
 
-    /// Changes the attributes of a version from `current` to `desired`.
+    /// Changes the attributes of a version from `current` to `desired`. Returns whether any was changed.
     pub fn change_attributes(
         &self,
         version: (&str, &Version),
         current: &Attributes,
         desired: &Attributes,
         governance: Governance,
-    ) -> Outcome<()> {
-        let put = |name| self.call_version("PUT", version, &[(name, "")]);
+        as_of: Option<AsOf>,
+    ) -> Outcome<bool> {
+        let mut is_changed = false;
         if desired.tags != current.tags {
-            put("tagging").send_document(&desired.tagging_xml())?;
+            let as_of_ms = as_of.map(|as_of| as_of.tags_ms);
+            is_changed |=
+                self.put_document(version, "tagging", &desired.tagging_xml(), as_of_ms)?;
         }
         if desired.has_hold != current.has_hold {
-            put("legal-hold").send_document(&desired.legal_hold_xml())?;
+            let as_of_ms = as_of.map(|as_of| as_of.hold_ms);
+            is_changed |=
+                self.put_document(version, "legal-hold", &desired.legal_hold_xml(), as_of_ms)?;
         }
         if desired.retention != current.retention {
-            put("retention")
+            self.call_version("PUT", version, &[("retention", "")])
                 .headers((governance == Governance::Bypassed).then_some((BYPASS, "true")))
                 .send_document(&desired.retention_xml())?;
+            is_changed = true;
         }
-        Ok(())
+        Ok(is_changed)
     }
 }
 

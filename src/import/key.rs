@@ -391,6 +391,7 @@ impl Bucket<'_> {
                 &copy_attributes,
                 &desired_attributes,
                 Governance::Bypassed,
+                None,
             )?;
         }
         Ok(Update::Changed)

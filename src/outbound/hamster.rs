@@ -84,13 +84,14 @@ pub(super) fn delete(
     replica: RemoteBucket<'_>,
     key: &str,
     deleted: &VersionSummary,
+    hold_as_of_ms: Option<u64>,
 ) -> Outcome<bool> {
     let version = Version::from(deleted);
     if find(replica, key, &version, Absence::Confirmed)? != Found::Copy {
         return Ok(false);
     }
     if deleted.is_hold_off {
-        replica.release_hold((key, &version))?;
+        replica.release_hold((key, &version), hold_as_of_ms)?;
     }
     let is_marker = version.is_marker && version.id != NULL;
     match replica.delete((key, &version), is_marker.then_some((REPLICA_HEADER, "marker"))) {

@@ -233,7 +233,7 @@ pub(super) fn delete(
     }
     for copy in &copies {
         if deleted.is_hold_off {
-            replica.release_hold((key.key, copy))?;
+            replica.release_hold((key.key, copy), None)?;
         }
         replica.delete((key.key, copy), None)?;
     }

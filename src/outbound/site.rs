@@ -7,7 +7,6 @@ use std::sync::{Arc, Once, OnceLock};
 use engine::blob::RateLimiter;
 use futures_lite::future::BoxedLocal;
 use md5::{Digest, Md5};
-use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{S3Server, TargetServer, VersionRecord, VersionSummary};
 use s3::REPLICA_HEADER;
 use s3::http::time::iso8601_string;
@@ -17,7 +16,7 @@ use zeroize::Zeroizing;
 use super::pool::Pool;
 use super::{client_config, hamster, local, other};
 use crate::config::credentials::Credentials;
-use crate::copier::attributes::{Attributes, Governance};
+use crate::copier::attributes::{AsOf, Attributes, Governance};
 use crate::copier::client::{Client, Failure, Outcome, Patience, header};
 use crate::copier::copy::{Copier, Original};
 use crate::copier::listing::{Lister, ServerKind, Version};
@@ -347,7 +346,10 @@ impl Server {
         let request = match &step.action {
             Action::Delete(_) if is_ambiguous => return Ok(false),
             Action::Delete(version) if replica.kind == ReplicaKind::Hamster => {
-                return hamster::delete(target, key, version);
+                let as_of_ms = replica
+                    .is_current_hamster()
+                    .then_some(version.hold_changed_ms);
+                return hamster::delete(target, key, version, as_of_ms);
             }
             Action::Delete(version) => return other::delete(target, key, version),
             Action::Copy(_) if is_ambiguous => {
@@ -358,8 +360,10 @@ impl Server {
             Action::Copy(request) => request,
         };
         let record = &request.version;
-        let is_old_hamster = matches!(replica.software, Software::Hamster { generation } if generation < FAILOVER_GENERATION);
-        if is_old_hamster && record.alias.is_some() {
+        if replica.kind == ReplicaKind::Hamster
+            && !replica.is_current_hamster()
+            && record.alias.is_some()
+        {
             return Err(Failure::Invalid(
                 "the replica's cluster cannot keep the id of a slow copy: upgrade it".to_owned(),
             ));
@@ -401,8 +405,7 @@ impl Server {
             is_restored: request.is_restored,
             releases_hold: request.releases_hold,
             needs_encryption,
-            tags_as_of_ms: (replica.kind == ReplicaKind::Hamster && !is_old_hamster)
-                .then_some(request.tags_as_of_ms),
+            as_of: replica.is_current_hamster().then_some(request.as_of),
         };
         match replica.kind {
             ReplicaKind::Hamster => hamster::copy(&task),
@@ -449,8 +452,8 @@ pub(super) struct CopyTask<'a> {
     pub(super) is_restored: bool,
     releases_hold: bool,
     pub(super) needs_encryption: bool,
-    /// `None` if the replica cannot compare the ages of tags.
-    tags_as_of_ms: Option<u64>,
+    /// `None` if the replica cannot compare the ages of attributes.
+    as_of: Option<AsOf>,
 }
 
 impl CopyTask<'_> {
@@ -491,25 +494,20 @@ impl CopyTask<'_> {
         if self.releases_hold {
             desired.has_hold = self.attributes.has_hold;
         }
-        let mut is_changed = false;
-        if let Some(as_of_ms) = self.tags_as_of_ms
-            && desired.tags != current.tags
-        {
-            is_changed = target.replicate_tags((self.key, copy), &desired, as_of_ms)?;
-            desired.tags.clone_from(&current.tags);
-        }
-        if desired != current {
-            is_changed = true;
-            // Even a change to the stricter mode needs the bypass. The date is no earlier, or it would have been kept above.
-            let modes = current.retention.as_ref().zip(desired.retention.as_ref());
-            let changes_mode = modes.is_some_and(|((old, _), (new, _))| old != new);
-            let governance = if changes_mode {
-                Governance::Bypassed
-            } else {
-                Governance::Respected
-            };
-            target.change_attributes((self.key, copy), &current, &desired, governance)?;
-        }
+        // Even a change to the stricter mode needs the bypass. The date is no earlier, or it would have been kept above.
+        let modes = current.retention.as_ref().zip(desired.retention.as_ref());
+        let governance = if modes.is_some_and(|((old, _), (new, _))| old != new) {
+            Governance::Bypassed
+        } else {
+            Governance::Respected
+        };
+        let is_changed = target.change_attributes(
+            (self.key, copy),
+            &current,
+            &desired,
+            governance,
+            self.as_of,
+        )?;
         let wanted = self.attributes.clone().without_ended_retention().retention;
         if let (Some((mode, until_ms)), Some((copy_mode, copy_until_ms))) =
             (wanted, desired.retention)

@@ -90,6 +90,9 @@ pub struct VersionSummary {
     /// Its alias.
     #[prost(message, optional, tag = "8")]
     pub alias: Option<Bytes16>,
+    /// When its legal hold was last changed, milliseconds since 1970; 0 if that is not known.
+    #[prost(uint64, tag = "9")]
+    pub hold_changed_ms: u64,
 }
 
 impl From<&VersionRecord> for VersionSummary {
@@ -105,6 +108,7 @@ impl From<&VersionRecord> for VersionSummary {
                 .lock
                 .is_some_and(|lock| lock.legal_hold == Some(false)),
             alias: version.alias,
+            hold_changed_ms: version.hold_changed_ms,
         }
     }
 }

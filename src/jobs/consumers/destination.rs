@@ -7,6 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use futures_lite::future::BoxedLocal;
+use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
     BucketRecord, Bytes16, ReplicationRule, TargetRecord, TargetServer, VersionRecord,
     VersionSummary,
@@ -15,6 +16,7 @@ use s3::auth::secrets;
 use s3::auth::sigv4::keys::{CredentialTable, Secret};
 use serde::{Deserialize, Serialize};
 
+pub use crate::copier::attributes::AsOf;
 pub use crate::copier::listing::{History, Version};
 
 /// The secrets of a target.
@@ -231,6 +233,11 @@ pub struct Replica {
 }
 
 impl Replica {
+    /// Whether it is a Hamster that keeps aliases, and knows when its tags and legal holds were changed.
+    pub(crate) fn is_current_hamster(&self) -> bool {
+        matches!(self.software, Software::Hamster { generation } if generation >= FAILOVER_GENERATION)
+    }
+
     /// Checks that a bucket with this identity may replicate here by this rule.
     ///
     /// # Errors
@@ -298,8 +305,8 @@ pub struct CopyRequest {
     pub is_restored: bool,
     /// Whether a legal hold of the copy may be released.
     pub releases_hold: bool,
-    /// A Hamster keeps the tags that were set there after this time, milliseconds since 1970. Its clients may have taken over.
-    pub tags_as_of_ms: u64,
+    /// When the version had its tags and its legal hold.
+    pub as_of: AsOf,
 }
 
 /// Some keys of a replica.

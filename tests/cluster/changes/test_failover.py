@@ -17,6 +17,7 @@ from support.clients.replication import (
     in_days,
     replica_key,
     replicate,
+    status_of,
     verify,
 )
 from support.nodes.lab import BUCKET, MIB, until
@@ -107,6 +108,28 @@ def test_a_site_that_returns_hides_nothing_with_its_outdated_tags_and_expiration
     caught_up(new)
     assert at_old.get_object(Bucket=BOX, Key="rewritten")["Body"].read() == b"new"
     assert 'That is left as it is: "retagged"' in new.refuses("replication", "verify", BOX)
+
+
+def test_a_site_that_returns_releases_no_hold_that_was_placed_since(lab, remote):
+    old, new = lab.add(), remote.add()
+    more = ("s3:DeleteObjectVersion", "s3:PutObjectLegalHold")
+    at_old, at_new = connect(old, new, *more, ObjectLockEnabledForBucket=True)
+    replicate(old, name="all+delete-versions")
+    versions = {key: at_old.put_object(Bucket=BOX, Key=key)["VersionId"] for key in ("deleted", "released")}
+    caught_up(old)
+    new.kill()
+    for key in versions:
+        at_old.put_object_legal_hold(Bucket=BOX, Key=key, LegalHold={"Status": "OFF"})
+    at_old.delete_object(Bucket=BOX, Key="deleted", VersionId=versions["deleted"])
+    old.kill()
+    new.start()
+    for key in versions:
+        at_new.put_object_legal_hold(Bucket=BOX, Key=key, LegalHold={"Status": "ON"})
+    old.start()
+    until(lambda: '"deleted"' in old.checks().get("replication_failed", ""), 60)
+    until(lambda: status_of(at_old, "released") == "COMPLETED")
+    for key in versions:
+        assert at_new.get_object_legal_hold(Bucket=BOX, Key=key)["LegalHold"] == {"Status": "ON"}
 
 
 def test_slow_copies_and_the_writes_after_them_are_replicated_in_order(lab, remote):

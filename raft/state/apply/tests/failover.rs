@@ -163,6 +163,10 @@ impl World {
         self.run(command);
         let tags = VersionChange::Tags(original.tags.clone().unwrap_or_default());
         self.edit(original.known_id(), tags, Some(original.tagged_ms));
+        if let Some(is_held) = original.lock.and_then(|lock| lock.legal_hold) {
+            let hold = VersionChange::LegalHold(is_held);
+            self.edit(original.known_id(), hold, Some(original.hold_changed_ms));
+        }
     }
 }
 
@@ -215,7 +219,7 @@ enum Step {
     SlowCopy(u64),
     Delete,
     Tag,
-    Hold,
+    Hold(bool),
     Wait(u64),
     /// The lifecycle job of a site runs.
     Expire(usize),
@@ -233,7 +237,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (5000..100_000u64).prop_map(Step::SlowCopy),
         1 => Just(Step::Delete),
         2 => Just(Step::Tag),
-        1 => Just(Step::Hold),
+        3 => any::<bool>().prop_map(Step::Hold),
         2 => (1..100u64).prop_map(Step::Wait),
         2 => (1..40u64).prop_map(|days| Step::Wait(days * DAY_MS)),
         4 => (0..2usize).prop_map(Step::Expire),
@@ -289,15 +293,18 @@ impl Sites {
                 world.edit(id, VersionChange::Tags(Tags { all }), None);
                 self.last = world.find(id);
             }
-            (Step::Hold, Some(id)) => {
-                if matches!(
-                    world.edit(id, VersionChange::LegalHold(true), None),
-                    Outcome::Written { .. }
-                ) {
-                    self.held.push((self.active, id));
+            (Step::Hold(is_held), _) => {
+                let mut objects = world
+                    .listed(None)
+                    .into_iter()
+                    .filter(|version| !version.is_delete_marker());
+                if let Some(id) = objects.next().map(|version| version.known_id()) {
+                    world.edit(id, VersionChange::LegalHold(is_held), None);
+                    self.held.retain(|(_, held)| *held != id);
+                    self.held.extend(is_held.then_some((self.active, id)));
                 }
             }
-            (Step::Tag | Step::Hold, None) => {}
+            (Step::Tag, None) => {}
             (Step::Wait(milliseconds), _) => self.wait(milliseconds),
             (Step::Expire(site), _) => self.worlds[site].expire_all(number),
             (Step::Send(site, index), _) => {
@@ -333,7 +340,8 @@ impl Sites {
             assert_eq!(newest.tags, last.tags);
         }
         for (site, id) in &self.held {
-            assert!(self.worlds[*site].find(*id).is_some());
+            let lock = self.worlds[*site].find(*id).unwrap().lock.unwrap();
+            assert_eq!(lock.legal_hold, Some(true));
         }
     }
 }

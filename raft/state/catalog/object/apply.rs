@@ -193,20 +193,24 @@ impl<R: Reader> Session<'_, R> {
         if expected.is_some_and(|id| id != version.write_id()) {
             return Ok(Outcome::VersionReplaced);
         }
+        let changed_ms = match change {
+            VersionChange::Tags(_) => Some(&mut version.tagged_ms),
+            VersionChange::LegalHold(_) => Some(&mut version.hold_changed_ms),
+            _ => None,
+        };
+        if let Some(changed_ms) = changed_ms
+            && self.has_generation(FAILOVER_GENERATION)
+        {
+            if as_of_ms.is_some_and(|ms| ms < *changed_ms) {
+                return Ok(Outcome::PreconditionFailed);
+            }
+            *changed_ms = as_of_ms.unwrap_or(self.now_ms.max(changed_ms.saturating_add(1)));
+        }
         let kind = event_kind(&change);
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
-            VersionChange::Tags(_) if as_of_ms.is_some_and(|ms| ms < version.tagged_ms) => {
-                return Ok(Outcome::PreconditionFailed);
-            }
-            VersionChange::Tags(tags) => {
-                version.tags = (!tags.all.is_empty()).then_some(tags);
-                if self.has_generation(FAILOVER_GENERATION) {
-                    let next_ms = self.now_ms.max(version.tagged_ms.saturating_add(1));
-                    version.tagged_ms = as_of_ms.unwrap_or(next_ms);
-                }
-            }
+            VersionChange::Tags(tags) => version.tags = (!tags.all.is_empty()).then_some(tags),
             VersionChange::Metadata(new) => {
                 if !version.is_replaced_by_writes(&bucket) {
                     return Ok(Outcome::VersionReplaced);

@@ -205,8 +205,8 @@ pub struct ChangeVersion {
     /// The write id that the selected version must have, because the permission or the change depended on its state.
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
-    /// Set if replication changes the tags: a time at which the original had them, milliseconds since 1970. Tags that were set
-    /// later stay, and the outcome is [`Outcome::PreconditionFailed`].
+    /// Set if replication changes the tags or the legal hold: a time at which the original had them, milliseconds since 1970.
+    /// Those that were set later stay, and the outcome is [`Outcome::PreconditionFailed`].
     #[prost(uint64, optional, tag = "12")]
     pub as_of_ms: Option<u64>,
 }

@@ -90,7 +90,7 @@ pub struct VersionRecord {
     /// Set if the version is a replica: when it has arrived, milliseconds since 1970. Set by apply.
     #[prost(uint64, optional, tag = "23")]
     pub arrived_ms: Option<u64>,
-    /// The id by which clients know the version, if they were told one before its commit. Since generation 9, like the next two.
+    /// The id by which clients know the version, if they were told one before its commit. Since generation 9, like the rest.
     #[prost(message, optional, tag = "24")]
     pub alias: Option<Bytes16>,
     /// Whether it is a delete marker that a lifecycle rule has added.
@@ -99,6 +99,9 @@ pub struct VersionRecord {
     /// When its tags were last changed, at any site, milliseconds since 1970; 0 if that is not known. Set by apply.
     #[prost(uint64, tag = "26")]
     pub tagged_ms: u64,
+    /// The same for its legal hold.
+    #[prost(uint64, tag = "27")]
+    pub hold_changed_ms: u64,
 }
 
 impl VersionRecord {

@@ -28,7 +28,7 @@ use raft::state::record::{
 };
 use s3::request::encryption::check_customer_key;
 
-use super::destination::{Action, CopyRequest, ReplicaKind, Step};
+use super::destination::{Action, AsOf, CopyRequest, ReplicaKind, Step};
 use super::queues::{Effect, Entry, Queues, follow_log, purge, work_off};
 use super::worker::{Forever, Stop, Worker, persist};
 use crate::text::storable;
@@ -139,7 +139,10 @@ impl Replicator {
                 (Some(version), _) => Action::Copy(Box::new(CopyRequest {
                     releases_hold: rule.deletes_versions
                         && VersionSummary::from(&version).is_hold_off,
-                    tags_as_of_ms: version.tagged_ms.max(self.verified_ms()),
+                    as_of: AsOf {
+                        tags_ms: version.tagged_ms.max(self.verified_ms()),
+                        hold_ms: version.hold_changed_ms.max(self.verified_ms()),
+                    },
                     version,
                     is_new: failures == 0 && entry.is_some_and(|entry| entry.is_new),
                     is_restored: matches!(subject, Subject::Newest { is_restored: true }),

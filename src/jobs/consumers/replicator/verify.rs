@@ -52,7 +52,7 @@ impl Replicator {
         });
     }
 
-    /// Returns when an operator last asked for a verification, and so for this cluster's tags to prevail; 0 for never.
+    /// Returns when an operator last asked for a verification, and so for this cluster's attributes to prevail; 0 for never.
     pub(super) fn verified_ms(&self) -> u64 {
         self.worker.progress(|progress| {
             progress
