@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
-use raft::state::record::VersionSummary;
+use raft::state::record::{Bytes16, VersionSummary};
 use s3::http::time::parse_iso8601_ms;
 use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
@@ -43,6 +43,13 @@ pub struct Version {
     pub tags: Option<Vec<Tag>>,
     /// Its lock; `None` if the listing does not say.
     pub lock: Option<Lock>,
+}
+
+impl Version {
+    /// Whether it is the marker with which a Hamster's lifecycle rule has expired the version with this id.
+    pub fn expires(&self, version_id: Bytes16) -> bool {
+        self.is_marker && Bytes16::from_hex(&self.id).is_some_and(|id| id.expires(version_id))
+    }
 }
 
 impl From<&VersionSummary> for Version {

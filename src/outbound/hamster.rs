@@ -6,7 +6,7 @@ use s3::http::time::parse_http_date;
 
 use super::site::CopyTask;
 use crate::copier::client::{Failure, Outcome, header};
-use crate::copier::listing::{NULL, Version};
+use crate::copier::listing::{Lister, NULL, Version};
 use crate::copier::placement::Placement;
 use crate::copier::remote::{Absence, Head, RemoteBucket};
 use crate::limits::LARGE_COPY_BYTES;
@@ -68,7 +68,11 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     }
     match found {
         Found::Copy if version.is_marker => Ok(false),
-        Found::Copy => task.update(version),
+        Found::Copy => {
+            let is_updated = task.update(version)?;
+            let may_be_live_again = (is_updated || task.is_restored) && task.record.newer.is_none();
+            Ok((may_be_live_again && undo_expiry(task)?) || is_updated)
+        }
         Found::Other => Err(Failure::Invalid(format!(
             "the replica has another version with the id {}: delete it there",
             version.id
@@ -77,6 +81,27 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
             "the replica has changed during the copy".to_owned(),
         )),
     }
+}
+
+/// Removes the marker with which the replica's own lifecycle rules have expired the copy, before it was restored or got other
+/// tags. They add it again if it is still due. Returns whether there was one.
+fn undo_expiry(task: &CopyTask<'_>) -> Outcome<bool> {
+    let replica = task.copier.target;
+    if !matches!(
+        replica.head(task.key, None, Absence::Confirmed)?,
+        Head::Marker
+    ) {
+        return Ok(false);
+    }
+    let newest = Lister::new(replica.client, replica.name, true).newest_of(task.key)?;
+    let Some(marker) = newest
+        .last()
+        .filter(|last| last.expires(task.record.version_id))
+    else {
+        return Ok(false);
+    };
+    replica.delete((task.key, marker), Some((REPLICA_HEADER, "marker")))?;
+    Ok(true)
 }
 
 /// Deletes the copy of a version. Returns whether there was one.

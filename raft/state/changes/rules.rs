@@ -164,6 +164,10 @@ impl ReplicationRule {
     fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
         let is_followed = match kind {
             EventKind::Blank | EventKind::Expire | EventKind::PutAcl => false,
+            // The replica must restore the object too, which its own rules may have expired.
+            EventKind::Delete if version.is_expiry => {
+                return self.is_enabled && key.starts_with(&self.prefix);
+            }
             // Removing a delete marker destroys nothing, and is how an object is restored.
             EventKind::Delete => self.deletes_versions || version.is_delete_marker(),
             EventKind::Put

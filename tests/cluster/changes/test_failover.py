@@ -107,7 +107,21 @@ def test_a_site_that_returns_hides_nothing_with_its_outdated_tags_and_expiration
     replicate(new, target="a")
     caught_up(new)
     assert at_old.get_object(Bucket=BOX, Key="rewritten")["Body"].read() == b"new"
-    assert 'That is left as it is: "retagged"' in new.refuses("replication", "verify", BOX)
+    assert current_keys(at_old) == ["retagged", "rewritten"]
+
+
+def test_an_object_that_both_sites_have_expired_is_restored_at_both(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    replicate(node)
+    source.put_object(Bucket=BOX, Key="key", Tagging="expire=now")
+    caught_up(node)
+    expire(node)
+    expire(site)
+    [marker] = source.list_object_versions(Bucket=BOX)["DeleteMarkers"]
+    source.delete_object(Bucket=BOX, Key="key", VersionId=marker["VersionId"])
+    caught_up(node)
+    assert current_keys(replica) == ["key"]
 
 
 def test_a_site_that_returns_releases_no_hold_that_was_placed_since(lab, remote):

@@ -48,6 +48,11 @@ pub(super) fn at_commit(
 }
 
 impl Bytes16 {
+    /// Whether a delete marker with this id is the one with which a lifecycle rule of any site has expired a version.
+    pub fn expires(self, version_id: Bytes16) -> bool {
+        self > version_id && number(self) - number(version_id) < STEP_MIN
+    }
+
     /// Returns this proposed id if it is greater than `newest`, and otherwise one of the next millisecond. That was the whole rule
     /// before generation 9.
     pub fn or_after(self, newest: Bytes16) -> Bytes16 {

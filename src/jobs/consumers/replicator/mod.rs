@@ -102,10 +102,10 @@ impl Replicator {
         // At another server the last copy is the current object, so the current version must follow any late copy.
         let is_in_order =
             kind == ReplicaKind::Versioned && entries.iter().all(|entry| entry.is_new);
-        if kind != ReplicaKind::Hamster && !is_in_order {
-            let is_restored = entries
-                .iter()
-                .any(|entry| entry.record.is_deleted && entry.record.version.is_delete_marker);
+        let is_restored = entries
+            .iter()
+            .any(|entry| entry.record.is_deleted && entry.record.version.is_delete_marker);
+        if is_restored || (kind != ReplicaKind::Hamster && !is_in_order) {
             let effect = self.step(key, Subject::Newest { is_restored }).await?;
             if let Some(last) = effects.last_mut()
                 && effect != Effect::Unchanged
