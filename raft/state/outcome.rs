@@ -221,6 +221,8 @@ pub enum ReplicaRefusal {
     Exists,
     /// It is a null version, and would replace another one.
     OtherNullVersion,
+    /// An id from the future would make an older version hide a newer one.
+    Misordered,
     /// Its place is too far down in the key's list.
     TooManyNewerVersions,
     /// The bucket's versioning is not enabled.

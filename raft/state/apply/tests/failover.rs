@@ -200,6 +200,29 @@ fn slow_copies_keep_their_announced_ids_and_are_ordered_by_their_commits() {
     assert_eq!(known_ids(world.listed(None)), [quick]);
 }
 
+/// Such an id is accepted, so that the key replicates after the upgrade, but it hides nothing that was written later.
+#[test]
+fn an_id_of_version_0_3_that_is_hours_ahead_hides_no_later_version() {
+    let version = |id_ms, modified_ms| VersionRecord {
+        version_id: proposed(id_ms, 1),
+        modified_ms,
+        ..VersionRecord::default()
+    };
+    let slow_copy = version(START_MS + DAY_MS / 4, START_MS - 1000);
+    let mut world = site();
+    let own = world.write(proposed(START_MS, 2), false);
+    world.receive(&slow_copy);
+    assert_eq!(world.listed(None)[0].version_id, own);
+
+    let mut world = site();
+    world.receive(&slow_copy);
+    // The source has deleted the copy, and written the key again.
+    world.receive(&version(START_MS, START_MS));
+    assert_eq!(world.listed(None).len(), 1);
+    let own = world.write(proposed(START_MS, 2), false);
+    assert_eq!(world.listed(None)[0].version_id, own);
+}
+
 /// Each write within one millisecond used to move the key's ids on by a millisecond.
 #[test]
 fn the_ids_of_a_busy_key_stay_with_the_clock() {

@@ -9,6 +9,7 @@ use crate::Result;
 use crate::state::apply::{Change, Session};
 use crate::state::catalog::version::apply::announce;
 use crate::state::command::{Import, ReplicaRefusal, Selector};
+use crate::state::generation::FAILOVER_GENERATION;
 use crate::state::key::Name;
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -16,6 +17,8 @@ use crate::state::record::{Bytes16, Record, VersionPointer, VersionRecord};
 
 /// The maximum number of newer versions that one command passes to find a replica's place.
 const NEWER_VERSIONS_MAX: usize = if cfg!(test) { 5 } else { 1000 };
+/// The clocks of two sites differ by less than this, or their signatures would be refused.
+const CLOCK_SKEW_MS_MAX: u64 = 15 * 60 * 1000;
 
 /// A replica, and where it belongs.
 pub(crate) struct ReplicaPlace {
@@ -55,6 +58,11 @@ impl<R: Reader> Session<'_, R> {
         if place.is_null && (newest.null_version || self.rows.get(&name.null())?.is_some()) {
             return Ok(Err(ReplicaRefusal::OtherNullVersion));
         }
+        if self.has_generation(FAILOVER_GENERATION)
+            && self.is_misordered(newest, id, import.modified_ms)
+        {
+            return Ok(Err(ReplicaRefusal::Misordered));
+        }
         if !is_older {
             return Ok(Ok(place));
         }
@@ -74,6 +82,21 @@ impl<R: Reader> Session<'_, R> {
             }
         }
         Ok(Err(ReplicaRefusal::TooManyNewerVersions))
+    }
+
+    /// Whether an id that is far ahead of its version's time would put that version above a later one. Version 0.3 gave such ids
+    /// to slow copies.
+    fn is_misordered(&self, newest: &VersionRecord, id: Bytes16, modified_ms: u64) -> bool {
+        let is_ahead =
+            |id: Bytes16, time_ms: u64| id.unix_ms() > time_ms.saturating_add(CLOCK_SKEW_MS_MAX);
+        if id < newest.version_id {
+            return is_ahead(newest.version_id, self.now_ms)
+                && newest.modified_ms < modified_ms
+                && !newest.is_expiry;
+        }
+        // The source itself may have put an imported version, with its old time, above another.
+        let is_written_here = newest.arrived_ms.is_none() && !newest.is_expiry;
+        is_written_here && is_ahead(id, modified_ms) && modified_ms < newest.modified_ms
     }
 
     /// Writes a version as the next older one of `newer`, and links it to its neighbours.
