@@ -21,7 +21,9 @@ use ureq::http::{HeaderMap, Response};
 use super::attributes::{Attributes, HOLD, MODE, UNTIL};
 use super::client::{Call, Failure, Outcome, header, parse};
 use super::listing::Version;
-use super::placement::{ORIGINAL_ID_HEADER, Placement, harmless_name, version_id_of};
+use super::placement::{
+    ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, Placement, harmless_name, version_id_of,
+};
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
 
@@ -307,6 +309,9 @@ impl VersionCopy<'_> {
                 *name = harmless_name(std::mem::take(name));
             }
             headers.push((ORIGINAL_ID_HEADER.to_owned(), original_id.to_owned()));
+            if self.copier.asks_for_encryption {
+                headers.push((ENCRYPTED_HEADER.to_owned(), "true".to_owned()));
+            }
         }
         if self.copier.asks_for_encryption {
             headers.push((ENCRYPTION.to_owned(), "AES256".to_owned()));

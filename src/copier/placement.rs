@@ -10,6 +10,8 @@ use super::remote::RemoteBucket;
 
 /// The metadata in which a [`Placement::Plain`] copy has its original's id.
 pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
+/// The metadata of such a copy that was meant to be encrypted. Version 0.3 never asked for that.
+pub const ENCRYPTED_HEADER: &str = "x-amz-meta-hamster-encrypted";
 /// The first words of the user metadata that servers take as instructions, or as their own records.
 const RESERVED_WORDS: [&str; 7] = [
     "hamster", "minio", "rgw", "rgwx", "rustfs", "seaweed", "snowball",

@@ -8,11 +8,11 @@ use raft::state::record::{Bytes16, VersionSummary};
 use s3::http::time::parse_http_date;
 use ureq::http::HeaderMap;
 
-use super::site::{CopyTask, PAGES_MAX, not_encrypted};
+use super::site::{CopyTask, IGNORES_ENCRYPTION, PAGES_MAX, not_encrypted};
 use crate::copier::client::{Failure, Outcome, header};
 use crate::copier::copy::ENCRYPTION;
 use crate::copier::listing::{Lister, NULL, Version};
-use crate::copier::placement::{ORIGINAL_ID_HEADER, Placement};
+use crate::copier::placement::{ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, Placement};
 use crate::copier::remote::{Absence, Head, RemoteBucket};
 
 /// An object of the replica.
@@ -20,7 +20,8 @@ struct Object {
     version: Version,
     /// The id of its original; `None` if replication did not write it.
     original: Option<Bytes16>,
-    is_encrypted: bool,
+    /// Whether the server has ignored the request to encrypt it.
+    lacks_encryption: bool,
 }
 
 impl Object {
@@ -37,7 +38,8 @@ impl Object {
                 ..Version::default()
             },
             original: Bytes16::from_hex(text(ORIGINAL_ID_HEADER)),
-            is_encrypted: headers.contains_key(ENCRYPTION),
+            lacks_encryption: headers.contains_key(ENCRYPTED_HEADER)
+                && !headers.contains_key(ENCRYPTION),
         }
     }
 
@@ -195,13 +197,14 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
 
 /// Like [`CopyTask::update`], but a server without tags is no failure.
 fn update(task: &CopyTask<'_>, copy: &Object) -> Outcome<bool> {
-    if task.needs_encryption && !copy.is_encrypted {
-        return Err(not_encrypted("the replica has stored it in plain text"));
+    let is_changed = match task.update(&copy.version) {
+        Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => false,
+        result => result?,
+    };
+    if task.needs_encryption && copy.lacks_encryption {
+        return Err(not_encrypted(IGNORES_ENCRYPTION));
     }
-    match task.update(&copy.version) {
-        Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => Ok(false),
-        result => result,
-    }
+    Ok(is_changed)
 }
 
 /// Deletes the copies of a version. Returns whether there was one.

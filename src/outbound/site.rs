@@ -1,7 +1,7 @@
 //! The client of an S3 server that holds replicas. The [copier](crate::copier) moves the bytes.
 
 use std::io;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
 use engine::blob::RateLimiter;
@@ -47,6 +47,9 @@ const PATIENCE: Patience = Patience {
 /// The maximum number of pages that one listing of a replica may have.
 pub(super) const PAGES_MAX: u64 = 100;
 
+/// The cause of a failure at a server that has stored a copy in plain text.
+pub(super) const IGNORES_ENCRYPTION: &str = "the server ignores requests for encryption";
+
 /// The root elements of the responses to a probe. A server that ignores its parameter lists the bucket.
 const S3_DOCUMENTS: [&str; 3] = [
     "<VersioningConfiguration",
@@ -71,6 +74,8 @@ struct Server {
     /// A rate of 0 stands for no limit.
     limiter: RateLimiter,
     listing_warning: Once,
+    /// Set once the server has stored a copy in plain text without consent, so that it gets no more.
+    ignores_encryption: AtomicBool,
 }
 
 impl S3Site {
@@ -86,6 +91,7 @@ impl S3Site {
                 remote: OnceLock::new(),
                 limiter: RateLimiter::new(0),
                 listing_warning: Once::new(),
+                ignores_encryption: AtomicBool::new(false),
             }),
         }
     }
@@ -375,9 +381,7 @@ impl Server {
             self.limiter.acquire_blocking(bytes as usize);
             Ok(())
         };
-        let settings = self.settings().map_err(Failure::Invalid)?;
-        let needs_encryption =
-            !settings.allows_unencrypted && record.blobs.iter().any(|blob| blob.key.is_some());
+        let needs_encryption = request.needs_encryption;
         target.has_lock = record.lock.is_some();
         let copier = Copier {
             source: RemoteBucket {
@@ -405,6 +409,7 @@ impl Server {
             is_restored: request.is_restored,
             releases_hold: request.releases_hold,
             needs_encryption,
+            ignores_encryption: &self.ignores_encryption,
             as_of: replica.is_current_hamster().then_some(request.as_of),
         };
         match replica.kind {
@@ -452,6 +457,7 @@ pub(super) struct CopyTask<'a> {
     pub(super) is_restored: bool,
     releases_hold: bool,
     pub(super) needs_encryption: bool,
+    ignores_encryption: &'a AtomicBool,
     /// `None` if the replica cannot compare the ages of attributes.
     as_of: Option<AsOf>,
 }
@@ -459,6 +465,9 @@ pub(super) struct CopyTask<'a> {
 impl CopyTask<'_> {
     /// Copies the version with these attributes.
     pub(super) fn send(&self, attributes: &Attributes, placement: Placement<'_>) -> Outcome<()> {
+        if self.needs_encryption && self.ignores_encryption.load(Ordering::Relaxed) {
+            return Err(not_encrypted(IGNORES_ENCRYPTION));
+        }
         let mut parts = Vec::new();
         for blob in &self.record.blobs {
             parts.extend(blob.md5.map(|md5| (blob.size, md5.to_bytes())));
@@ -473,7 +482,10 @@ impl CopyTask<'_> {
         };
         match self.copier.copy(&original, placement) {
             Ok(copied) if self.needs_encryption && copied.has_lost_encryption => {
-                Err(not_encrypted("the replica has stored it in plain text"))
+                // Not every server mentions encryption when it completes an upload. The retry looks at the copy.
+                self.ignores_encryption
+                    .fetch_or(!has_parts, Ordering::Relaxed);
+                Err(not_encrypted(IGNORES_ENCRYPTION))
             }
             Err(failure) if self.copier.asks_for_encryption && failure.status() == Some(501) => {
                 Err(not_encrypted(failure))

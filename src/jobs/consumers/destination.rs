@@ -305,6 +305,8 @@ pub struct CopyRequest {
     pub is_restored: bool,
     /// Whether a legal hold of the copy may be released.
     pub releases_hold: bool,
+    /// Whether the copy must be encrypted at rest.
+    pub needs_encryption: bool,
     /// When the version had its tags and its legal hold.
     pub as_of: AsOf,
 }

@@ -128,6 +128,11 @@ def test_an_encrypted_object_is_stored_in_plain_text_only_with_consent(request, 
     assert "allowed" in node.does("target", "update", "b", "--allow-unencrypted", "on")
     caught_up(node)
     assert current_keys(replica) == ["in parts", "small"]
+    # A copy in plain text, such as one of version 0.3, still gets its changes.
+    node.does("target", "update", "b", "--allow-unencrypted", "off")
+    source.put_object_tagging(Bucket=BOX, Key="small", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+    caught_up(node)
+    assert replica.get_object_tagging(Bucket=BOX, Key="small")["TagSet"]
 
 
 @pytest.mark.parametrize("kind", ["hamster", "minio"])

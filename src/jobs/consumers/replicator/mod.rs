@@ -23,8 +23,10 @@ use std::rc::Rc;
 
 use futures_lite::future;
 use probe::Prober;
+use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
-    Bytes16, DeferredRecord, DeferredState, ReplicationRule, VersionRecord, VersionSummary,
+    Bytes16, DeferredRecord, DeferredState, ReplicationRule, TargetServer, VersionRecord,
+    VersionSummary,
 };
 use s3::request::encryption::check_customer_key;
 
@@ -139,6 +141,7 @@ impl Replicator {
                 (Some(version), _) => Action::Copy(Box::new(CopyRequest {
                     releases_hold: rule.deletes_versions
                         && VersionSummary::from(&version).is_hold_off,
+                    needs_encryption: self.needs_encryption(&version)?,
                     as_of: AsOf {
                         tags_ms: version.tagged_ms.max(self.verified_ms()),
                         hold_ms: version.hold_changed_ms.max(self.verified_ms()),
@@ -177,6 +180,15 @@ impl Replicator {
                 }
             }
         }
+    }
+
+    /// Whether a version's copy must be encrypted. During the upgrade from 0.3, an operator could not consent to anything else.
+    fn needs_encryption(&self, version: &VersionRecord) -> Result<bool, Stop> {
+        let (target, _) = self.worker.client()?;
+        let has_consent =
+            matches!(target.server, Some(TargetServer::S3(server)) if server.allows_unencrypted);
+        let is_upgraded = self.worker.metadata().generation() >= FAILOVER_GENERATION;
+        Ok(is_upgraded && !has_consent && version.blobs.iter().any(|blob| blob.key.is_some()))
     }
 
     /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless
