@@ -87,7 +87,7 @@ impl ConsumerState {
     /// Returns the key of an object that the replica has lost, unless an operator has accepted that.
     pub fn lost_key(&self) -> Option<&str> {
         let loss = self.record.progress.loss.as_ref()?;
-        (!loss.is_acknowledged).then_some(&loss.key)
+        loss.acknowledged_ms.is_none().then_some(&loss.key)
     }
 
     /// Returns the number of changes that may never reach the target. Replication finds all but deleted versions by listing.

@@ -173,9 +173,12 @@ pub struct ReplicaLoss {
     /// The key of one of them.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Whether an operator has accepted it.
+    /// Whether most objects of the sample were gone.
     #[prost(bool, tag = "2")]
-    pub is_acknowledged: bool,
+    pub is_widespread: bool,
+    /// When an operator has accepted it, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "3")]
+    pub acknowledged_ms: Option<u64>,
 }
 
 /// A time in which every attempt to use a target has failed.

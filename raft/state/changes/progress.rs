@@ -109,7 +109,7 @@ impl<R: Reader> Session<'_, R> {
             Steering::Acknowledge => {
                 progress.missed = 0;
                 if let Some(loss) = &mut progress.loss {
-                    loss.is_acknowledged = true;
+                    loss.acknowledged_ms.get_or_insert(self.now_ms);
                 }
                 consumer.epoch = read::settings(&self.rows)?.epoch;
             }

@@ -111,6 +111,29 @@ def test_an_emptied_replica_is_reported_until_it_is_filled_again(proxied):
     assert current_keys(replica) == ["new"]
 
 
+def test_a_replica_is_checked_past_deleted_keys_and_past_a_smaller_loss_that_was_accepted(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    replicate(node)
+    source.delete_objects(Bucket=BOX, Delete={"Objects": [{"Key": f"deleted {number}"} for number in range(300)]})
+    for number in range(8):
+        source.put_object(Bucket=BOX, Key=f"live {number}")
+    caught_up(node, 300)
+
+    def is_reported():
+        return "has lost objects" in node.checks().get("changes_missed", "")
+
+    replica.delete_object(
+        Bucket=BOX, Key="live 0", VersionId=replica.head_object(Bucket=BOX, Key="live 0")["VersionId"]
+    )
+    until(is_reported, 120)
+    node.does("target", "acknowledge", "b")
+    until(lambda: not is_reported())
+    for key in current_keys(replica):
+        replica.delete_object(Bucket=BOX, Key=key)
+    until(is_reported, 120)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_encrypted_object_is_stored_in_plain_text_only_with_consent(request, lab, remote, kind):
     node = encrypting(lab)

@@ -17,6 +17,7 @@ mod estimate;
 mod log;
 mod probe;
 mod scan;
+mod spot_check;
 mod verify;
 
 use std::rc::Rc;

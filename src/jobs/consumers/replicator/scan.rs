@@ -197,6 +197,7 @@ impl Replicator {
     pub(super) async fn keep_scanning(self: &Rc<Self>) -> Forever {
         let worker = &self.worker;
         let places = Semaphore::new(SCANNED_COPY_CONCURRENCY);
+        let mut checked_key = String::new();
         loop {
             self.connection().await;
             let number = self.scans.number();
@@ -208,7 +209,7 @@ impl Replicator {
                 self.continue_verification(verification, &places).await?;
             } else {
                 let began = now();
-                self.spot_check().await?;
+                checked_key = self.spot_check(checked_key).await?;
                 let pause = REPLICA_PROBE_INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
                 future::or(self.scans.wait_for_next(number), sleep(pause)).await;
             }

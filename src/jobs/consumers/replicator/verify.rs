@@ -1,16 +1,11 @@
-//! Compares a bucket with its replica, in the phases of [`VerificationPhase`]. Between verifications, spot checks notice a
-//! replica that was emptied.
+//! Compares a bucket with its replica, in the phases of [`VerificationPhase`].
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{Semaphore, sleep};
-use raft::state::changes::read::ReplicationStatus;
-use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
-    ConsumerProgress, DeferredState, ReplicaLoss, Scan, Verification, VerificationPhase,
-    VersionSummary,
+    ConsumerProgress, DeferredState, Scan, Verification, VerificationPhase, VersionSummary,
 };
 
 use super::scan::Purpose;
@@ -21,8 +16,6 @@ use crate::jobs::consumers::worker::{Stop, persist};
 
 /// The maximum number of keys of each kind that a verification names.
 const EXAMPLES_MAX: usize = 10;
-/// The maximum number of unlisted objects that one spot check asks about.
-const SUSPECTS_MAX: usize = 16;
 /// The interval at which the last phase looks at the cursor.
 const CURSOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a listing of the replica has failed.
@@ -132,7 +125,7 @@ impl Replicator {
     }
 
     /// Whether the replica does not show a version that is current here, with no change of the key on its way there.
-    async fn differs(&self, key: &str, version: VersionSummary) -> Result<bool, Stop> {
+    pub(super) async fn differs(&self, key: &str, version: VersionSummary) -> Result<bool, Stop> {
         let mut failures = 0;
         while failures < ATTEMPTS {
             let connection = self.connection().await;
@@ -223,77 +216,6 @@ impl Replicator {
             }
         });
         Ok(())
-    }
-
-    /// Checks that the replica still has the bucket's first objects. A loss is reported, and not repaired: after a failover, the
-    /// replica's clients may have deleted them.
-    pub(super) async fn spot_check(&self) -> Result<(), Stop> {
-        let worker = &self.worker;
-        if worker.metadata().generation() < FAILOVER_GENERATION {
-            return Ok(());
-        }
-        let (mut keys, _) = self.read_keys(String::new()).await?;
-        keys.retain(|(_, history)| {
-            history
-                .last()
-                .is_some_and(|last| !last.version.is_delete_marker)
-        });
-        if let Some((first, _)) = keys.first() {
-            let mut before_first = first.clone();
-            before_first.pop();
-            // MinIO refuses a marker that lacks the prefix.
-            if !before_first.starts_with(&self.rule.prefix) {
-                before_first.clear();
-            }
-            let page = match self.list_replica(&before_first).await {
-                Ok(page) => page,
-                Err(error) => {
-                    tracing::warn!(bucket = worker.bucket, %error, "cannot list the replica for a spot check");
-                    return Ok(());
-                }
-            };
-            keys.retain(|(key, _)| {
-                let place = page
-                    .histories
-                    .binary_search_by(|listed| listed.key.cmp(key));
-                place.is_err_and(|place| page.is_last || place < page.histories.len())
-            });
-        }
-        let mut lost = None;
-        for (key, _) in keys.into_iter().take(SUSPECTS_MAX) {
-            if self.is_lost(&key).await? {
-                lost = Some(key);
-                break;
-            }
-        }
-        if lost.is_some() != worker.progress(|progress| progress.loss.is_some()) {
-            let loss = lost.map(|key| ReplicaLoss {
-                key,
-                is_acknowledged: false,
-            });
-            worker.update(|progress| progress.loss = loss);
-        }
-        Ok(())
-    }
-
-    /// Whether the replica lacks a key's current object, although that was copied.
-    async fn is_lost(&self, key: &str) -> Result<bool, Stop> {
-        let metadata = self.worker.metadata();
-        let bucket = persist(async || metadata.local_bucket(&self.worker.bucket).await).await?;
-        let bucket = bucket.ok_or(Stop::Released)?;
-        let (_, newest) = self.read_version(key, None).await?;
-        let Some(newest) = newest
-            .filter(|newest| !newest.is_delete_marker())
-            .map(Arc::new)
-        else {
-            return Ok(false);
-        };
-        let status =
-            persist(async || metadata.replication_status(&bucket, key, &newest).await).await?;
-        if status != Some(ReplicationStatus::Completed) {
-            return Ok(false);
-        }
-        self.differs(key, VersionSummary::from(&*newest)).await
     }
 
     /// Tries each version that was set aside, counts those that fail, and ends the verification. The rows are left to their own
