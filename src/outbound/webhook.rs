@@ -144,6 +144,7 @@ impl Receiver {
         let fault = match status.as_u16() {
             200..300 => return Ok(()),
             400 | 409 | 413 | 415 | 422 => Fault::Refused,
+            429 | 502..=504 => Fault::Overloaded,
             _ => Fault::Failed,
         };
         let text = format!("the webhook responded with {status}");

@@ -103,7 +103,11 @@ fn check_failures(findings: &mut Findings, target: &TargetLoad) {
                 "the target {name} does not accept {event} of {key} in {bucket}: {error}. Refusals hold up {}",
                 counted(target.failed, "notification")
             ),
-            format!("make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard {name}`"),
+            if target.outage.is_some() {
+                "the target accepts no event at all, so check that it is up: the events are retried".to_owned()
+            } else {
+                format!("make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard {name}`")
+            },
         ),
         None => findings.add(
             CheckKind::ReplicationFailed,

@@ -112,6 +112,8 @@ pub struct Message {
 pub enum Fault {
     /// Nothing: no message could be delivered now.
     Unavailable,
+    /// The receiver or its proxy says that it is down or busy, but one of them may still be the cause.
+    Overloaded,
     /// The cause may be one of them, or may pass.
     Failed,
     /// The receiver objects to at least one of them.

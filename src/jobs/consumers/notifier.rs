@@ -28,9 +28,11 @@ use crate::text::{quoted, storable};
 
 /// The least pause before a request is repeated.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Each event in a row that has failed adds this to the pause. So a run of bad events is passed soon, and a receiver that
+/// Each request in a row that has failed adds this to the pause. So a run of bad events is passed soon, and a receiver that
 /// accepts nothing gets ever fewer requests.
-const PAUSE_STEP: Duration = Duration::from_millis(5);
+const PAUSE_STEP: Duration = Duration::from_millis(2);
+/// The same for a receiver that says that it is down or busy.
+const OVERLOAD_PAUSE_STEP: Duration = Duration::from_millis(250);
 
 struct Notifier {
     worker: Rc<Worker>,
@@ -40,6 +42,8 @@ struct Notifier {
     discarded: u64,
     /// The number of new events that were set aside with an error since the target has last accepted a request.
     refusals: Cell<u32>,
+    /// The sum of the steps of the pause since then.
+    strain: Cell<Duration>,
 }
 
 /// Delivers events until the worker ends.
@@ -51,6 +55,7 @@ pub(super) async fn run(worker: Rc<Worker>) -> Forever {
         epoch: page.epoch,
         discarded: consumer.discarded,
         refusals: Cell::new(0),
+        strain: Cell::default(),
     });
     let sources = future::or(
         follow_log(&notifier),
@@ -99,6 +104,10 @@ impl Courier for Notifier {
             window: page,
             keys,
         })
+    }
+
+    fn may_be_down(&self) -> bool {
+        !self.strain.get().is_zero()
     }
 
     fn entry_of(&self, sequence: u64, mut event: EventRecord) -> Entry {
@@ -242,6 +251,9 @@ impl Notifier {
                 let entry = batch.remove(0);
                 held.insert(entry.record.key.clone());
                 self.note_refused(entry, &error.text);
+                if !is_new {
+                    self.pause_after(error.fault, target.revision).await;
+                }
                 failures = 0;
                 continue;
             }
@@ -251,9 +263,8 @@ impl Notifier {
             if is_final || error.fault == Fault::Unavailable {
                 self.note_outage(&batch[0].record, &error);
                 self.worker.back_off(failures, target.revision).await;
-            } else if is_new && error.fault == Fault::Failed {
-                let pause = TARGET_BACKOFF_MAX.min(PAUSE_MIN + PAUSE_STEP * self.refusals.get());
-                self.worker.pause(pause, target.revision, || false).await;
+            } else {
+                self.pause_after(error.fault, target.revision).await;
             }
             for entry in batch.into_iter().rev() {
                 entries.push_front(entry);
@@ -262,6 +273,20 @@ impl Notifier {
                 self.drop_trimmed(&mut entries).await?;
             }
         }
+    }
+
+    /// Pauses after a failed request, but only until another one succeeds.
+    async fn pause_after(&self, fault: Fault, revision: u64) {
+        let step = match fault {
+            Fault::Refused => return,
+            Fault::Failed => PAUSE_STEP,
+            Fault::Overloaded | Fault::Unavailable => OVERLOAD_PAUSE_STEP,
+        };
+        let pause = TARGET_BACKOFF_MAX.min(PAUSE_MIN + self.strain.get());
+        self.strain.update(|strain| strain.saturating_add(step));
+        self.worker
+            .pause(pause, revision, || self.strain.get().is_zero())
+            .await;
     }
 
     /// Takes up to `size` entries to send, and disposes of those before them that must not be sent.
@@ -320,6 +345,7 @@ impl Notifier {
 
     fn note_accepted(&self, batch: Vec<Entry>) {
         self.refusals.set(0);
+        self.strain.take();
         self.worker.end_outage();
         self.worker
             .update(|progress| progress.done += batch.len() as u64);

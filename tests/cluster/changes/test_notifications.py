@@ -287,6 +287,20 @@ def test_refused_events_can_be_discarded_after_their_rule_is_gone(lab, receiver)
 
 
 @pytest.mark.ci
+def test_a_receiver_that_is_down_behind_its_proxy_gets_few_requests(lab, receiver):
+    node = lab.add()
+    versioned(node.s3(), "box")
+    notify(root(node), "box", receiver.add_to(node, "hook"))
+    receiver.status = 502
+    delete(node, [f"key{number}" for number in range(400)])
+    until(lambda: len(receiver.requests) >= 60)
+    time.sleep(10)
+    assert len(receiver.requests) < 200
+    assert not any("discard" in check["next_step"] for check in node.status()["health"]["checks"])
+    receiver.status = 200
+    receiver.wait_for(400, 90)
+
+
 def test_a_rare_error_repeats_only_its_own_batch(lab, receiver):
     """Regression: all later events of its page were sent again."""
     node, sizes = lab.add(), []

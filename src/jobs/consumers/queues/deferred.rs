@@ -12,7 +12,9 @@ use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
 
 use super::{Courier, Effect, Queues};
 use crate::jobs::consumers::worker::{Condition, Forever, Stop, Worker, persist};
-use crate::limits::{COPY_RETRY_PAUSE_LAST, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY};
+use crate::limits::{
+    COPY_RETRY_PAUSE_LAST, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY, TARGET_BACKOFF_MAX,
+};
 
 /// The pause between two passes over the waiting versions.
 const WAITING_PAUSE: Duration = Duration::from_millis(100);
@@ -207,9 +209,14 @@ pub(in crate::jobs::consumers) async fn work_off(
             continue;
         }
         retry_pause = COPY_RETRY_PAUSE_LAST.min(2 * retry_pause);
+        let pause_max = if courier.may_be_down() {
+            TARGET_BACKOFF_MAX
+        } else {
+            COPY_RETRY_PAUSE_MAX
+        };
         let pause = retry_pause
             .max(began.elapsed() * RETRY_PAUSE_FACTOR)
-            .min(COPY_RETRY_PAUSE_MAX);
+            .min(pause_max);
         sleep(RETRY_PAUSE_FIRST).await;
         // Tasks may still be at work.
         let has_recovered = || deferred.has_recovered.get();

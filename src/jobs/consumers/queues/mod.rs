@@ -70,6 +70,11 @@ pub(super) trait Courier: Sized + 'static {
     /// Waits until a pass over the rows is worth making.
     async fn wait_for_target(&self) {}
 
+    /// Whether the rows may have failed only because the target is down. The courier then paces its own retries.
+    fn may_be_down(&self) -> bool {
+        false
+    }
+
     /// Finishes each of these entries of the log, or sets it aside.
     async fn handle(&self, entries: Vec<Entry>) -> Result<(), Stop>;
 
