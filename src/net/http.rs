@@ -231,7 +231,12 @@ impl Signer {
             .map_err(cannot_sign)?
             .into();
         let mut headers = Vec::new();
-        for (name, value) in request.headers() {
+        // A proxy answers `Expect` itself, and nginx does not pass it on.
+        for (name, value) in request
+            .headers()
+            .iter()
+            .filter(|(name, _)| *name != "expect")
+        {
             headers.push((
                 name.as_str(),
                 str::from_utf8(value.as_bytes()).map_err(cannot_sign)?,

@@ -180,6 +180,16 @@ def test_a_replica_with_a_key_encrypts_the_copies(request, lab, remote, kind):
     assert verify(node)["repaired"] == 0
 
 
+def test_large_objects_pass_a_proxy(proxied):
+    """Regression: the signature covered `Expect`, which nginx drops."""
+    node, _, source, replica = proxied
+    replicate(node)
+    source.put_object(Bucket=BOX, Key="whole", Body=bytes(2 * MIB))
+    source.upload_fileobj(io.BytesIO(bytes(9 * MIB)), BOX, "in parts")
+    caught_up(node)
+    assert current_keys(replica) == ["in parts", "whole"]
+
+
 @pytest.mark.parametrize("status", [404, 200])
 def test_a_deletion_outlasts_a_proxy_that_answers_for_the_replica(proxied, status):
     """Regression: the proxy's answer passed for the absence of the copy, so the deletion counted as done."""

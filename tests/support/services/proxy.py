@@ -36,6 +36,8 @@ class Handler(http.server.BaseHTTPRequestHandler):
         content = b""
         if status is None:
             with contextlib.closing(http.client.HTTPConnection(*self.server.upstream)) as connection:
+                # As nginx does.
+                del self.headers["expect"]
                 connection.request(self.command, self.path, body, dict(self.headers))
                 response = connection.getresponse()
                 status, content = response.status, response.read()
