@@ -34,6 +34,10 @@ pub const IMPORT_HEADER: &str = "x-amz-hamster-import";
 /// The header with which another cluster replicates a version; see `pipeline/import.rs`.
 pub const REPLICA_HEADER: &str = "x-amz-hamster-replica";
 
+/// The header with which replication names the [identity](replica::ReplicaBucket::identity) of the bucket that it means. Any
+/// other bucket refuses the request.
+pub const BUCKET_IDENTITY_HEADER: &str = "x-hamster-bucket";
+
 /// The header that tells two writes of the same bytes apart. A HeadObject that has it gets the id of
 /// the object's write, and a DeleteObject with `If-Match` then deletes only that write.
 const WRITE_ID_HEADER: &str = "x-amz-hamster-write-id";

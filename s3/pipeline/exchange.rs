@@ -350,7 +350,7 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
     }
     // This refuses the import header from a caller or in an operation that may not use it.
     import::fields(ex)?;
-    Ok(())
+    super::replication::check_identity(ex)
 }
 
 #[cfg(test)]

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use raft::state::changes::read::ReplicationStatus;
-use raft::state::record::{BucketRecord, VersionRecord, Versioning};
+use raft::state::record::{BucketRecord, Bytes16, VersionRecord, Versioning};
 
 use super::Exchange;
 use crate::conn::Reply;
-use crate::error::S3Result;
+use crate::error::{Code, S3Result};
 use crate::replica::ReplicaBucket;
 use crate::service::Port;
 
@@ -40,6 +40,21 @@ pub(crate) async fn add_status(
         None => return Ok(()),
     };
     reply.lines().header("x-amz-replication-status", text);
+    Ok(())
+}
+
+/// Fails if the request is meant for another bucket of this name. The source itself would answer that it has every version.
+pub(crate) fn check_identity(ex: &Exchange<'_, '_>) -> S3Result<()> {
+    let Some(expected) = ex.head.header_str(crate::BUCKET_IDENTITY_HEADER) else {
+        return Ok(());
+    };
+    let bucket = ex.access.bucket.as_ref();
+    let identity = bucket.map(|bucket| ex.service.metadata.bucket_identity(&bucket.record));
+    if identity.is_none() || identity != Bytes16::from_hex(expected) {
+        return Err(Code::ServiceUnavailable.with(
+            "The request is meant for another bucket of this name. Check the DNS records and the proxies of the replica.",
+        ));
+    }
     Ok(())
 }
 

@@ -5,10 +5,12 @@ use raft::state::record::VersionRecord;
 use s3::http::time::{iso8601_string, parse_iso8601_ms};
 use s3::request::object_lock::mode_name;
 use serde::Deserialize;
+use ureq::http::HeaderMap;
 
 use super::client::{Failure, Outcome, parse};
 use super::listing::Version;
-use super::remote::RemoteBucket;
+use super::placement::is_from_s3;
+use super::remote::{RemoteBucket, misrouted};
 
 pub const MODE: &str = "x-amz-object-lock-mode";
 pub const UNTIL: &str = "x-amz-object-lock-retain-until-date";
@@ -71,6 +73,14 @@ pub enum Governance {
     Bypassed,
 }
 
+/// Fails if the response to a PUT is a proxy's own.
+fn confirm((headers, _): (HeaderMap, String)) -> Outcome<()> {
+    if !is_from_s3(&headers) {
+        return Err(misrouted("PUT"));
+    }
+    Ok(())
+}
+
 impl RemoteBucket<'_> {
     /// Fetches the document of a version's sub-resource, such as `tagging`.
     fn fetch_document(&self, version: (&str, &Version), name: &str) -> Outcome<String> {
@@ -127,7 +137,7 @@ impl RemoteBucket<'_> {
             .headers(as_of_ms.map(|ms| (s3::REPLICA_HEADER, format!("modified={ms}"))));
         match put.send_document(document) {
             Err(failure) if as_of_ms.is_some() && failure.is("PreconditionFailed") => Ok(false),
-            result => result.map(|_| true),
+            result => confirm(result?).map(|()| true),
         }
     }
 
@@ -152,9 +162,10 @@ impl RemoteBucket<'_> {
                 self.put_document(version, "legal-hold", &desired.legal_hold_xml(), as_of_ms)?;
         }
         if desired.retention != current.retention {
-            self.call_version("PUT", version, &[("retention", "")])
-                .headers((governance == Governance::Bypassed).then_some((BYPASS, "true")))
-                .send_document(&desired.retention_xml())?;
+            let put = self
+                .call_version("PUT", version, &[("retention", "")])
+                .headers((governance == Governance::Bypassed).then_some((BYPASS, "true")));
+            confirm(put.send_document(&desired.retention_xml())?)?;
             is_changed = true;
         }
         Ok(is_changed)

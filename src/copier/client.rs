@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
+use raft::state::record::Bytes16;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{HeaderMap, Response};
@@ -251,6 +252,11 @@ impl Call<'_> {
                 .map(|(name, value)| (name.into(), value.into())),
         );
         self
+    }
+
+    /// Makes a Hamster refuse the request unless its bucket has this identity.
+    pub(super) fn in_bucket(self, identity: Option<Bytes16>) -> Self {
+        self.headers(identity.map(|identity| (s3::BUCKET_IDENTITY_HEADER, identity.to_hex())))
     }
 
     /// Extends the request's time limit to allow for a transfer of `bytes`.

@@ -164,6 +164,7 @@ struct Page {
 pub struct Lister<'a> {
     client: &'a Client,
     bucket: &'a str,
+    identity: Option<Bytes16>,
     /// Whether to list versions. Some servers cannot.
     lists_versions: bool,
     /// Whether the server is the Hamster that is written to. Other servers may refuse its parameter for exact times.
@@ -203,6 +204,7 @@ impl<'a> Lister<'a> {
         Lister {
             client,
             bucket,
+            identity: None,
             lists_versions,
             is_target: false,
             tags_parameter: None,
@@ -220,6 +222,11 @@ impl<'a> Lister<'a> {
             is_target: true,
             ..Lister::new(client, bucket, true)
         }
+    }
+
+    /// Lists a Hamster's bucket only if it has this identity.
+    pub fn with_identity(self, identity: Option<Bytes16>) -> Lister<'a> {
+        Lister { identity, ..self }
     }
 
     /// Lists nothing, and sends no request.
@@ -331,7 +338,11 @@ impl<'a> Lister<'a> {
             query.push((s3::MILLISECONDS_PARAMETER, ""));
         }
         query.extend(markers.iter().map(|(name, value)| (*name, value.as_str())));
-        let (_, xml) = self.client.call("GET", self.bucket, "", &query).fetch()?;
+        let (_, xml) = self
+            .client
+            .call("GET", self.bucket, "", &query)
+            .in_bucket(self.identity)
+            .fetch()?;
         self.add_page(&xml)?;
         match &self.next {
             Some(next) if next.is_empty() || next == markers => Err(Failure::Invalid(

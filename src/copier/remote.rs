@@ -5,6 +5,7 @@ use std::io::Read;
 use std::ops::Range;
 
 use md5::{Digest, Md5};
+use raft::state::record::Bytes16;
 use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 use ureq::http::HeaderMap;
@@ -27,6 +28,8 @@ pub struct RemoteBucket<'a> {
     pub is_versioned: bool,
     /// Whether the locks of its versions are read.
     pub has_lock: bool,
+    /// The identity that a Hamster's bucket must have, so that no other one answers for it.
+    pub identity: Option<Bytes16>,
 }
 
 /// What a HEAD has found.
@@ -66,7 +69,7 @@ struct UploadPage {
     is_truncated: bool,
 }
 
-fn misrouted(method: &str) -> Failure {
+pub(super) fn misrouted(method: &str) -> Failure {
     Failure::Transport(format!(
         "the response to a {method} is not that of an S3 server with this bucket: check the proxy in front of it"
     ))
@@ -75,7 +78,9 @@ fn misrouted(method: &str) -> Failure {
 impl<'a> RemoteBucket<'a> {
     /// Begins a request to the bucket, or to one of its keys.
     pub fn call(&self, method: &'static str, key: &str, query: &[(&str, &str)]) -> Call<'a> {
-        self.client.call(method, self.name, key, query)
+        self.client
+            .call(method, self.name, key, query)
+            .in_bucket(self.identity)
     }
 
     /// Begins a request for a version. The parameters in `query` are added.

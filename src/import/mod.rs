@@ -310,6 +310,7 @@ impl<'a> Bucket<'a> {
             Side::Target => (&self.importer.target, self.target_name),
         };
         RemoteBucket {
+            identity: None,
             client,
             name,
             is_versioned: self.is_versioned,

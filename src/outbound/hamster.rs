@@ -93,7 +93,9 @@ fn undo_expiry(task: &CopyTask<'_>) -> Outcome<bool> {
     ) {
         return Ok(false);
     }
-    let newest = Lister::new(replica.client, replica.name, true).newest_of(task.key)?;
+    let newest = Lister::new(replica.client, replica.name, true)
+        .with_identity(replica.identity)
+        .newest_of(task.key)?;
     let Some(marker) = newest
         .last()
         .filter(|last| last.expires(task.record.version_id))

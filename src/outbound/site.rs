@@ -216,16 +216,19 @@ impl Server {
             name: &replica.name,
             is_versioned: replica.kind != ReplicaKind::Unversioned,
             has_lock: false,
+            identity: replica.is_current_hamster().then_some(replica.identity),
         })
     }
 
     fn list(&self, replica: &Replica, prefix: &str, after: &str) -> Outcome<KeyPage> {
-        let client = self.remote()?;
+        let RemoteBucket {
+            client, identity, ..
+        } = self.bucket(replica)?;
         // A key with more versions than that is looked up instead. The memory must also suffice for the second listing.
         let pages_max = PAGES_MAX.min((replies::limit() / 8 / PAGE_BYTES) as u64);
         let page = |lister: Lister<'_>| {
             let lister = lister.under(prefix).after(after).within_pages(pages_max);
-            let (histories, is_last) = lister.page()?;
+            let (histories, is_last) = lister.with_identity(identity).page()?;
             Ok(KeyPage { histories, is_last })
         };
         let name = &replica.name;
@@ -389,6 +392,7 @@ impl Server {
                 name: &step.source,
                 is_versioned: true,
                 has_lock: target.has_lock,
+                identity: None,
             },
             target,
             has_opaque_etags: &AtomicBool::new(false),

@@ -210,6 +210,35 @@ def test_a_deletion_outlasts_a_proxy_that_answers_for_the_replica(proxied, statu
     assert current_keys(replica) == []
 
 
+def test_neither_the_source_itself_nor_a_proxys_200_passes_for_the_replica(lab, remote):
+    """Both sites have the same root credentials, so the source accepts its own requests."""
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    with Proxy(site) as proxy:
+        node.does("target", "update", "b", "--s3", proxy.site.endpoint, *key_flags(site))
+        replicate(node)
+        source.put_object(Bucket=BOX, Key="tagged")
+        caught_up(node)
+
+        def has_sent(part):
+            until(lambda: any(method == "PUT" and part in path for method, path in proxy.requests))
+            time.sleep(1)
+
+        proxy.status_for = lambda method, _: 200 if method == "PUT" else None
+        source.put_object_tagging(Bucket=BOX, Key="tagged", Tagging={"TagSet": [{"Key": "a", "Value": "b"}]})
+        has_sent("tagging")
+        proxy.status_for = lambda *_: None
+        caught_up(node)
+
+        proxy.upstream = (node.host, node.s3_port)
+        source.put_object(Bucket=BOX, Key="new")
+        until(lambda: any("/new" in path for _, path in proxy.requests) or "target_failing" in node.checks(), 60)
+        time.sleep(1)
+        proxy.upstream = (site.host, site.s3_port)
+        caught_up(node)
+        assert contents(replica) == contents(source)
+
+
 def test_verify_needs_few_requests_and_still_finds_every_difference(proxied):
     node, proxy, source, replica = proxied
     replicate(node)
