@@ -117,6 +117,7 @@ def test_an_object_that_both_sites_have_expired_is_restored_at_both(lab, remote)
     source.put_object(Bucket=BOX, Key="key", Tagging="expire=now")
     caught_up(node)
     expire(node)
+    assert verify(node)["surplus_keys"] == ["key"]
     expire(site)
     [marker] = source.list_object_versions(Bucket=BOX)["DeleteMarkers"]
     source.delete_object(Bucket=BOX, Key="key", VersionId=marker["VersionId"])

@@ -205,7 +205,8 @@ impl Replicator {
         self.update_verification(|verification| {
             for (key, original) in keys.into_iter().zip(originals) {
                 if original.is_none_or(|original| {
-                    original.is_delete_marker() && original.sequence <= cursor
+                    let has_expired = self.rule.copies_markers && original.newer.is_some();
+                    has_expired || (original.is_delete_marker() && original.sequence <= cursor)
                 }) {
                     count_key(
                         &mut verification.surplus,
