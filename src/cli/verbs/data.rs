@@ -63,7 +63,7 @@ shows the flags of an action.",
   failed   versions that cannot be copied, and are retried
   missed   changes that a full change log has dropped, if the rule copies markers or deletions
 
-`verify` looks up each version at the replica, with its tags and its lock, and copies what is
+`verify` compares the listings of both buckets, with tags and locks, and copies what is
 missing. It deletes nothing, but overwrites the tags of copies: after a failover, use `wait`.
 After Ctrl-C it continues in the background. It exits with 1 if a version could not be repaired,
 or if a current object is not current at the replica.",
