@@ -258,7 +258,8 @@ def test_verify_needs_few_requests_and_still_finds_every_difference(proxied):
     for key in ("a stranger", "key 60 and a stranger", "the last stranger"):
         replica.put_object(Bucket=BOX, Key=key)
     result = verify(node)
-    assert (result["repaired"], result["surplus"]) == (2, 3)
+    # At MinIO, the newer version is sent again too, so that it stays current.
+    assert result["repaired"] in (2, 3) and result["surplus"] == 3
     assert replica.get_object_tagging(Bucket=BOX, Key="key 60")["TagSet"] == [{"Key": "n", "Value": "60"}]
 
 
