@@ -44,15 +44,15 @@ pub enum Port {
     Replication,
 }
 
-/// What a connection has said about its client.
+/// Why policies cannot use the address of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Relay {
-    /// It has sent no PROXY header.
-    Direct,
-    /// Its PROXY header has named the client.
-    Named,
-    /// Its PROXY header has named nobody.
+pub enum UnknownSource {
+    /// It has a proxy's headers, but has not come from a trusted proxy.
+    Untrusted,
+    /// The last address that is known is that of a trusted proxy.
     Unnamed,
+    /// A trusted proxy has named the client, but the headers name someone else too.
+    Ambiguous,
 }
 
 /// The other end of a connection.
@@ -66,7 +66,8 @@ pub struct Peer {
     pub address: Option<SocketAddr>,
     /// The connection's version of TLS; `None` if it is not encrypted.
     pub tls_version: Option<ProtocolVersion>,
-    relay: Relay,
+    /// The connection began with the PROXY header of a trusted proxy.
+    is_relayed: bool,
 }
 
 impl Peer {
@@ -76,7 +77,7 @@ impl Peer {
             port,
             address,
             tls_version: None,
-            relay: Relay::Direct,
+            is_relayed: false,
         }
     }
 
@@ -89,10 +90,7 @@ impl Peer {
     /// Takes the client in a trusted peer's PROXY header.
     pub fn take_proxy_header(&mut self, client: Option<SocketAddr>) {
         self.address = client.or(self.address);
-        self.relay = match client {
-            Some(_) => Relay::Named,
-            None => Relay::Unnamed,
-        };
+        self.is_relayed = true;
     }
 
     /// Returns the address of a request that logs and limits use: the first that is not a trusted proxy. Nobody else can forge it, but
@@ -105,26 +103,33 @@ impl Peer {
         Some(proxies.client(self.address?, headers("x-forwarded-for")))
     }
 
-    /// Returns the address of a request that policies use. Returns `None` if anything shows that [`Peer::client`] only forwards the
-    /// request for someone else.
+    /// Returns the address of a request that policies use.
+    ///
+    /// # Errors
+    /// If anything shows that [`Peer::client`] only forwards the request for someone else.
     pub fn source_ip<'a, I: Iterator<Item = &'a [u8]>>(
         &self,
         proxies: &TrustedProxies,
         headers: impl Fn(&'static str) -> I,
-    ) -> Option<IpAddr> {
-        let client = self.client(proxies, &headers)?.ip().to_canonical();
-        let has_header = |name: &'static str| headers(name).next().is_some();
-        let is_named = self.relay == Relay::Named
-            || (self.is_trusted(proxies) && has_header("x-forwarded-for"));
-        if !is_named {
+    ) -> Result<IpAddr, UnknownSource> {
+        let client = self
+            .client(proxies, &headers)
+            .map(|client| client.ip().to_canonical())
+            .filter(|client| !proxies.is_trusted(*client))
+            .ok_or(UnknownSource::Unnamed)?;
+        if self.is_relayed || self.is_trusted(proxies) {
+            let is_accounted_for =
+                |address: IpAddr| address == client || proxies.is_trusted(address);
+            if !named_addresses(&headers).all(|address| address.is_some_and(is_accounted_for)) {
+                return Err(UnknownSource::Ambiguous);
+            }
+        } else {
             let mut names = ADDRESS_HEADERS.into_iter().chain(PROXY_HEADERS);
-            return (self.relay == Relay::Direct && !names.any(has_header)).then_some(client);
+            if names.any(|name| headers(name).next().is_some()) {
+                return Err(UnknownSource::Untrusted);
+            }
         }
-        let is_accounted_for = |address: IpAddr| address == client || proxies.is_trusted(address);
-        let mut named = named_addresses(&headers);
-        named
-            .all(|address| address.is_some_and(is_accounted_for))
-            .then_some(client)
+        Ok(client)
     }
 }
 

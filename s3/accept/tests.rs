@@ -35,7 +35,8 @@ fn an_address_is_known_only_if_no_undeclared_proxy_shows() {
         (stranger, "forwarded: for=203.0.113.9", None),
         (stranger, "x-forwarded-proto: https", None),
         (stranger, "via: 1.1 cache", None),
-        (proxy, "", Some("10.0.0.1")),
+        (proxy, "", None),
+        (proxy, "x-forwarded-for: 10.0.0.2", None),
         (proxy, "x-forwarded-for: 192.0.2.1, 10.0.0.2", client),
         (
             proxy,
@@ -60,7 +61,7 @@ fn an_address_is_known_only_if_no_undeclared_proxy_shows() {
         (unnamed, "x-forwarded-for: 192.0.2.1", client),
     ] {
         assert_eq!(
-            peer.source_ip(&proxies, |name| values(lines, name)),
+            peer.source_ip(&proxies, |name| values(lines, name)).ok(),
             expected.map(|text| text.parse().unwrap()),
             "{peer:?} {lines}"
         );

@@ -14,6 +14,7 @@ use raft::state::record::{ObjectLock, PolicyHeaders, Tags};
 use rustls::ProtocolVersion;
 
 use super::Exchange;
+use crate::accept::UnknownSource;
 use crate::auth::sigv4::Signature;
 use crate::error::{Code, S3Result};
 use crate::http::head::RequestHead;
@@ -107,33 +108,50 @@ fn source_ip(ex: &Exchange<'_, '_>) -> Value<'static> {
     let address = ex.head_values.source_ip.get_or_init(|| {
         let proxies = &ex.service.settings.proxies;
         let peer = ex.access.peer;
-        let address = peer.source_ip(proxies, |name| ex.head.header_all(name));
-        if address.is_none()
-            && let Some(proxy) = ex.access.client
-        {
-            tracing::warn!(
-                proxy = %proxy.ip().to_canonical(),
-                "the address of a forwarded request is unknown, so conditions on aws:SourceIp \
-                 decide against it: if this is your proxy, name it in --trust-proxy \
-                 (HAMSTER_TRUST_PROXY), and have it set X-Forwarded-For or send a PROXY header"
-            );
+        let address = peer.source_ip(proxies, |name| ex.received_head.header_all(name));
+        if let (Err(cause), Some(client)) = (address, ex.access.client) {
+            warn_of_unknown_source(cause, client.ip().to_canonical());
         }
-        address
+        address.ok()
     });
     address.map_or(Value::Unknown, |address| {
         Value::One(address.to_string().into())
     })
 }
 
+/// Logs why the source of a request from `address` is unknown.
+fn warn_of_unknown_source(cause: UnknownSource, address: IpAddr) {
+    match cause {
+        UnknownSource::Untrusted => tracing::warn!(
+            %address,
+            "conditions on aws:SourceIp decide against a request with forwarding headers from an \
+             untrusted address; any client can send those, so add the address to --trust-proxy \
+             (HAMSTER_TRUST_PROXY) only if you know that it is your own proxy"
+        ),
+        UnknownSource::Unnamed => tracing::warn!(
+            %address,
+            "conditions on aws:SourceIp decide against a request because a trusted proxy has named \
+             no client: have it set X-Forwarded-For or send a PROXY header, and trust no address \
+             that is not a proxy"
+        ),
+        UnknownSource::Ambiguous => tracing::warn!(
+            %address,
+            "conditions on aws:SourceIp decide against a request that names other addresses than \
+             the client that a trusted proxy has named: have the outermost proxy replace \
+             X-Forwarded-For, and remove X-Real-IP and Forwarded"
+        ),
+    }
+}
+
 /// Returns the value of `s3:TlsVersion`. A proxy does not pass on the version that its client uses.
 fn tls_version(ex: &Exchange<'_, '_>) -> Value<'static> {
     let peer = ex.access.peer;
-    if !ex.service.is_secure(peer, ex.head) {
+    if !ex.is_secure() {
         return Value::Absent;
     }
     match (
         peer.tls_version,
-        ex.service.forwarded_protocol(peer, ex.head),
+        ex.service.forwarded_protocol(peer, ex.received_head),
     ) {
         (Some(ProtocolVersion::TLSv1_2), None) => Value::One("1.2".into()),
         (Some(ProtocolVersion::TLSv1_3), None) => Value::One("1.3".into()),
@@ -177,9 +195,7 @@ impl Context for RequestContext<'_, '_, '_> {
         match key {
             Key::CurrentTime => Some(iso8601_string(current_ms)).into(),
             Key::EpochTime => Some((current_ms / 1000).to_string()).into(),
-            Key::SecureTransport => head_values.text(key, || {
-                Some(service.is_secure(access.peer, head).to_string())
-            }),
+            Key::SecureTransport => head_values.text(key, || Some(self.ex.is_secure().to_string())),
             Key::TlsVersion => tls_version(self.ex),
             Key::SourceIp => source_ip(self.ex),
             Key::Region => Some(service.region()).into(),

@@ -34,6 +34,9 @@ use crate::service::stages::Stage;
 pub(crate) struct Exchange<'r, 'w> {
     pub(crate) service: &'r Rc<Service>,
     pub(crate) head: &'r RequestHead,
+    /// The head that came over the connection, even in a [derived](Exchange::derive) exchange. Only
+    /// this one has what proxies say about the client.
+    pub(crate) received_head: &'r RequestHead,
     /// The values of condition keys that were parsed from `head`.
     pub(crate) head_values: HeadValues,
     pub(crate) access: &'r mut Access,
@@ -58,6 +61,7 @@ impl<'r, 'w> Exchange<'r, 'w> {
         Exchange {
             service: self.service,
             head,
+            received_head: self.received_head,
             head_values: HeadValues::default(),
             access: &mut *self.access,
             route,
@@ -68,6 +72,11 @@ impl<'r, 'w> Exchange<'r, 'w> {
             body: &mut *self.body,
             turns: self.turns,
         }
+    }
+
+    /// Whether the client has used TLS; see [`Service::is_secure`].
+    pub(crate) fn is_secure(&self) -> bool {
+        self.service.is_secure(self.access.peer, self.received_head)
     }
 
     /// Moves a request that [authenticates late](Operation::authenticates_late) to the share of its

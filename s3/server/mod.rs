@@ -417,6 +417,7 @@ async fn handle(
     let mut exchange = Exchange {
         service,
         head,
+        received_head: head,
         head_values: HeadValues::default(),
         access,
         route,

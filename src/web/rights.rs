@@ -101,7 +101,11 @@ pub(super) async fn check(State(app): State<Arc<App>>, request: Request) -> ApiR
     let source_ip = peer.source_ip(&app.port.settings.proxies, |name| {
         values(&request.headers, name)
     });
-    known.extend(source_ip.map(|address| (Key::SourceIp, address.to_string())));
+    known.extend(
+        source_ip
+            .ok()
+            .map(|address| (Key::SourceIp, address.to_string())),
+    );
     let account = caller.account();
     let answers = app.port.gateway.run_operation(&account, move |backend| {
         Box::pin(async move {

@@ -200,11 +200,7 @@ fn invalid_part(part: &CompletePart) -> S3Error {
 
 /// Returns the object's URL in the request's addressing style (path or virtual host).
 pub(crate) fn location(ex: &Exchange<'_, '_>, bucket: &str, key: &str) -> String {
-    let scheme = if ex.service.is_secure(ex.access.peer, ex.head) {
-        "https"
-    } else {
-        "http"
-    };
+    let scheme = if ex.is_secure() { "https" } else { "http" };
     let mut url = format!("{scheme}://{}/", String::from_utf8_lossy(ex.head.host())).into_bytes();
     if !ex.route.virtual_host {
         url.extend_from_slice(bucket.as_bytes());

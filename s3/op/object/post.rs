@@ -175,7 +175,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 /// headers that describe the client are kept.
 async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<RequestHead> {
     let mut text = b"PUT / HTTP/1.0\r\n".to_vec();
-    for name in ["referer", "user-agent", "x-forwarded-proto"] {
+    for name in ["referer", "user-agent"] {
         for value in post_head.header_all(name) {
             push_header(name, value, &mut text)?;
         }

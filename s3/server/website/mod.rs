@@ -25,7 +25,7 @@ use crate::route::{Route, bucket_of_host};
 use crate::service::RequestId;
 
 /// The headers that policies can test.
-const CLIENT_HEADERS: [&str; 3] = ["referer", "user-agent", "x-forwarded-proto"];
+const CLIENT_HEADERS: [&str; 2] = ["referer", "user-agent"];
 
 /// Routes a request to the website port. The route has no key, because [`serve`] may try several.
 ///
@@ -80,7 +80,7 @@ async fn serve_admitted(
     let path = head.path().strip_prefix(b"/").ok_or(Code::InvalidURI)?;
     let key = uri::decode_str(path, Plus::Literal)?;
     let location = Location {
-        is_secure: ex.service.is_secure(ex.access.peer, head),
+        is_secure: ex.is_secure(),
         host: head.host(),
         key: &key,
         query: head.query().raw(),

@@ -22,10 +22,11 @@ CONSOLE_READ = f"/api/console/s3?bucket={BUCKET}&key=payroll"
 
 @pytest.fixture(scope="module")
 def node():
-    lab, port = Lab(), free_port()
+    lab, metrics, website = Lab(), free_port(), free_port()
     try:
-        node = lab.add(serve_args=["--trust-proxy", PROXY, "--metrics", f"{HOST}:{port}"])
-        node.metrics_port = port
+        ports = ["--metrics", f"{HOST}:{metrics}", "--website", f"{HOST}:{website}"]
+        node = lab.add(serve_args=["--trust-proxy", PROXY, *ports])
+        node.metrics_port, node.website_port = metrics, website
         node.s3().put_object(Bucket=BUCKET, Key="payroll", Body=b"secret")
         node.office = new_key(
             node, statement("GetObject", f"{BUCKET}/*", Condition={"IpAddress": {"aws:SourceIp": OFFICE}})
@@ -93,6 +94,8 @@ def test_an_address_behind_an_undeclared_proxy_decides_against_the_caller(node, 
             (HOST, {"x-forwarded-for": "203.0.113.9"}, 403),
             (HOST, {"x-real-ip": "203.0.113.9"}, 403),
             (HOST, {"forwarded": "for=203.0.113.9"}, 403),
+            (PROXY, {}, 403),
+            (PROXY, {"x-forwarded-for": PROXY}, 403),
             (PROXY, {"x-real-ip": "203.0.113.9"}, 403),
             (PROXY, {"x-forwarded-for": f"203.0.113.9, {OUTSIDE}"}, 403),
         ]:
@@ -100,7 +103,38 @@ def test_an_address_behind_an_undeclared_proxy_decides_against_the_caller(node, 
             assert status(node.admin_port, CONSOLE_READ, token | headers, source) == expected, headers
     finally:
         root.delete_bucket_policy(Bucket=BUCKET)
-    node.wait_logged("name it in --trust-proxy")
+    node.wait_logged("any client can send those")
+    node.wait_logged("a trusted proxy has named no client")
+    node.wait_logged("other addresses than the client that a trusted proxy has named")
+
+
+@pytest.mark.ci
+def test_forms_and_websites_see_the_same_client_as_other_requests(node):
+    """Regression: they saw the proxy's address."""
+    root = node.boto3()
+    root.put_bucket_website(Bucket=BUCKET, WebsiteConfiguration={"IndexDocument": {"Suffix": "index.html"}})
+    form = (
+        b'--b\r\nContent-Disposition: form-data; name="key"\r\n\r\nposted\r\n'
+        b'--b\r\nContent-Disposition: form-data; name="file"; filename="a"\r\n\r\ntext\r\n--b--\r\n'
+    )
+    posting = {"content-type": "multipart/form-data; boundary=b", "content-length": len(form)}
+    secure = {"x-forwarded-for": OFFICE, "x-forwarded-proto": "https"}
+    try:
+        for condition, source, headers, expected in [
+            ({"IpAddress": {"aws:SourceIp": OFFICE}}, PROXY, {"x-forwarded-for": OFFICE}, (204, 200)),
+            ({"IpAddress": {"aws:SourceIp": PROXY}}, PROXY, {"x-forwarded-for": OUTSIDE}, (403, 403)),
+            ({"IpAddress": {"aws:SourceIp": OFFICE}}, OFFICE, {"x-forwarded-for": OUTSIDE}, (403, 403)),
+            ({"Bool": {"aws:SecureTransport": "true"}}, PROXY, secure, (204, 200)),
+            ({"Bool": {"aws:SecureTransport": "true"}}, OFFICE, secure, (403, 403)),
+        ]:
+            allowed = statement("GetObject PutObject", f"{BUCKET}/*", Principal="*", Condition=condition)
+            root.put_bucket_policy(Bucket=BUCKET, Policy=policy(allowed))
+            assert (
+                status(node.s3_port, f"/{BUCKET}", headers | posting, source, method="POST", body=form),
+                status(node.website_port, "/payroll", headers | {"host": BUCKET}, source),
+            ) == expected, (condition, source)
+    finally:
+        root.delete_bucket_policy(Bucket=BUCKET)
 
 
 @contextlib.contextmanager
