@@ -1,11 +1,12 @@
-//! Limits the connections of a listener. A new connection is never refused: the oldest of whoever holds the most is closed.
+//! Limits the connections of a listener. A new connection is never refused: one of whoever holds the most is closed, an idle one before
+//! a busy one, and otherwise the oldest.
 //!
-//! "The most" is decided in four steps. Strangers, the website's visitors and all keys together are compared first, so that no number
-//! of addresses can take more than an equal part from the keys. Then come the keys, their addresses, and the clients at an address.
+//! "The most" is decided in four steps. The [groups](Group) are compared first, with all keys as one, so that no number of addresses can
+//! take more than an equal part from the keys. Then come the keys, their addresses, and the clients at an address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use super::network;
@@ -25,12 +26,15 @@ pub enum Group {
     Visitors,
     /// The key or the person with this hash.
     Key(u64),
+    /// Anyone with a presigned URL, a form or temporary credentials of the key with this hash.
+    Delegates(u64),
 }
 
 /// What is known of one connection. It counts against its listener's limit until it is dropped.
 #[derive(Default)]
 pub struct Slot {
     holder: [AtomicU64; 4],
+    is_idle: AtomicBool,
     /// Identifies the last client that was right about a short secret on this connection, for the [`Throttle`](super::Throttle).
     pub(super) proof: AtomicU64,
 }
@@ -42,6 +46,7 @@ impl Slot {
             Group::Strangers => (0, 0),
             Group::Visitors => (1, 0),
             Group::Key(key) => (2, key),
+            Group::Delegates(key) => (3, key),
         };
         self.holder[0].store(group, Ordering::Relaxed);
         self.holder[1].store(key, Ordering::Relaxed);
@@ -55,6 +60,11 @@ impl Slot {
     /// Counts the connection towards one of the clients at its address. The connections that have sent nothing are one client.
     pub fn set_fingerprint(&self, fingerprint: u64) {
         self.holder[3].store(fingerprint, Ordering::Relaxed);
+    }
+
+    /// Sets whether the connection has answered a request and awaits the next. A new one is not idle, so that it can send its first.
+    pub(crate) fn set_idle(&self, is_idle: bool) {
+        self.is_idle.store(is_idle, Ordering::Relaxed);
     }
 
     fn holder(&self) -> Holder {
@@ -102,15 +112,16 @@ impl<T> Connections<T> {
     fn evict(&mut self, kept_count: usize) -> Vec<T> {
         tracing::warn!(
             port = self.port,
-            "a port has too many connections; closing the oldest of whoever holds the most"
+            "a port has too many connections; closing those of whoever holds the most"
         );
-        let holders: Vec<Holder> = self
+        let (holders, is_idle): (Vec<Holder>, Vec<bool>) = self
             .entries
             .iter()
-            .map(|(slot, _)| slot.upgrade().map(|slot| slot.holder()).unwrap_or_default())
-            .collect();
+            .map(|(slot, _)| slot.upgrade().unwrap_or_default())
+            .map(|slot| (slot.holder(), slot.is_idle.load(Ordering::Relaxed)))
+            .unzip();
         let mut is_evicted = vec![false; holders.len()];
-        for index in &by_claim(&holders)[kept_count..] {
+        for index in &by_claim(&holders, &is_idle)[kept_count..] {
             is_evicted[*index] = true;
         }
         let mut is_evicted = is_evicted.into_iter();
@@ -122,10 +133,11 @@ impl<T> Connections<T> {
 }
 
 /// Returns the indexes of the connections, which are given oldest first, from the best claim to the worst. The clients of an address take
-/// turns to name their newest connection, and so do the addresses of a key, the keys of a group, and the groups.
-fn by_claim(holders: &[Holder]) -> Vec<usize> {
+/// turns to name their newest connection, busy ones first, and so do the addresses of a key, the keys of a group, and the groups.
+fn by_claim(holders: &[Holder], is_idle: &[bool]) -> Vec<usize> {
     // Each connection's turn, and its index.
     let mut order: Vec<(usize, usize)> = (0..holders.len()).rev().map(|index| (0, index)).collect();
+    order.sort_by_key(|(_, index)| is_idle[*index]);
     for depth in (1..=Holder::default().len()).rev() {
         let mut counts: BTreeMap<&[u64], usize> = BTreeMap::new();
         for (turn, index) in &mut order {

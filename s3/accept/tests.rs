@@ -115,7 +115,7 @@ fn survivors(victim: Owner, flood: impl Fn(u8) -> Owner) -> usize {
 /// Regression: the oldest connection without a credential was closed, whoever had the others.
 #[test]
 fn a_flood_of_connections_displaces_only_its_own() {
-    use Group::{Key, Strangers, Visitors};
+    use Group::{Delegates, Key, Strangers, Visitors};
     let stranger = (Strangers, 255, 1);
     assert_eq!(survivors(stranger, |_| (Strangers, 1, 1)), 3);
     assert_eq!(
@@ -129,6 +129,7 @@ fn a_flood_of_connections_displaces_only_its_own() {
     assert_eq!(survivors(key, |host| (Strangers, host, 0)), 3);
     assert_eq!(survivors(key, |host| (Key(2), host, 0)), 3);
     assert_eq!(survivors(key, |_| (Key(1), 1, 0)), 3);
+    assert_eq!(survivors(key, |_| (Delegates(1), 255, 1)), 3);
 }
 
 #[test]

@@ -22,11 +22,15 @@ use engine::FixedState;
 use engine::io::{self, Instant};
 
 use super::{Port, Slot, network};
+use crate::auth::sigv4::{AuthType, Signature};
 use crate::error::{Code, S3Error, S3Result};
+use crate::iam::principal::Principal;
 use crate::limits::{S3_THROTTLE, THROTTLED_DELAY, ThrottleLimits};
 
-/// The maximum number of entries of each table. Beyond it, the half with the earliest times is forgotten.
+/// The maximum number of entries of each table of failures.
 const ENTRIES_MAX: usize = 16_384;
+/// The maximum number of known clients for each key and proof.
+const KNOWN_MAX: usize = 4096;
 
 /// The sender of a request that has not been authenticated yet.
 #[derive(Clone, Copy)]
@@ -50,6 +54,19 @@ pub(crate) enum Proof {
     Secret,
 }
 
+impl Proof {
+    /// Returns what a request with valid credentials has shown.
+    pub(crate) fn of(principal: &Principal, signature: Option<Signature>) -> Proof {
+        let is_presigned =
+            signature.is_some_and(|signature| signature.auth_type != AuthType::Header);
+        if is_presigned || principal.session().is_some() {
+            Proof::Delegated
+        } else {
+            Proof::Secret
+        }
+    }
+}
+
 /// What a client has shown of a short secret before.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Standing {
@@ -67,14 +84,14 @@ type Target = (u64, Option<u64>);
 /// A target, and the fingerprint of one of its clients.
 type ClientId = (Target, u64);
 
-/// A time for each of a bounded number of keys.
-struct Times<K>(BTreeMap<K, Instant>);
+/// A time for each of at most `MAX` keys. Beyond that, the half with the earliest times is forgotten.
+struct Times<K, const MAX: usize = ENTRIES_MAX>(BTreeMap<K, Instant>);
 
-impl<K: Ord> Times<K> {
+impl<K: Ord, const MAX: usize> Times<K, MAX> {
     fn insert(&mut self, key: K, time: Instant) {
-        if self.0.len() >= ENTRIES_MAX {
+        if self.0.len() >= MAX {
             let mut times: Vec<Instant> = self.0.values().copied().collect();
-            let (_, &mut median, _) = times.select_nth_unstable(ENTRIES_MAX / 2);
+            let (_, &mut median, _) = times.select_nth_unstable(MAX / 2);
             self.0.retain(|_, time| *time > median);
         }
         self.0.insert(key, time);
@@ -91,8 +108,8 @@ struct Tables {
     debts: Times<(Target, Standing)>,
     /// The turn of each client's last attempt.
     turns: Times<(ClientId, Standing)>,
-    /// When each client last gave each proof.
-    known: Times<(ClientId, Proof)>,
+    /// When each client last gave a proof. Each key has a table for each proof, so a client can displace only its equals.
+    known: BTreeMap<(Option<u64>, Proof), Times<ClientId, KNOWN_MAX>>,
 }
 
 /// The recent failures on one port of a node.
@@ -124,7 +141,7 @@ impl Throttle {
         let tables = Tables {
             debts: Times(BTreeMap::new()),
             turns: Times(BTreeMap::new()),
-            known: Times(BTreeMap::new()),
+            known: BTreeMap::new(),
         };
         Throttle {
             port,
@@ -205,10 +222,12 @@ impl Throttle {
     ) -> Option<Turn> {
         let limits = self.limits;
         let (target, _) = id;
+        let (_, credential) = target;
         let mut tables = self.tables();
-        let known = [Proof::Secret, Proof::Delegated]
-            .into_iter()
-            .find(|proof| tables.known.0.contains_key(&(id, *proof)));
+        let known = [Proof::Secret, Proof::Delegated].into_iter().find(|proof| {
+            let clients = tables.known.get(&(credential, *proof));
+            clients.is_some_and(|clients| clients.0.contains_key(&id))
+        });
         let standing = standing
             .or(known.map(Standing::Known))
             .unwrap_or(Standing::Stranger);
@@ -239,8 +258,13 @@ impl Throttle {
     /// Remembers a client whose attempt was right, and takes back the failure that its wait has counted.
     fn succeed(&self, id: ClientId, proof: Proof, turn: &Turn, now: Instant) {
         let (target, _) = id;
+        let (_, credential) = target;
         let mut tables = self.tables();
-        tables.known.insert((id, proof), now);
+        tables
+            .known
+            .entry((credential, proof))
+            .or_insert_with(|| Times(BTreeMap::new()))
+            .insert(id, now);
         if !turn.wait.is_zero()
             && let Some(expiry) = tables.debts.0.get_mut(&(target, turn.standing))
         {
@@ -252,8 +276,8 @@ impl Throttle {
         tracing::warn!(
             port = ?self.port,
             address = client.address.map(|address| address.ip().to_canonical().to_string()),
-            "throttling an address because it sends wrong credentials too often; if it is a \
-             proxy, name it in --trust-proxy"
+            "throttling an address because it sends wrong credentials too often; add it to \
+             --trust-proxy only if you know that it is your own proxy"
         );
     }
 
@@ -328,6 +352,28 @@ mod tests {
         }
         flood(&throttle, |number| number, START);
         assert_eq!(wait_of(&throttle, (TARGET, u64::MAX)), Some(Duration::ZERO));
+    }
+
+    /// Regression: all keys and proofs shared one table.
+    #[test]
+    fn neither_presigned_urls_nor_other_keys_displace_a_known_client() {
+        let throttle = Throttle::default();
+        let known = (TARGET, u64::MAX);
+        wait_of(&throttle, known);
+        let turn = Turn {
+            standing: Standing::Stranger,
+            wait: Duration::ZERO,
+        };
+        for number in 0..2 * ENTRIES_MAX as u64 {
+            let now = START + Duration::from_nanos(number);
+            throttle.succeed((TARGET, number), Proof::Delegated, &turn, now);
+            throttle.succeed(((1, Some(8)), number), Proof::Secret, &turn, now);
+        }
+        for clients in throttle.tables().known.values() {
+            assert!(clients.0.len() <= KNOWN_MAX);
+        }
+        flood(&throttle, |number| number, START);
+        assert_eq!(wait_of(&throttle, known), Some(Duration::ZERO));
     }
 
     #[test]

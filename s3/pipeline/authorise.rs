@@ -18,7 +18,7 @@ use super::context::{Details, RequestContext};
 use super::copy_source::AuthorisedSource;
 use super::lookup::version_selector;
 use super::{Exchange, no_such_bucket};
-use crate::accept::{Client, Group, fingerprint};
+use crate::accept::{Client, Group, Proof, fingerprint};
 use crate::auth::sigv4::{Signature, Verified};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
@@ -114,7 +114,13 @@ impl Access {
         slot.set_group(match self.principal {
             Principal::Anonymous if self.peer.port == Port::Website => Group::Visitors,
             Principal::Anonymous => Group::Strangers,
-            _ => Group::Key(Share::of(&self.principal).0),
+            _ => {
+                let Share(key) = Share::of(&self.principal);
+                match Proof::of(&self.principal, self.signature) {
+                    Proof::Secret => Group::Key(key),
+                    Proof::Delegated => Group::Delegates(key),
+                }
+            }
         });
     }
 

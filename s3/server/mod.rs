@@ -237,9 +237,12 @@ async fn serve_request(
         return probe::respond(service, wire, head, probe, out).await;
     }
     let turns = service.admission.scheduler.begin();
-    turns
+    wire.deadline().slot.set_idle(false);
+    let next = turns
         .run(pin!(answer(service, wire, head, peer, out, &turns)))
-        .await
+        .await;
+    wire.deadline().slot.set_idle(true);
+    next
 }
 
 /// Handles an S3 request, sends its reply and records it.

@@ -10,7 +10,7 @@ use raft::state::record::BucketRecord;
 
 use super::Service;
 use crate::accept::{Client, Proof, Throttle};
-use crate::auth::sigv4::{AuthType, Verified, Verifier};
+use crate::auth::sigv4::{Verified, Verifier};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
@@ -73,18 +73,11 @@ fn is_wrong_credential(error: &S3Error) -> bool {
 
 /// Returns what an attempt has shown of a secret; `None` if nothing.
 fn proof_of(verified: &S3Result<Verified>) -> Option<Proof> {
-    let verified = match verified {
-        Ok(verified) => verified,
+    match verified {
+        Ok(verified) => Some(Proof::of(&verified.principal, verified.signature)),
         // Only a genuine token can expire.
-        Err(error) => return (error.code() == Code::ExpiredToken).then_some(Proof::Delegated),
-    };
-    let is_presigned = verified
-        .signature
-        .is_some_and(|signature| signature.auth_type != AuthType::Header);
-    if is_presigned || verified.principal.session().is_some() {
-        return Some(Proof::Delegated);
+        Err(error) => (error.code() == Code::ExpiredToken).then_some(Proof::Delegated),
     }
-    Some(Proof::Secret)
 }
 
 /// `throttled` is called only for a short secret or a failure.

@@ -175,6 +175,24 @@ def test_a_full_s3_port_takes_new_clients_and_keeps_those_with_a_key(lab):
             assert client.request("GET", "/").status == client.request("GET", "/", wire=wire).status == 200
 
 
+def test_the_holders_of_a_link_displace_neither_an_upload_nor_the_owner_of_its_key(lab):
+    """Regression: their connections counted as the key's own, and the oldest was closed even if it was busy."""
+    client = RawClient(lab.add(cores=1, open_files=1024))
+    link = client.signer.presign("GET", client.host, "/")
+    target = client.signer.presign("PUT", client.host, f"/{BUCKET}/slow")
+    with client.connect() as owner, client.connect() as upload, contextlib.ExitStack() as stack:
+        assert client.request("GET", "/", wire=owner).status == 200
+        upload.send(head_bytes("PUT", target, {"host": client.host, "content-length": 1, "expect": "100-continue"}))
+        assert upload.reply().status == 100
+        wires = []
+        for _ in range(600):
+            wires.append(stack.enter_context(client.connect()))
+            assert client.exchange(head_bytes("GET", link, {"host": client.host}), wire=wires[-1]).status == 200
+        assert wires[0].closed_within(20)
+        upload.send(b"x")
+        assert upload.final().status == client.request("GET", "/", wire=owner).status == 200
+
+
 HAPROXY = """
 listen port{front}
     mode {mode}

@@ -150,6 +150,23 @@ def test_no_flood_locks_out_a_client_that_has_proved_the_secret(lab, tmp_path):
             assert {owner.exchange(listing(owner, **behind_proxy), wire=wire).status for _ in range(20)} == {200}
 
 
+def test_the_holder_of_a_link_cannot_make_a_node_forget_a_known_client(lab, tmp_path):
+    """Regression: valid requests under many fingerprints emptied the one table of known clients."""
+    node = lab.add()
+    owner, guesser = import_short_secret(node, tmp_path)
+    assert owner.exchange(listing(owner, user_agent="application")).status == 200
+    link = owner.signer.presign("HEAD", owner.host, f"/{BUCKET}")
+    with owner.connect() as wire:
+        for batch in range(170):
+            agents = (f"{batch}-{number}" for number in range(100))
+            wire.send(b"".join(head_bytes("HEAD", link, {"host": owner.host, "user-agent": agent}) for agent in agents))
+            assert {wire.final(head=True).status for _ in range(100)} == {200}
+    with flood(node, lambda number: listing(guesser, user_agent=f"guesser-{number}")):
+        until(lambda: guesser.exchange(listing(guesser, user_agent="new")).code == "SlowDown", 60)
+        assert {owner.exchange(listing(owner, user_agent="application")).status for _ in range(20)} == {200}
+    assert "only if you know that it is your own proxy" in node.log()
+
+
 def test_a_guesser_who_waits_for_each_answer_only_delays_an_identical_client(lab, tmp_path):
     node = lab.add()
     owner, guesser = import_short_secret(node, tmp_path)
