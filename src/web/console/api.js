@@ -132,7 +132,7 @@ export const startSso = () => post("api/console/sso/start", {});
 
 /** Begins a session with the provider's response, or returns the roles to choose from. */
 export async function finishSso(response) {
-  const result = await post("api/console/sso/finish", response);
+  const result = await post("api/console/sso/finish", response, { "x-hamster-device": deviceId() });
   if (result.roles) return result;
   beginSession(result);
 }

@@ -17,6 +17,8 @@ use sha2::{Digest, Sha256};
 pub(super) const FLOW_LIFETIME: Duration = Duration::from_secs(600);
 /// The maximum number of sign-ins that succeed within that time.
 const USED_MAX: usize = 1 << 16;
+/// The number of flows whose attempt is remembered.
+const ATTEMPTED_MAX: usize = 1 << 14;
 
 /// The start of a flow in nanoseconds of this process's clock, big-endian, and then random bytes.
 type FlowBytes = [u8; 32];
@@ -48,6 +50,8 @@ pub(super) struct Flows {
     key: [u8; 32],
     /// The flows that were finished and have not expired, oldest first.
     used: BTreeSet<FlowBytes>,
+    /// The newest flows that have had their call to the provider. Strangers can fill this set, so it forgets and never refuses.
+    attempted: BTreeSet<FlowBytes>,
 }
 
 impl Flow {
@@ -76,6 +80,7 @@ impl Flows {
         Flows {
             key,
             used: BTreeSet::new(),
+            attempted: BTreeSet::new(),
         }
     }
 
@@ -104,7 +109,18 @@ impl Flows {
         Ok(flow)
     }
 
-    /// Uses a flow up.
+    /// Claims a flow's only call to the provider.
+    pub(super) fn attempt(&mut self, flow: &Flow) -> Result<(), FlowError> {
+        if !self.attempted.insert(flow.bytes) {
+            return Err(FlowError::Used);
+        }
+        if self.attempted.len() > ATTEMPTED_MAX {
+            self.attempted.pop_first();
+        }
+        Ok(())
+    }
+
+    /// Records that a flow has signed someone in.
     pub(super) fn finish(&mut self, flow: &Flow, now: Instant) -> Result<(), FlowError> {
         while self
             .used

@@ -21,7 +21,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use engine::io::{Instant, now, unix_ms};
 use raft::state::record::WebIdentity;
-use s3::accept::network;
+use s3::accept::{fingerprint, network};
 use s3::auth::web_identity::Claims;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -34,6 +34,7 @@ use super::api::json;
 use super::auth::read_sign_in;
 use super::error::{ApiError, ApiResult};
 use super::keyed_semaphore::KeyedSemaphore;
+use super::listener::values;
 use super::sessions::{self, SessionReport, TokenHash};
 use super::{App, lock};
 use crate::config::sso::SsoConfig;
@@ -48,10 +49,10 @@ pub(super) const CHOOSE: &str = "/api/console/sso/choose";
 /// How long the discovery document is used, and how long a failure to fetch it is remembered.
 const DISCOVERY_LIFETIME: Duration = Duration::from_secs(300);
 const FAILURE_LIFETIME: Duration = Duration::from_secs(3);
-/// The maximum number of calls to the provider at a time, in all and for one address. Further calls take turns, so a
-/// stranger at the same address can only delay a sign-in.
+/// The maximum number of calls to the provider at a time, in all and for one address. The clients at an address
+/// take turns, with one call each.
 const CALLS_MAX: usize = 16;
-const CALLS_PER_CLIENT: usize = 4;
+const CALLS_PER_NETWORK: usize = 4;
 /// The maximum number of people who are choosing a role.
 const CHOICES_MAX: usize = 1024;
 /// The maximum length of an authorisation code, bytes.
@@ -64,8 +65,18 @@ pub(super) struct Sso {
     /// The last attempt to fetch the discovery document, and until when it counts.
     discovery: tokio::sync::Mutex<Option<(Instant, ApiResult<Arc<Discovery>>)>>,
     calls: Arc<Semaphore>,
-    client_calls: KeyedSemaphore<u64>,
+    network_calls: KeyedSemaphore<u64>,
+    client_calls: KeyedSemaphore<Client>,
     choices: Mutex<BTreeMap<TokenHash, Choice>>,
+}
+
+/// On whose behalf the provider is called. The default is this node itself.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Client {
+    /// See [`network`].
+    network: u64,
+    /// See [`fingerprint`].
+    fingerprint: u64,
 }
 
 /// A person who has yet to choose a role.
@@ -161,16 +172,16 @@ impl Sso {
             flows: Mutex::new(Flows::new()),
             discovery: tokio::sync::Mutex::default(),
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
-            client_calls: KeyedSemaphore::new(CALLS_PER_CLIENT),
+            network_calls: KeyedSemaphore::new(CALLS_PER_NETWORK),
+            client_calls: KeyedSemaphore::new(1),
             choices: Mutex::default(),
         }
     }
 
-    /// Calls the provider for a client, which is a [`network`]. The thread keeps the permits, so a client cannot get them
-    /// back by disconnecting.
+    /// Calls the provider for a client. The thread keeps the permits, so a client cannot get them back by disconnecting.
     async fn call<T: Send + 'static>(
         &self,
-        client: u64,
+        client: Client,
         call: impl FnOnce(Provider) -> Result<T, String> + Send + 'static,
     ) -> ApiResult<T> {
         let client_permit = self
@@ -178,12 +189,17 @@ impl Sso {
             .acquire_within(client, FETCH_TIMEOUT)
             .await
             .ok_or_else(busy)?;
+        let network_permit = self
+            .network_calls
+            .acquire_within(client.network, FETCH_TIMEOUT)
+            .await
+            .ok_or_else(busy)?;
         let permit = timeout(FETCH_TIMEOUT, self.calls.clone().acquire_owned())
             .await
             .map_err(|_| busy())?;
         let config = self.config.clone();
         let thread = tokio::task::spawn_blocking(move || {
-            let _permits = (client_permit, permit);
+            let _permits = (client_permit, network_permit, permit);
             Provider::new(&config.issuer, &config.ca)?.call(call)
         });
         let ended = timeout(FETCH_TIMEOUT, thread)
@@ -207,7 +223,9 @@ impl Sso {
         }
         // The result is everybody's, so it must not wait behind the calls of one address.
         let result = self
-            .call(network(None), |provider| provider.discover().map(Arc::new))
+            .call(Client::default(), |provider| {
+                provider.discover().map(Arc::new)
+            })
             .await;
         let lifetime = if result.is_ok() {
             DISCOVERY_LIFETIME
@@ -219,7 +237,7 @@ impl Sso {
     }
 
     /// Verifies the provider's response, and uses its flow up.
-    async fn identify(&self, client: u64, response: SsoFinish) -> ApiResult<Identified> {
+    async fn identify(&self, client: Client, response: SsoFinish) -> ApiResult<Identified> {
         let flow = lock(&self.flows).resume(&response.flow, &response.state, now())?;
         let issuer = self.config.issuer.as_str();
         if response.iss.is_some_and(|named| named != issuer) {
@@ -230,6 +248,7 @@ impl Sso {
         if !(1..=CODE_BYTES_MAX).contains(&response.code.len()) || !is_printable {
             return Err(refused("its code is malformed"));
         }
+        lock(&self.flows).attempt(&flow)?;
         let (id_token, keys) = self.redeem(client, &flow, response.code).await?;
         let provider = WebIdentity {
             issuer: issuer.to_owned(),
@@ -253,7 +272,12 @@ impl Sso {
     }
 
     /// Returns the ID token for a code, and the provider's keys. They are fetched each time, so a new key works at once.
-    async fn redeem(&self, client: u64, flow: &Flow, code: String) -> ApiResult<(String, String)> {
+    async fn redeem(
+        &self,
+        client: Client,
+        flow: &Flow,
+        code: String,
+    ) -> ApiResult<(String, String)> {
         let discovery = self.discovery().await?;
         let verifier = flow.verifier.clone();
         let registration = self.config.registration.clone();
@@ -336,7 +360,10 @@ pub(super) async fn finish(State(app): State<Arc<App>>, request: Request) -> Api
     let (request, body) = request.into_parts();
     let response = read_sign_in(&request, body).await?;
     // Nothing in a response can be guessed, so earlier failures never keep a valid one out.
-    let client = network(app.client_of(&request));
+    let client = Client {
+        network: network(app.client_of(&request)),
+        fingerprint: fingerprint(|name| values(&request.headers, name)),
+    };
     let person = match sso.identify(client, response).await {
         Ok(person) => person,
         Err(error) => return Err(app.count_failure(&request, error).await),

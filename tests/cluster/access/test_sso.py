@@ -1,10 +1,12 @@
 """Single sign-on against a real OpenID provider, at the followers of three nodes. test_console.py does it in a browser."""
 
 import concurrent.futures
+import http.server
 import itertools
 import json
 import shutil
 import signal
+import threading
 import time
 import urllib.parse
 
@@ -253,6 +255,7 @@ def test_a_forged_or_expired_token_is_refused(cluster, visit, tampering, reason)
 def test_a_response_works_once_and_only_in_its_own_tab(cluster, visit):
     ann, thief = visit(), visit()
     response, own = ann.authorise("u-ann"), thief.authorise("u-eve")
+    spare = thief.authorise("u-eve")
 
     def refusal(visitor, response):
         status, reply = visitor.finish(response)
@@ -268,7 +271,8 @@ def test_a_response_works_once_and_only_in_its_own_tab(cluster, visit):
     # Even a provider that repeats its answer lets nobody in again.
     cluster.provider.tamper(replays=True)
     assert "used before" in refusal(thief, response)
-    assert "another sign-in" in refusal(thief, own)
+    assert "used before" in refusal(thief, own), "a refused code uses its flow up"
+    assert "another sign-in" in refusal(thief, spare)
     stranger = visit()
     assert [stranger.finish({**own, "code": ""})[0] for _ in range(12)][::11] == [401, 429]
     assert 429 in [thief.finish({**own, "state": "guess"})[0] for _ in range(12)]
@@ -279,6 +283,51 @@ def test_a_stranger_at_the_same_address_does_not_block_sign_on(visit):
     ann = visit()
     assert any(ann.finish({"flow": "", "state": "", "code": ""})[0] == 429 for _ in range(30))
     assert ann.sign_in("u-ann")[0] == 200
+
+
+def test_a_flood_of_codes_gets_one_call_for_each_flow_and_one_at_a_time(lab):
+    """Regression: one flow could be replayed without end, and took all the calls of its address."""
+    codes, released = [], threading.Event()
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def answer(self, status, document):
+            self.send_response(status)
+            self.end_headers()
+            self.wfile.write(json.dumps(document).encode())
+
+        def do_GET(self):
+            endpoints = dict.fromkeys(["jwks_uri", "authorization_endpoint", "token_endpoint"], f"{issuer}/any")
+            self.answer(200, {"issuer": issuer, **endpoints})
+
+        def do_POST(self):
+            form = urllib.parse.parse_qs(self.rfile.read(int(self.headers["content-length"])).decode())
+            codes.extend(form["code"])
+            if form["code"] == ["bogus"]:
+                released.wait(60)
+            self.answer(400, {"error": "invalid_grant"})
+
+    def response(visitor, code):
+        start = visitor.post("console/sso/start", {})[1]
+        return {"flow": start["flow"], "state": urllib.parse.parse_qs(start["url"])["state"][0], "code": code}
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as provider:
+        issuer = f"http://127.0.0.1:{provider.server_port}"
+        threading.Thread(target=provider.serve_forever, daemon=True).start()
+        flags = ["--sso-issuer", issuer, "--sso-client-id", "console", "--console-url", "http://127.0.0.1/"]
+        node = lab.add(serve_args=flags)
+        stranger, ann = Visitor(node, None), Visitor(node, None)
+        ann.address, ann.headers["x-hamster-device"] = stranger.address, "1234"
+        flood = [response(stranger, "bogus") for _ in range(6)] * 2
+        with concurrent.futures.ThreadPoolExecutor(len(flood)) as pool:
+            try:
+                attempts = [pool.submit(stranger.finish, each) for each in flood]
+                until(lambda: codes and sum(attempt.done() for attempt in attempts) >= 6)
+                ann.finish(response(ann, "genuine"))
+                assert codes == ["bogus", "genuine"]
+            finally:
+                released.set()
+        provider.shutdown()
+    assert codes.count("bogus") == 6
 
 
 def test_an_operation_of_a_person_does_not_outlast_their_session(cluster, visit):
