@@ -7,6 +7,10 @@ use crate::error::Error;
 use crate::telemetry::event_log;
 use crate::text::storable;
 
+/// The error of a call that has panicked.
+pub const PANICKED: &str =
+    "the call has panicked, perhaps at a malformed reply: see the node's log";
+
 thread_local! {
     /// Whether this thread runs within [`contain`].
     static IS_CONTAINED: Cell<bool> = const { Cell::new(false) };
@@ -27,18 +31,23 @@ pub fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if IS_CONTAINED.get() {
-            event_log::count_panic();
-            tracing::error!(
-                thread = std::thread::current().name(),
-                panic = storable(&panic.to_string()),
-                "a bug has failed one call, and the node goes on: please report it"
-            );
+            report_contained(&panic.to_string());
             return;
         }
         report(panic);
         engine::io::close_sockets();
         std::process::abort();
     }));
+}
+
+/// Logs and counts a panic that has failed only one call.
+pub fn report_contained(panic: &str) {
+    event_log::count_panic();
+    tracing::error!(
+        thread = std::thread::current().name(),
+        panic = storable(panic),
+        "a bug has failed one call, and the node goes on: please report it"
+    );
 }
 
 /// Runs work in which a panic does not end the process. That includes the tasks of a tokio runtime on this thread, each of which
@@ -50,7 +59,5 @@ pub fn contain<T>(work: impl FnOnce() -> T) -> Result<T, String> {
     let was_contained = IS_CONTAINED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_CONTAINED.set(was_contained);
-    result.map_err(|_| {
-        "the call has panicked, perhaps at a malformed reply: see the node's log".to_owned()
-    })
+    result.map_err(|_| PANICKED.to_owned())
 }

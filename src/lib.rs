@@ -31,3 +31,4 @@ pub mod web;
 
 pub use fatal::abort_on_panic;
 pub use jobs::consumers::destination;
+pub use outbound::run_if_kafka_producer;

@@ -10,6 +10,9 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    if let Some(code) = hamster::run_if_kafka_producer() {
+        return code;
+    }
     hamster::abort_on_panic();
     let arguments = std::env::args_os().skip(1).collect();
     let result = hamster::cli::run(arguments, &mut std::io::stdout());

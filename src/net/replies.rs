@@ -2,7 +2,7 @@
 //! against `--memory`.
 //!
 //! No [`Account`] holds more than remains free for the others, so a server that sends endless replies fails only its own calls.
-//! Nothing waits for memory. Outside of [`Account::call`], as in the CLI, nothing is counted.
+//! No call waits for memory while it holds some. Outside of [`Account::call`], as in the CLI, nothing is counted.
 
 use std::cell::RefCell;
 use std::io::{self, Read};

@@ -16,6 +16,7 @@ use raft::state::record::TargetServer;
 use ureq::config::ConfigBuilder;
 use ureq::typestate::AgentScope;
 
+pub use self::kafka::run_if_kafka_producer;
 use crate::jobs::consumers::destination::{Connector, Sink, Site, Target};
 use crate::net::http;
 use crate::web::Gateway;

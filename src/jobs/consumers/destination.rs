@@ -108,7 +108,7 @@ pub struct Message {
 }
 
 /// What a failed delivery says about its messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fault {
     /// Nothing: no message could be delivered now.
     Unavailable,
@@ -121,7 +121,7 @@ pub enum Fault {
 }
 
 /// Why a delivery has failed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SinkError {
     /// What that says about the messages.
     pub fault: Fault,

@@ -3,8 +3,11 @@
 Each call must end and fail, and the node must go on within its memory. The servers of one test attack at the same time."""
 
 import concurrent.futures
+import contextlib
 import itertools
 import json
+import pathlib
+import struct
 import subprocess
 
 import pytest
@@ -99,6 +102,106 @@ def test_a_panic_in_the_kafka_client_fails_its_call_and_is_logged_and_counted(no
         assert "panicked" in node.refuses("target", "test", "queue")
         assert node.metric("hamster_panics_total") == count
     node.wait_logged("a bug has failed one call")
+
+
+def producers(node):
+    """Returns the folders in /proc of a node's children, including those that it has not reaped."""
+    found = []
+    for status in pathlib.Path("/proc").glob("[0-9]*/status"):
+        with contextlib.suppress(OSError):
+            if f"\nPPid:\t{node.pid}\n" in status.read_text():
+                found.append(status.parent)
+    return found
+
+
+def add_broker(node, name, server, *flags):
+    return node.report("target", "add", name, "--kafka", server.address, "--topic", "events", *flags)["arn"]
+
+
+def test_unfinished_frames_of_many_partitions_stay_within_the_memory(node):
+    """Regression: each connection had a limit of its own."""
+    proper = broker_until(None, partitions=250)
+
+    class Broker(Hostile):
+        def serve_kafka(self, connection, stream):
+            while size := stream.read(4):
+                request = stream.read(int.from_bytes(size, "big"))
+                kind, version, number = struct.unpack(">hhi", request[:8])
+                connection.sendall(hostile.frame(number, proper(self, kind, version, request)))
+                if kind == hostile.METADATA and b"events" in request and connection is not self.first:
+                    return self.attack(connection, hostile.endless(struct.pack(">i", MIB) + bytes(MIB - 1), b"", 0.5))
+                if kind == hostile.METADATA:
+                    self.first = self.first or connection
+
+    with contextlib.ExitStack() as stack:
+        server = Broker(None)
+        server.first = None
+        stack.callback(server.stop)
+        add_broker(node, "queue", server)
+        assert "raise --memory" in node.refuses("target", "test", "queue")
+    assert not producers(node)
+
+
+@pytest.mark.parametrize("end", ["deadline", "removal", "kill"])
+def test_endless_rounds_of_scram_end_with_their_call(lab, servers, secret, end):
+    """Regression: a thread computed for an hour."""
+    node, proper, challenges = lab.add(), broker_until(None), []
+
+    def script(server, kind, version, request):
+        if kind != hostile.AUTHENTICATE:
+            return proper(server, kind, version, request)
+        challenges.append(b"r=" + request.split(b",r=")[1] + b"x,s=c2FsdA==,i=4294967295")
+        return struct.pack(">hhi", 0, -1, len(challenges[-1])) + challenges[-1]
+
+    (server,) = servers({"": None}, script).values()
+    arn = add_broker(node, "queue", server, "--sasl", "scram-sha-256", "--user", "u", *secret)
+    if end == "deadline":
+        assert "within 15 s" in node.refuses("target", "test", "queue")
+        assert challenges and not producers(node)
+        return
+    notify(root(node), BUCKET, arn)
+    node.fill("k", 1, 10)
+    until(lambda: challenges)
+    (child,) = producers(node)
+    shown = (child / "cmdline").read_text() + (child / "environ").read_text()
+    assert "a-secret" not in shown and node.secret_key not in shown
+    assert not [link for link in (child / "fd").iterdir() if str(link.readlink()).startswith("/")]
+    if end == "removal":
+        root(node).put_bucket_notification_configuration(Bucket=BUCKET, NotificationConfiguration={})
+        node.does("target", "discard", "queue", "--yes")
+        until(lambda: not rules(node))
+        node.does("target", "remove", "queue")
+        until(lambda: not producers(node), 10)
+    else:
+        node.kill()
+        until(lambda: has_ended(child), 10)
+
+
+def has_ended(process):
+    try:
+        return "\nState:\tZ" in (process / "status").read_text()
+    except OSError:
+        return True
+
+
+def test_silent_brokers_leave_memory_for_a_healthy_one(lab, servers):
+    """Regression: each call reserved an eighth of the memory for replies, however large that was."""
+    node, asked = lab.add(serve_args=["--memory", "2GiB"]), set()
+    silent = servers(dict.fromkeys(range(7), KAFKA["silence"]), lambda server, *_: asked.add(server))
+    add_broker(node, "good", servers({"": None}, broker_until(None))[""])
+    notify(root(node), BUCKET, *(add_broker(node, f"t{name}", server) for name, server in silent.items()))
+    node.fill("k", 1, 10)
+    until(lambda: len(asked) == 7)
+    node.does("target", "test", "good")
+
+
+def test_many_healthy_brokers_get_their_records_with_the_least_memory(lab, servers):
+    node = lab.add(serve_args=["--memory", "128MiB"])
+    brokers = servers(dict.fromkeys(range(8)), broker_until(None))
+    notify(root(node), BUCKET, *(add_broker(node, f"t{name}", server) for name, server in brokers.items()))
+    node.fill("k", 300, 10)
+    until(lambda: [rule["done"] for rule in rules(node)] == [300] * 8, 120)
+    assert 1 <= len(producers(node)) <= 6
 
 
 def replicate_to(node, attackers, secret, prepare):

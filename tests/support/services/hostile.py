@@ -99,7 +99,7 @@ class Hostile:
                 threading.Thread(target=self.serve, args=[self.listener.accept()[0]], daemon=True).start()
 
     def serve(self, connection):
-        with contextlib.suppress(OSError), connection, connection.makefile("rb") as stream:
+        with contextlib.suppress(OSError, struct.error), connection, connection.makefile("rb") as stream:
             # The length of a Kafka request begins with a zero.
             if stream.peek(1)[:1] == b"\0":
                 self.serve_kafka(connection, stream)
@@ -139,7 +139,7 @@ def forward(node, head):
         return list(iter(lambda: connection.recv(1 << 16), b""))
 
 
-def broker_until(stage, error_of=lambda request: 0):
+def broker_until(stage, error_of=lambda request: 0, partitions=1):
     """Returns the script of a broker with the topic `events`, which turns hostile at the requests of one kind. `error_of` gives
     the error code for a request to produce."""
 
@@ -154,8 +154,8 @@ def broker_until(stage, error_of=lambda request: 0):
             return struct.pack(">hi", 0, 1) + string("SCRAM-SHA-256")
         if kind == METADATA:
             brokers = struct.pack(">ii", 1, 1) + string(HOST) + struct.pack(">i", server.port)
-            partitions = struct.pack(">ihiiiiii", 1, 0, 0, 1, 1, 1, 1, 1)
-            return brokers + struct.pack(">ih", 1, 0) + string("events") + partitions
+            listed = b"".join(struct.pack(">hiiiiii", 0, number, 1, 1, 1, 1, 1) for number in range(partitions))
+            return brokers + struct.pack(">ih", 1, 0) + string("events") + struct.pack(">i", partitions) + listed
         return struct.pack(">i", 1) + string("events") + struct.pack(">iihqqi", 1, 0, error_of(request), 0, -1, 0)
 
     return script

@@ -1,0 +1,201 @@
+//! The node's side of a producer's process: starts it, calls it, charges its memory to the call, and kills it.
+
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, Command, ExitStatus};
+use std::time::Duration;
+
+use engine::io::{Instant, now};
+use serde::Serialize;
+use signal_hook::consts::{SIGABRT, SIGSEGV};
+
+use super::producer::{ARGUMENT, Answer, PANIC_CODE, Settings};
+use super::{CALL_TIMEOUT, CONNECTION_TTL, no_response};
+use crate::fatal;
+use crate::jobs::consumers::destination::SinkError;
+use crate::net::replies;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The least charge for a process, bytes. It is about what a healthy one takes, so that no more of them start than can finish.
+const BYTES_MIN: usize = 4 << 20;
+/// The beginnings of the environment variables that a process gets: those of TLS, the loader and the resolver. Others may be secret.
+const VARIABLES: [&str; 4] = ["SSL_CERT_", "LD_", "RES_OPTIONS", "LOCALDOMAIN"];
+
+/// A running producer. Dropping it kills the process and waits for its end.
+pub struct Process {
+    child: Child,
+    /// Its standard input, output and error.
+    socket: UnixStream,
+    started_at: Instant,
+    /// Until its first answer, the kernel may report the node's memory as the child's.
+    has_answered: bool,
+    bytes: usize,
+}
+
+impl Process {
+    /// Starts a producer, and waits until it has connected.
+    pub fn start(
+        settings: &Settings,
+        is_abandoned: &dyn Fn() -> bool,
+    ) -> Result<Process, SinkError> {
+        let mut process = Process::spawn().map_err(|error| {
+            format!("cannot start a Kafka producer from /proc/self/exe ({error}): check `ulimit -u` and the sandbox")
+        })?;
+        process.exchange(&[], is_abandoned)?;
+        process.call(settings, is_abandoned)?;
+        Ok(process)
+    }
+
+    fn spawn() -> io::Result<Process> {
+        let (socket, other_end) = UnixStream::pair()?;
+        socket.set_read_timeout(Some(POLL_INTERVAL))?;
+        socket.set_write_timeout(Some(POLL_INTERVAL))?;
+        let other_end = OwnedFd::from(other_end);
+        let variables = std::env::vars_os().filter(|(name, _)| {
+            let name = name.to_string_lossy();
+            VARIABLES.iter().any(|start| name.starts_with(start))
+        });
+        let child = Command::new("/proc/self/exe")
+            .arg0("hamster-kafka")
+            .arg(ARGUMENT)
+            .env_clear()
+            .envs(variables)
+            // Huge pages, and freed pages that the allocator keeps, would multiply the size of a process this small.
+            .env("MIMALLOC_ALLOW_THP", "0")
+            .env("MIMALLOC_PURGE_DELAY", "0")
+            // Ctrl-C is meant for the node alone.
+            .process_group(0)
+            .stdin(other_end.try_clone()?)
+            .stdout(other_end.try_clone()?)
+            .stderr(other_end)
+            .spawn()?;
+        Ok(Process {
+            child,
+            socket,
+            started_at: now(),
+            has_answered: false,
+            bytes: 0,
+        })
+    }
+
+    /// Returns the most anonymous memory that the process was seen to have, bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether the process still runs, and its connections are not too old.
+    pub fn is_usable(&mut self) -> bool {
+        self.started_at.elapsed() < CONNECTION_TTL && matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// Charges a process that was idle to the call on this thread.
+    pub fn resume(self) -> Result<Process, String> {
+        charge(self.bytes.saturating_sub(BYTES_MIN))?;
+        Ok(self)
+    }
+
+    /// Sends a request, and waits for its answer. After an error, the process must be dropped.
+    pub fn call(&mut self, request: &impl Serialize, is_abandoned: &dyn Fn() -> bool) -> Answer {
+        let mut line = serde_json::to_vec(request).map_err(unreachable_producer)?;
+        line.push(b'\n');
+        self.exchange(&line, is_abandoned)
+    }
+
+    fn exchange(&mut self, mut unsent: &[u8], is_abandoned: &dyn Fn() -> bool) -> Answer {
+        let began_at = now();
+        let mut output = Vec::new();
+        let mut piece = [0; 4096];
+        while began_at.elapsed() < CALL_TIMEOUT && !is_abandoned() {
+            let moved = if unsent.is_empty() {
+                let read = self.socket.read(&mut piece);
+                read.inspect(|count| output.extend_from_slice(&piece[..*count]))
+            } else {
+                let written = self.socket.write(unsent);
+                written.inspect(|count| unsent = &unsent[*count..])
+            };
+            match moved.map_err(|error| error.kind()) {
+                Ok(1..) | Err(ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
+                Ok(0) | Err(_) => return Err(self.failure(&output).into()),
+            }
+            if self.has_answered {
+                self.charge_growth()?;
+            }
+            // Any other line is from standard error.
+            let lines = output.split_inclusive(|byte| *byte == b'\n');
+            let mut lines = lines.filter(|line| line.ends_with(b"\n"));
+            if let Some(answer) = lines.find_map(|line| serde_json::from_slice(line).ok()) {
+                self.has_answered = true;
+                return answer;
+            }
+        }
+        Err(no_response(CALL_TIMEOUT).into())
+    }
+
+    fn charge_growth(&mut self) -> Result<(), String> {
+        let path = format!("/proc/{}/status", self.child.id());
+        let status = std::fs::read_to_string(&path)
+            .map_err(|error| format!("cannot measure a Kafka producer in {path}: {error}"))?;
+        // The line is absent once the process has ended.
+        let kib = status.lines().find_map(|line| {
+            let number = line.strip_prefix("RssAnon:")?.strip_suffix("kB")?;
+            number.trim().parse::<usize>().ok()
+        });
+        let bytes = kib.unwrap_or(0) << 10;
+        let charged = self.bytes.max(BYTES_MIN);
+        if bytes > charged {
+            charge(bytes - charged)?;
+        }
+        self.bytes = self.bytes.max(bytes);
+        Ok(())
+    }
+
+    /// Logs why the process has hung up, and returns the error for the call.
+    fn failure(&mut self, output: &[u8]) -> String {
+        let status = match self.end() {
+            Ok(status) => status,
+            Err(error) => return unreachable_producer(error),
+        };
+        let output = crate::text::storable(&String::from_utf8_lossy(output));
+        if status.code() == Some(PANIC_CODE) || matches!(status.signal(), Some(SIGABRT | SIGSEGV)) {
+            fatal::report_contained(&format!("{output} ({status})"));
+            return fatal::PANICKED.to_owned();
+        }
+        tracing::warn!(%status, output, "a Kafka producer has ended during a call");
+        format!("the Kafka producer has ended ({status}): see the node's log")
+    }
+
+    fn end(&mut self) -> io::Result<ExitStatus> {
+        self.child.kill()?;
+        self.child.wait()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if let Err(error) = self.end() {
+            tracing::warn!(%error, "cannot end a Kafka producer");
+        }
+    }
+}
+
+/// Charges [`BYTES_MIN`] to the call on this thread, before it starts or resumes a process. Targets take turns if memory is short.
+pub fn wait_for_memory(is_abandoned: &dyn Fn() -> bool) -> Result<(), String> {
+    let began_at = now();
+    loop {
+        let charged = charge(BYTES_MIN);
+        if charged.is_ok() || began_at.elapsed() >= CALL_TIMEOUT || is_abandoned() {
+            return charged;
+        }
+        std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+fn charge(bytes: usize) -> Result<(), String> {
+    replies::reserve(bytes).map_err(|error| error.to_string())
+}
+
+fn unreachable_producer(error: impl std::fmt::Display) -> String {
+    format!("cannot call the Kafka producer: {error}")
+}
