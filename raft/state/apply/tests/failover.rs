@@ -216,7 +216,8 @@ fn an_id_of_version_0_3_that_is_hours_ahead_hides_no_later_version() {
 
     let mut world = site();
     world.receive(&slow_copy);
-    // The source has deleted the copy, and written the key again.
+    // The source has deleted the copy, and written the key again. It retries until the copy's id is in the past.
+    world.at_ms += DAY_MS;
     world.receive(&version(START_MS, START_MS));
     assert_eq!(world.listed(None).len(), 1);
     let own = world.write(proposed(START_MS, 2), false);

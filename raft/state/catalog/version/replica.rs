@@ -59,7 +59,7 @@ impl<R: Reader> Session<'_, R> {
             return Ok(Err(ReplicaRefusal::OtherNullVersion));
         }
         if self.has_generation(FAILOVER_GENERATION)
-            && self.is_misordered(newest, id, import.modified_ms)
+            && Self::is_misordered(newest, id, import.modified_ms)
         {
             return Ok(Err(ReplicaRefusal::Misordered));
         }
@@ -86,11 +86,11 @@ impl<R: Reader> Session<'_, R> {
 
     /// Whether an id that is far ahead of its version's time would put that version above a later one. Version 0.3 gave such ids
     /// to slow copies.
-    fn is_misordered(&self, newest: &VersionRecord, id: Bytes16, modified_ms: u64) -> bool {
+    fn is_misordered(newest: &VersionRecord, id: Bytes16, modified_ms: u64) -> bool {
         let is_ahead =
             |id: Bytes16, time_ms: u64| id.unix_ms() > time_ms.saturating_add(CLOCK_SKEW_MS_MAX);
         if id < newest.version_id {
-            return is_ahead(newest.version_id, self.now_ms)
+            return is_ahead(newest.version_id, newest.supersedes_ms())
                 && newest.modified_ms < modified_ms
                 && !newest.is_expiry;
         }
