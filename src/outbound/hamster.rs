@@ -70,7 +70,9 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
         Found::Copy if version.is_marker => Ok(false),
         Found::Copy => {
             let is_updated = task.update(version)?;
-            let may_be_live_again = (is_updated || task.is_restored) && task.record.newer.is_none();
+            // An earlier attempt may have changed the tags, and then have failed.
+            let may_be_live_again = (is_updated || task.is_restored || task.record.tagged_ms > 0)
+                && task.record.newer.is_none();
             Ok((may_be_live_again && undo_expiry(task)?) || is_updated)
         }
         Found::Other => Err(Failure::Invalid(format!(
