@@ -1,10 +1,11 @@
 //! The client of an S3 server that holds replicas. The [copier](crate::copier) moves the bytes.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
 use engine::blob::RateLimiter;
+use engine::io::unix_ms;
 use futures_lite::future::BoxedLocal;
 use md5::{Digest, Md5};
 use raft::state::record::{S3Server, TargetServer, VersionRecord, VersionSummary};
@@ -48,7 +49,10 @@ const PATIENCE: Patience = Patience {
 pub(super) const PAGES_MAX: u64 = 100;
 
 /// The cause of a failure at a server that has stored a copy in plain text.
-pub(super) const IGNORES_ENCRYPTION: &str = "the server ignores requests for encryption";
+pub(super) const IGNORES_ENCRYPTION: &str =
+    "the server has ignored a request for encryption, so delete the plain copies there";
+/// Such a server gets no encrypted objects for this long.
+const UNENCRYPTED_PAUSE_MS: u64 = 3600 * 1000;
 
 /// The root elements of the responses to a probe. A server that ignores its parameter lists the bucket.
 const S3_DOCUMENTS: [&str; 3] = [
@@ -74,8 +78,8 @@ struct Server {
     /// A rate of 0 stands for no limit.
     limiter: RateLimiter,
     listing_warning: Once,
-    /// Set once the server has stored a copy in plain text without consent, so that it gets no more.
-    ignores_encryption: AtomicBool,
+    /// When the server last stored a copy in plain text without consent, milliseconds since 1970.
+    unencrypted_ms: AtomicU64,
 }
 
 impl S3Site {
@@ -91,7 +95,7 @@ impl S3Site {
                 remote: OnceLock::new(),
                 limiter: RateLimiter::new(0),
                 listing_warning: Once::new(),
-                ignores_encryption: AtomicBool::new(false),
+                unencrypted_ms: AtomicU64::new(0),
             }),
         }
     }
@@ -413,7 +417,7 @@ impl Server {
             is_restored: request.is_restored,
             releases_hold: request.releases_hold,
             needs_encryption,
-            ignores_encryption: &self.ignores_encryption,
+            unencrypted_ms: &self.unencrypted_ms,
             as_of: replica.is_current_hamster().then_some(request.as_of),
         };
         match replica.kind {
@@ -461,7 +465,7 @@ pub(super) struct CopyTask<'a> {
     pub(super) is_restored: bool,
     releases_hold: bool,
     pub(super) needs_encryption: bool,
-    ignores_encryption: &'a AtomicBool,
+    unencrypted_ms: &'a AtomicU64,
     /// `None` if the replica cannot compare the ages of attributes.
     as_of: Option<AsOf>,
 }
@@ -469,7 +473,8 @@ pub(super) struct CopyTask<'a> {
 impl CopyTask<'_> {
     /// Copies the version with these attributes.
     pub(super) fn send(&self, attributes: &Attributes, placement: Placement<'_>) -> Outcome<()> {
-        if self.needs_encryption && self.ignores_encryption.load(Ordering::Relaxed) {
+        let paused_until_ms = self.unencrypted_ms.load(Ordering::Relaxed) + UNENCRYPTED_PAUSE_MS;
+        if self.needs_encryption && unix_ms() < paused_until_ms {
             return Err(not_encrypted(IGNORES_ENCRYPTION));
         }
         let mut parts = Vec::new();
@@ -487,8 +492,9 @@ impl CopyTask<'_> {
         match self.copier.copy(&original, placement) {
             Ok(copied) if self.needs_encryption && copied.has_lost_encryption => {
                 // Not every server mentions encryption when it completes an upload. The retry looks at the copy.
-                self.ignores_encryption
-                    .fetch_or(!has_parts, Ordering::Relaxed);
+                if !has_parts {
+                    self.unencrypted_ms.store(unix_ms(), Ordering::Relaxed);
+                }
                 Err(not_encrypted(IGNORES_ENCRYPTION))
             }
             Err(failure) if self.copier.asks_for_encryption && failure.status() == Some(501) => {
