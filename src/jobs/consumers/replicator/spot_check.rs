@@ -72,7 +72,7 @@ impl Replicator {
             }
             worker.update(|progress| progress.loss = None);
         }
-        let (sample, next) = self.read_sample(after).await?;
+        let (sample, next) = self.read_sample(after.clone()).await?;
         let Some((first, _)) = sample.first() else {
             return Ok(next);
         };
@@ -98,7 +98,8 @@ impl Replicator {
                     acknowledged_ms: None,
                 };
                 worker.update(|progress| progress.loss = Some(loss));
-                break;
+                // If this key changes, the others of the sample may still be lost.
+                return Ok(after);
             }
         }
         Ok(next)
