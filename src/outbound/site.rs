@@ -359,9 +359,8 @@ impl Server {
         let request = match &step.action {
             Action::Delete(_) if is_ambiguous => return Ok(false),
             Action::Delete(version) if replica.kind == ReplicaKind::Hamster => {
-                let as_of_ms = replica
-                    .is_current_hamster()
-                    .then_some(version.hold_changed_ms);
+                let has_time = replica.is_current_hamster() && version.hold_changed_ms > 0;
+                let as_of_ms = has_time.then_some(version.hold_changed_ms);
                 return hamster::delete(target, key, version, as_of_ms);
             }
             Action::Delete(version) => return other::delete(target, key, version),
@@ -418,7 +417,11 @@ impl Server {
             releases_hold: request.releases_hold,
             needs_encryption,
             unencrypted_ms: &self.unencrypted_ms,
-            as_of: replica.is_current_hamster().then_some(request.as_of),
+            as_of: if replica.is_current_hamster() {
+                request.as_of
+            } else {
+                None
+            },
         };
         match replica.kind {
             ReplicaKind::Hamster => hamster::copy(&task),

@@ -309,8 +309,8 @@ pub struct CopyRequest {
     pub releases_hold: bool,
     /// Whether the copy must be encrypted at rest.
     pub needs_encryption: bool,
-    /// When the version had its tags and its legal hold.
-    pub as_of: AsOf,
+    /// When the version had its tags and its legal hold; `None` during the upgrade from 0.3, which records no such times.
+    pub as_of: Option<AsOf>,
 }
 
 /// Some keys of a replica.

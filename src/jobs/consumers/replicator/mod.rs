@@ -143,10 +143,10 @@ impl Replicator {
                     releases_hold: rule.deletes_versions
                         && VersionSummary::from(&version).is_hold_off,
                     needs_encryption: self.needs_encryption(&version)?,
-                    as_of: AsOf {
+                    as_of: self.is_upgraded().then(|| AsOf {
                         tags_ms: version.tagged_ms.max(self.verified_ms()),
                         hold_ms: version.hold_changed_ms.max(self.verified_ms()),
-                    },
+                    }),
                     version,
                     is_new: failures == 0 && entry.is_some_and(|entry| entry.is_new),
                     is_restored: matches!(subject, Subject::Newest { is_restored: true }),
@@ -183,13 +183,18 @@ impl Replicator {
         }
     }
 
+    fn is_upgraded(&self) -> bool {
+        self.worker.metadata().generation() >= FAILOVER_GENERATION
+    }
+
     /// Whether a version's copy must be encrypted. During the upgrade from 0.3, an operator could not consent to anything else.
     fn needs_encryption(&self, version: &VersionRecord) -> Result<bool, Stop> {
         let (target, _) = self.worker.client()?;
         let has_consent =
             matches!(target.server, Some(TargetServer::S3(server)) if server.allows_unencrypted);
-        let is_upgraded = self.worker.metadata().generation() >= FAILOVER_GENERATION;
-        Ok(is_upgraded && !has_consent && version.blobs.iter().any(|blob| blob.key.is_some()))
+        Ok(self.is_upgraded()
+            && !has_consent
+            && version.blobs.iter().any(|blob| blob.key.is_some()))
     }
 
     /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use engine::io::unix_ms;
 use raft::state::changes::read::ReplicationStatus;
-use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{Position, ReplicaLoss, VersionSummary};
 
 use super::Replicator;
@@ -62,7 +61,7 @@ impl Replicator {
     /// Checks some objects after a key. Returns the key after which the next check goes on.
     pub(super) async fn spot_check(&self, after: String) -> Result<String, Stop> {
         let worker = &self.worker;
-        if worker.metadata().generation() < FAILOVER_GENERATION {
+        if !self.is_upgraded() {
             return Ok(after);
         }
         let known = worker.progress(|progress| progress.loss.clone());
