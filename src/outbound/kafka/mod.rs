@@ -22,7 +22,7 @@ use crate::jobs::consumers::destination::{Message, Sink, SinkError, Target};
 use crate::net::replies;
 
 /// A target runs one producer at a time for each such part of the memory for replies, bytes.
-const BYTES_PER_THREAD: usize = 32 << 20;
+const BYTES_PER_THREAD: usize = 10 << 20;
 const THREADS_MAX: usize = 4;
 /// The time limit for connecting, and for writing one batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
