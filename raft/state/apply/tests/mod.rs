@@ -127,6 +127,7 @@ impl World {
         let batch = session.finish();
         self.kv.write(batch).unwrap();
         check_invariants(&self.kv.snapshot());
+        check_aliases(&self.kv.snapshot());
         if !outcomes.is_empty() {
             check_index(&self.kv.snapshot(), &self.applier);
         }
@@ -340,8 +341,6 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
     let mut above: BTreeMap<(String, String), VersionRecord> = BTreeMap::new();
     let mut nulls = BTreeMap::new();
     let mut older_nulls = BTreeMap::new();
-    let mut aliases = BTreeMap::new();
-    let mut aliased = BTreeMap::new();
     let mut apart = Vec::new();
     let mut blob_lists = BTreeMap::new();
     let mut shards: Vec<Shard> = referenced_blobs(reader)
@@ -357,11 +356,6 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                     if version.has_blob_list {
                         apart.push((names(name), version.version_id));
                     }
-                    aliased.extend(
-                        version
-                            .alias
-                            .map(|alias| (name.alias(alias), version.version_id)),
-                    );
                     let bucket: BucketRecord =
                         crate::state::read::bucket(reader, name.bucket())?.expect("has a bucket");
                     let never_kept = bucket.versioning() == Versioning::Unversioned;
@@ -394,10 +388,6 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
                 }
                 RowKey::Null(name) => {
                     nulls.insert(names(name), VersionPointer::from_row(value)?);
-                    name.bucket().to_owned()
-                }
-                RowKey::Alias(name, _) => {
-                    aliases.insert(row.to_vec(), VersionPointer::from_row(value)?.version_id);
                     name.bucket().to_owned()
                 }
                 RowKey::Upload(name, _) => name.bucket().to_owned(),
@@ -433,7 +423,6 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
         nulls, older_nulls,
         "each older null version has an `n/` row"
     );
-    assert_eq!(aliases, aliased, "each alias has an `n/` row");
     apart.sort();
     assert!(blob_lists.values().all(|count| *count > 1));
     assert_eq!(
@@ -442,6 +431,30 @@ fn check_invariants(reader: &impl Reader) -> Vec<Shard> {
         "blobs are listed where there are several"
     );
     sorted_without_duplicates(shards)
+}
+
+/// Checks that exactly the aliases of versions have `n/` rows.
+fn check_aliases(reader: &impl Reader) {
+    let mut pointers = BTreeMap::new();
+    let mut aliases = BTreeMap::new();
+    for (row, value) in scan::rows(reader) {
+        match key::decode(&row).unwrap() {
+            RowKey::Alias(..) => {
+                let pointer = VersionPointer::from_row(&value).unwrap();
+                pointers.insert(row, pointer.version_id);
+            }
+            RowKey::Newest(name) | RowKey::Version(name, _) => {
+                let version = VersionRecord::from_row(&value).unwrap();
+                aliases.extend(
+                    version
+                        .alias
+                        .map(|alias| (name.alias(alias), version.version_id)),
+                );
+            }
+            _ => {}
+        }
+    }
+    assert_eq!(pointers, aliases);
 }
 
 /// Sorts the shards, and checks that none occurs twice.
