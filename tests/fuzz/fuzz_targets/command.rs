@@ -17,8 +17,8 @@ use raft::state::command::{Command, CommandKind, Outcome, Selector};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, VersionPointer,
-    PartRecord, ReclaimRecord, Record, Totals, UploadRecord, VersionRecord, Versioning,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, PartRecord,
+    ReclaimRecord, Record, Totals, UploadRecord, VersionPointer, VersionRecord, Versioning,
 };
 
 /// A store with a bucket of each kind.
