@@ -222,12 +222,6 @@ impl Policy {
         })
     }
 
-    /// Whether a statement denies the action to some caller, on some resource.
-    pub fn may_deny(&self, action: Action) -> bool {
-        let mut denies = self.statements.iter().filter(|statement| !statement.allows);
-        denies.any(|deny| deny.actions.contains(action))
-    }
-
     /// Whether a statement allows reading, writing or deleting objects of a bucket that it names
     /// without a wildcard, under some condition.
     pub fn names_objects_of(&self, bucket: &str) -> bool {

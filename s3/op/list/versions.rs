@@ -57,6 +57,7 @@ async fn may_see_attributes(ex: &Exchange<'_, '_>, page: &VersionsPage) -> bool 
         return false;
     }
     let actions = [
+        Action::GET_OBJECT_TAGGING,
         Action::GET_OBJECT_TAGGING.of_version(),
         Action::GET_OBJECT_RETENTION,
         Action::GET_OBJECT_LEGAL_HOLD,
