@@ -266,7 +266,9 @@ def test_endless_listings_of_a_replica_stay_within_the_memory(node, servers, sec
     """Regression: each of 48 threads read up to 32 MiB."""
 
     def script(server, method, target, head):
-        return response(status=404) if target.startswith("/replica/") else other_server(server, method, target, head)
+        if not target.startswith("/replica/"):
+            return other_server(server, method, target, head)
+        return response(b"" if method == "HEAD" else b"<Error><Code>NoSuchKey</Code></Error>", status=404)
 
     attackers = servers({"": HTTP["endless body"]}, script)
     replicate_to(node, attackers, secret, lambda s3: [s3.put_object(Bucket="box", Key=f"k{n}") for n in range(16)])

@@ -217,7 +217,8 @@ def test_a_notification_rule_is_added_watched_edited_and_removed(fresh, node, bu
     receiver.status = 500
     for key in ("a.txt", "a.jpg"):
         root(node).put_object(Bucket=bucket, Key=key)
-    fresh.sees("failing", card)
+    fresh.sees("1 held up", card)
+    fresh.sees("ObjectCreated:Put of a.jpg", card)
     fresh.look("events-failing")
     receiver.status = 200
     assert [key_of(record) for record in receiver.wait_for(1)] == ["a.jpg"]
