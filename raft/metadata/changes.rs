@@ -72,11 +72,10 @@ impl ConsumerState {
 
     /// Returns the outage of the consumer's target, unless the consumer has ended and needs the target no more.
     pub fn outage(&self) -> Option<&TargetOutage> {
-        self.record
-            .progress
-            .outage
-            .as_ref()
-            .filter(|_| !self.record.has_ended() || self.record.held() > 0)
+        if self.record.has_ended() && self.record.held() == 0 {
+            return None;
+        }
+        self.record.progress.outage.as_ref()
     }
 
     /// Returns the number of changes that the consumer has yet to handle, without failed copies.

@@ -128,7 +128,9 @@ pub struct ScanProgress {
 
 impl ScanProgress {
     fn new(progress: &ConsumerProgress, now_ms: u64) -> Option<ScanProgress> {
-        let estimate = progress.estimate.filter(|_| progress.scan.is_some())?;
+        let (Some(estimate), Some(_)) = (progress.estimate, &progress.scan) else {
+            return None;
+        };
         let end_ms = estimate
             .end_ms
             .filter(|end_ms| *end_ms > now_ms && progress.outage.is_none());
@@ -337,7 +339,10 @@ impl Rule {
             was_recovered: record.epoch != moment.epoch,
             last_error,
             held: record.held(),
-            refused: FailedCopy::example(state).filter(|_| record.rule.is_none()),
+            refused: match record.rule {
+                Some(_) => None,
+                None => FailedCopy::example(state),
+            },
         }
     }
 

@@ -63,7 +63,10 @@ impl<R: Reader> Session<'_, R> {
             return Ok(false);
         }
         // No policy of a bucket applies to an admin operation.
-        let Some(bucket) = write.scope().bucket().filter(|_| write.is_s3_write()) else {
+        if !write.is_s3_write() {
+            return Ok(true);
+        }
+        let Some(bucket) = write.scope().bucket() else {
             return Ok(true);
         };
         Ok(!self.has_changed(bucket, authority.bucket)?)

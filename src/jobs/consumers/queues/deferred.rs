@@ -263,7 +263,9 @@ async fn pass<C: Courier>(
         let Some(mut next) = next else {
             return Ok(());
         };
-        if let Some(last) = records.last().filter(|_| C::KEEPS_ORDER) {
+        if C::KEEPS_ORDER
+            && let Some(last) = records.last()
+        {
             let rows_of_key = key::deferred_of_key(worker.id, state, &last.key);
             next = next.max(key::prefix_end(&rows_of_key));
         }

@@ -45,7 +45,10 @@ fn seconds_left(
     // A copy counts only when it ends, so the pace means little while more is under way than done.
     let under_way = work(left) / (left.versions / SCANNED_COPY_CONCURRENCY as u64).max(1);
     if work(handled) < under_way {
-        return at_the_limit.filter(|_| under_way > bandwidth);
+        if under_way <= bandwidth {
+            return None;
+        }
+        return at_the_limit;
     }
     at_the_limit.max(eta_seconds(work(left), per_second(work(handled))))
 }
