@@ -15,12 +15,14 @@ from support.clients.replication import (
     connect,
     current_keys,
     in_days,
+    key_flags,
     replica_key,
     replicate,
     status_of,
     verify,
 )
 from support.nodes.lab import BUCKET, MIB, until
+from support.services.proxy import Proxy
 
 DOOMED = {"Key": "expire", "Value": "now"}
 # Expires the objects with that tag at the next pass.
@@ -123,6 +125,23 @@ def test_an_object_that_both_sites_have_expired_is_restored_at_both(lab, remote)
     source.delete_object(Bucket=BOX, Key="key", VersionId=marker["VersionId"])
     caught_up(node)
     assert current_keys(replica) == ["key"]
+
+
+def test_new_tags_undo_the_replicas_expiry_although_the_first_attempt_fails_half_way(lab, remote):
+    """Regression: the second attempt found the tags in place, and left the marker."""
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    with Proxy(site) as proxy:
+        node.does("target", "update", "b", "--s3", proxy.site.endpoint, *key_flags(site))
+        replicate(node)
+        source.put_object(Bucket=BOX, Key="key", Tagging="expire=now")
+        caught_up(node)
+        expire(site)
+        proxy.status_for = lambda method, _: 500 if method == "DELETE" else None
+        tag(source, "key")
+        until(lambda: "target_failing" in node.checks() or "replication_failed" in node.checks(), 120)
+        proxy.status_for = lambda *_: None
+        until(lambda: current_keys(replica) == ["key"], 120)
 
 
 def test_a_site_that_returns_releases_no_hold_that_was_placed_since(lab, remote):

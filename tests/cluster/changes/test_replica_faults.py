@@ -134,6 +134,20 @@ def test_a_replica_is_checked_past_deleted_keys_and_past_a_smaller_loss_that_was
     until(is_reported, 120)
 
 
+def test_the_report_of_a_loss_outlasts_a_new_write_to_the_key_that_it_names(lab, remote):
+    node, site = lab.add(), remote.add()
+    source, replica = connect(node, site)
+    replicate(node)
+    for number in range(2):
+        source.put_object(Bucket=BOX, Key=f"lost {number}")
+    caught_up(node)
+    for key, version in history(replica, BOX):
+        replica.delete_object(Bucket=BOX, Key=key, VersionId=version)
+    until(lambda: "lost 0" in node.checks().get("changes_missed", ""), 120)
+    source.put_object(Bucket=BOX, Key="lost 0")
+    until(lambda: "lost 1" in node.checks().get("changes_missed", ""), 120)
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_encrypted_object_is_stored_in_plain_text_only_with_consent(request, lab, remote, kind):
     node = encrypting(lab)

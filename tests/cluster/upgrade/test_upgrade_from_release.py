@@ -1,5 +1,6 @@
 """A cluster of the previous release, built from its own sources, is filled with all its features and upgraded under load."""
 
+import io
 import json
 import os
 import shutil
@@ -11,12 +12,13 @@ import urllib3
 
 from support.clients.access import ACCOUNT, at, fetch, key_verb, new_key, outcome, policy, session, statement
 from support.clients.admin import call
-from support.clients.changes import history, root, versioned
+from support.clients.changes import Writers, caught_up, history, root, versioned
+from support.clients.replication import BOX, connect, contents, replicate, verify
 from support.clients.traffic import DataSet, Load
 from support.clients.values import value
 from support.faults import disk
 from support.nodes import previous_release
-from support.nodes.lab import MIB, Member, until
+from support.nodes.lab import MIB, Lab, Member, until
 from support.nodes.server import ROOT, binary, temp_dir
 from support.services.receiver import Receiver, notify
 from support.services.tokens import public_key, token
@@ -385,6 +387,54 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
         second.binary = new
     second.start()
     kept.check(second)
+
+
+def make_every_kind_of_change(node, name):
+    """Waits for replication after each step, so that the next one changes a copy that exists."""
+    s3 = root(node)
+    s3.upload_fileobj(io.BytesIO(bytes(9 * MIB)), BOX, f"{name} in parts")
+    for number, key in enumerate(("always", name)):
+        s3.put_object(Bucket=BOX, Key=key, Body=value(number, 300_000))
+    for key in ("retagged", name):
+        s3.put_object_tagging(Bucket=BOX, Key=key, Tagging={"TagSet": [{"Key": "step", "Value": name}]})
+    doomed = {"Bucket": BOX, "Key": "always", "VersionId": s3.head_object(Bucket=BOX, Key="always")["VersionId"]}
+    s3.put_object_legal_hold(**doomed, LegalHold={"Status": "ON"})
+    caught_up(node)
+    s3.put_object_legal_hold(**doomed, LegalHold={"Status": "OFF"})
+    s3.delete_object(**doomed)
+    s3.delete_object(Bucket=BOX, Key=f"{name} in parts")
+    caught_up(node)
+
+
+@pytest.mark.parametrize("first", ["source", "replica"])
+def test_replication_goes_on_while_both_sites_are_upgraded(request, lab, first):
+    remote = Lab()
+    request.addfinalizer(remote.close)
+    for site in (lab, remote):
+        for _ in range(3):
+            node = site.node()
+            node.binary = node.cli_binary = previous_release.build()
+            node.start()
+        node.set_up()
+        site.settle()
+    node = lab.nodes[0]
+    more = ("s3:DeleteObjectVersion", "s3:PutObjectLegalHold")
+    source, replica = connect(node, remote.nodes[0], *more, ObjectLockEnabledForBucket=True)
+    replicate(node, name="all+delete-versions")
+    source.put_object(Bucket=BOX, Key="retagged")
+    make_every_kind_of_change(node, "before")
+
+    sites = [lab, remote] if first == "source" else [remote, lab]
+    for number, upgraded in enumerate(member for site in sites for member in site.nodes):
+        with Writers(lab, BOX).running() as writers:
+            writers.progress(10)
+            restart_with(upgraded, binary())
+            writers.progress(10)
+        make_every_kind_of_change(node, f"step {number}")
+        assert contents(replica) == contents(source)
+        assert set(writers.acknowledged) <= set(history(replica, BOX))
+    assert verify(node)["repaired"] == 0
+    node.shows(lambda status: status["health"]["status"] == "OK")
 
 
 def add_new_node(lab, old):
