@@ -601,7 +601,7 @@ def test_the_overview_shows_how_far_each_rule_is_behind(console, cluster):
         .get_by_role("row")
         .filter(has_text=bucket)
     )
-    expect(row).to_contain_text(re.compile(r"failing\s*[1-9]\d* s"), timeout=30_000)
+    expect(row).to_contain_text(re.compile(r"1 held up\s*[1-9]\d* s"), timeout=30_000)
     console.look("rules")
     receiver.status = 200
     expect(row).to_contain_text(re.compile(r"active\s*none"), timeout=30_000)
