@@ -182,9 +182,9 @@ def requests():
             yield "copy", "copy_object", {**scratch, "CopySource": "box/docs/plain"}
 
 
-def client(server, access_key):
+def client(server, access_key, attempts=1):
     if access_key:
-        return caller(server, access_key, SECRET).boto3()
+        return caller(server, access_key, SECRET).boto3(retries={"total_max_attempts": attempts})
     return boto3.client(
         "s3", endpoint_url=server.endpoint, region_name="us-east-1", config=Config(signature_version=botocore.UNSIGNED)
     )
@@ -237,7 +237,9 @@ def test_a_matrix_of_accounts_and_requests_gets_the_same_answers_or_the_differen
     verdicts, wrong = collections.Counter(), []
     with concurrent.futures.ThreadPoolExecutor(2) as pool:
         for access_key in [None, *ids]:
-            theirs, ours = pool.map(answers, [client(minio, access_key), client(node, access_key)])
+            # MinIO sometimes closes a connection after a response without saying so.
+            clients = [client(minio, access_key, attempts=3), client(node, access_key)]
+            theirs, ours = pool.map(answers, clients)
             for (name, _, arguments), at_minio, at_hamster in zip(requests(), theirs, ours):
                 verdicts[at_minio, at_hamster] += 1
                 may_be_stricter = access_key in excused or name in GENERAL_DIFFERENCES
