@@ -8,6 +8,10 @@ pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
 pub const STAGED_BATCHES: usize = if cfg!(sim) { 3 } else { 32 };
 /// Apply waits for the store while those batches are larger than this, bytes.
 pub const STAGED_BYTES: usize = 4 << 20;
+/// The store's writer is woken once the staged batches have this size, bytes. That is about twenty PUTs.
+pub const STORE_WRITE_BYTES: usize = 8 << 10;
+/// Smaller amounts are written at this interval.
+pub const STORE_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of entries whose rows are read ahead of apply.
 pub const PREFETCH_ENTRIES: usize = if cfg!(sim) { 6 } else { 256 };
 /// The number of rows that one thread prefetches at a time. A larger entry is shared among the threads.

@@ -2,7 +2,8 @@
 //!
 //! Commands are executed in log order. Each batch is staged as one write, together with the [`AppliedState`], which makes it
 //! visible to readers. Only then are the changes sent to the cores' change feeds, in log order, and only after that is the
-//! batch reported as applied. A second thread writes the staged batches to the store ([`WriteBehind`]).
+//! batch reported as applied. A second thread writes the staged batches to the store ([`WriteBehind`]),
+//! several at a time, so that they share its wake-up and the rows that every batch changes.
 //!
 //! A failure of the store closes it until it is rebuilt up to the last applied entry. Any other failure is fatal.
 
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use engine::drives::{IoSource, NodeDrives};
 use engine::ids::Origin;
-use engine::io::{Receiver, Sender, mailbox, now, preemption_point, spawn_worker};
+use engine::io::{Receiver, Sender, mailbox, now, preemption_point, sleep, spawn_worker};
 use engine::placement::home_core;
 pub use replayer::Replayer;
 use smallvec::SmallVec;
@@ -30,7 +31,7 @@ use super::snapshot;
 use super::types::{Entry, LogId, Payload, StoredMembership};
 use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
 use crate::consensus::feed::{Applied, Feed, Progress, distribute};
-use crate::limits::APPLY_QUEUE;
+use crate::limits::{APPLY_QUEUE, STORE_WRITE_INTERVAL};
 use crate::state::apply::{self, Change};
 use crate::state::cluster::census::Census;
 use crate::state::command::Stamp;
@@ -209,6 +210,7 @@ pub struct ApplierHandle {
     rows: Arc<dyn AnyRows>,
     progress: Arc<Progress>,
     prefetcher: Prefetcher,
+    wake_writer: flume::WeakSender<()>,
     stats: Arc<ApplierStats>,
 }
 
@@ -295,6 +297,24 @@ impl ApplierHandle {
         self.call(ApplyJob::Reopen).await
     }
 
+    /// Returns a task that has staged batches written within [`STORE_WRITE_INTERVAL`], however few they are. That keeps
+    /// [`Kv::last_written`] current. It runs on a core, because the threads have no timers.
+    pub fn write_periodically(&self) -> impl Future<Output = ()> + use<> {
+        let progress = self.progress.clone();
+        let wake_writer = self.wake_writer.clone();
+        async move {
+            loop {
+                let applied = progress.applied();
+                match wake_writer.upgrade() {
+                    Some(sender) => wake(&sender),
+                    None => return,
+                }
+                sleep(STORE_WRITE_INTERVAL).await;
+                progress.wait_for(applied + 1).await;
+            }
+        }
+    }
+
     /// Returns the threads that read rows ahead of apply.
     pub fn prefetcher(&self) -> Prefetcher {
         self.prefetcher.clone()
@@ -340,7 +360,7 @@ pub fn start<K: Kv>(
     let thread = ApplyThread {
         prefetcher: Some(prefetcher.clone()),
         recent_writes: RecentWrites::default(),
-        wake_writer,
+        wake_writer: wake_writer.clone(),
         drives,
         kv: kv.clone(),
         feeds,
@@ -358,6 +378,7 @@ pub fn start<K: Kv>(
             rows: kv,
             progress,
             prefetcher,
+            wake_writer: wake_writer.downgrade(),
             stats,
         },
         contents,
@@ -439,6 +460,7 @@ impl<K: Kv> ApplyThread<K> {
                 ApplyJob::Reopen(reply) => respond(self.reopen().await, reply),
             };
         }
+        wake(&self.wake_writer);
         if let Some(error) = fatal_error {
             on_fatal(&error.to_string());
         }
@@ -494,9 +516,11 @@ impl<K: Kv> ApplyThread<K> {
     fn persist(&self, reply: Reply<AppliedState>) -> Option<crate::Error> {
         let kv = self.kv.clone();
         let state = self.applied.clone();
+        let sequence = kv.sequence();
+        wake(&self.wake_writer);
         let started = spawn_worker("persist", async move || {
             preemption_point().await;
-            let persisted = kv.persist().await;
+            let persisted = kv.persist(sequence).await;
             preemption_point().await;
             let state = persisted.map(|()| state);
             respond(state, reply);
@@ -542,8 +566,9 @@ impl<K: Kv> ApplyThread<K> {
             let rows = self.long_snapshot();
             self.progress.durability.lock().pinned = Some(rows);
         }
-        // If this fails, a wake-up is pending already.
-        let _ = self.wake_writer.try_send(());
+        if self.kv.is_write_due() {
+            wake(&self.wake_writer);
+        }
         drop(disk_watch);
         if let Some((totals, changed)) = self.applier.census_changes() {
             self.progress.census.update(totals, changed);
@@ -699,6 +724,7 @@ impl<K: Kv> ApplyThread<K> {
         let install = |store: &K| snapshot::install(store, source, check_and_announce);
         self.progress.durability.set_trust(Trust::Unchecked);
         self.progress.durability.lock().pinned = None;
+        wake(&self.wake_writer);
         self.applied = self.kv.replace_with(install).await?;
         self.adopt_rows().await
     }
@@ -717,6 +743,11 @@ impl<K: Kv> ApplyThread<K> {
         self.progress.log_signals.raise_all();
         Ok(self.applied.clone())
     }
+}
+
+fn wake(writer: &flume::Sender<()>) {
+    // If this fails, a wake-up is pending already.
+    let _ = writer.try_send(());
 }
 
 /// Replies to a job; returns the error, if there was one.

@@ -335,6 +335,7 @@ impl NodeInit {
             self.config.on_fatal.clone(),
         ));
         spawn(rebuilder.clone().watch(raft.clone()));
+        spawn(self.applier.write_periodically());
         self.found_or_elect(&raft).await?;
         let checker = Rc::new(Checker {
             raft: raft.clone(),

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::gaps::{Gaps, key_after};
 use super::{Batch, Kv, Reader, Slice, Visit, scan_with_changes};
-use crate::limits::{GAPS_MAX, ROWS_PER_TURN, STAGED_BATCHES, STAGED_BYTES};
+use crate::limits::{GAPS_MAX, ROWS_PER_TURN, STAGED_BATCHES, STAGED_BYTES, STORE_WRITE_BYTES};
 use crate::{Error, Result};
 
 /// Greater than the key of any row.
@@ -89,6 +89,10 @@ enum Measurement {
 }
 
 impl Staged {
+    fn bytes(&self) -> usize {
+        self.layers.iter().map(|layer| layer.bytes).sum()
+    }
+
     /// Keeps a new row out of all gaps, also the one that is being measured.
     fn note_row(&mut self, key: &Slice) {
         if self.gaps.contains(key) {
@@ -195,8 +199,7 @@ impl<K: Kv> WriteBehind<K> {
     /// A write to the store has failed.
     pub async fn wait_for_room(&self) -> Result<()> {
         self.wait_until(|staged| {
-            let bytes: usize = staged.layers.iter().map(|layer| layer.bytes).sum();
-            let has_room = staged.layers.len() < STAGED_BATCHES && bytes < STAGED_BYTES;
+            let has_room = staged.layers.len() < STAGED_BATCHES && staged.bytes() < STAGED_BYTES;
             engine::reach!("apply-waits-for-the-store", !has_room);
             has_room
         })
@@ -218,6 +221,12 @@ impl<K: Kv> WriteBehind<K> {
         staged.sequence += 1;
     }
 
+    /// Whether enough is staged to be worth a wake-up of the writing thread. It is true well before staging has to wait.
+    pub fn is_write_due(&self) -> bool {
+        let staged = self.read();
+        staged.layers.len() > STAGED_BATCHES / 2 || staged.bytes() >= STORE_WRITE_BYTES
+    }
+
     /// Writes all staged batches to the store as one. Blocks.
     ///
     /// # Errors
@@ -232,7 +241,7 @@ impl<K: Kv> WriteBehind<K> {
         if layers.is_empty() {
             return Ok(());
         }
-        let mut changes = Vec::new();
+        let mut changes = Vec::with_capacity(layers.iter().map(|layer| layer.changes.len()).sum());
         for layer in layers.iter() {
             changes.extend_from_slice(&layer.changes);
         }
@@ -250,32 +259,30 @@ impl<K: Kv> WriteBehind<K> {
         result
     }
 
-    /// Waits until the batches that are staged now are in the store.
-    ///
-    /// # Errors
-    /// A write to the store has failed.
-    pub async fn flush(&self) -> Result<()> {
-        let sequence = self.sequence();
+    /// Waits until the batches up to a [sequence number](WriteBehind::sequence) are in the store.
+    async fn flush(&self, sequence: u64) -> Result<()> {
         self.wait_until(|staged| staged.sequence - staged.layers.len() as u64 >= sequence)
             .await
     }
 
-    /// Makes the batches that are staged now survive a crash of the machine. Blocks.
+    /// Makes the batches up to a [sequence number](WriteBehind::sequence) survive a crash of the machine. The caller must
+    /// have woken the writing thread since they were staged. Blocks.
     ///
     /// # Errors
     /// The store fails.
-    pub async fn persist(&self) -> Result<()> {
-        self.flush().await?;
+    pub async fn persist(&self, sequence: u64) -> Result<()> {
+        self.flush(sequence).await?;
         let damage = self.read().damage.clone();
         guarded(&damage, || self.store.persist())
     }
 
-    /// Lets `replace` change the store directly, once it has all batches. Only the thread that stages may call this.
+    /// Lets `replace` change the store directly, once it has all batches. Only the thread that stages may call this,
+    /// after waking the writing thread.
     ///
     /// # Errors
     /// The store or `replace` fails.
     pub async fn replace_with<T>(&self, replace: impl FnOnce(&K) -> Result<T>) -> Result<T> {
-        self.flush().await?;
+        self.flush(self.sequence()).await?;
         self.write().measurement = Measurement::Forbidden;
         Arc::make_mut(&mut self.write().gaps).clear();
         let result = replace(&self.store);
@@ -583,12 +590,25 @@ mod tests {
         let store = Arc::new(MemoryKv::new());
         let rows = WriteBehind::new(store.clone());
         rows.stage(batch_of(&[(1, Some(1))]));
-        let mut persisted = pin!(rows.persist());
+        let mut persisted = pin!(rows.persist(rows.sequence()));
         assert_eq!(block_on(poll_once(&mut persisted)), None);
         rows.write_staged().unwrap();
         rows.stage(batch_of(&[(2, Some(2))]));
         assert_eq!(block_on(poll_once(&mut persisted)), Some(Ok(())));
         assert_eq!(scan(&store.crash(0).snapshot(), 0, 9, 9), [(1, 1)]);
+    }
+
+    #[test]
+    fn small_batches_share_a_write_and_a_large_one_is_due_at_once() {
+        let rows = WriteBehind::new(Arc::new(MemoryKv::new()));
+        for _ in 0..8 {
+            rows.stage(batch_of(&[(1, Some(1))]));
+            assert!(!rows.is_write_due());
+        }
+        let mut large = Batch::default();
+        large.put([2], vec![1; STORE_WRITE_BYTES]);
+        rows.stage(large);
+        assert!(rows.is_write_due());
     }
 
     #[test]
@@ -598,6 +618,7 @@ mod tests {
             assert_eq!(block_on(poll_once(rows.wait_for_room())), Some(Ok(())));
             rows.stage(batch_of(&[(1, Some(1))]));
         }
+        assert!(rows.is_write_due());
         let mut room = pin!(rows.wait_for_room());
         assert_eq!(block_on(poll_once(&mut room)), None);
         rows.write_staged().unwrap();

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `rows-N/` | a tree; each replacement of all rows makes the next one |
 //! | `rows-N/complete` | empty; the latest tree that has this file is the store |
-//! | `applied` | see [`Kv::last_written`]: CRC-32C (4 bytes), length (4), the row; overwritten with each batch |
+//! | `applied` | see [`Kv::last_written`]: CRC-32C (4 bytes), length (4), the row; overwritten with each write |
 
 mod checksums;
 #[cfg(test)]
