@@ -215,7 +215,9 @@ impl Wal {
         stats.syncs += 1;
         stats.records += batch.records.len() as u64;
         stats.bytes += len;
-        stats.flush_us += u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
+        let synced_at = now();
+        self.0.synced_at.set(synced_at);
+        stats.flush_us += u64::try_from((synced_at - started).as_micros()).unwrap_or(u64::MAX);
         Ok(())
     }
 

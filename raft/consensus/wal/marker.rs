@@ -2,8 +2,12 @@
 //!
 //! A torn last write and a corrupt last batch look alike, but only the corrupt batch was
 //! acknowledged. The marker tells them apart (Alagappan et al., "Protocol-Aware Recovery for
-//! Consensus-Based Storage", FAST '18). It is written right after a sync, and nothing waits for it.
-//! It is therefore a lower bound: a crash can leave it behind the log, never ahead of it.
+//! Consensus-Based Storage", FAST '18). Nothing waits for it, so it is a lower bound: a crash can leave
+//! it behind the log, never ahead of it.
+//!
+//! A later batch also shows that the one before it was synced. The marker is therefore written once no
+//! batch has followed for 5 ms. While the log is busy it is written every 100 ms, which limits how much
+//! of the log's end can vanish unnoticed.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -21,13 +25,17 @@ use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::hash::crc32c;
-use engine::io::{ALIGNMENT, File, now, sync_dir, timeout};
+use engine::io::{ALIGNMENT, File, now, sleep, sync_dir, timeout};
 
 use super::Wal;
 
 /// The name of the marker's file.
 pub const FILE_NAME: &str = "synced";
 const PREFIX: [u8; 8] = *b"HWSM\x01\0\0\0";
+/// The marker is written once the log has been idle for this long.
+const IDLE_BEFORE_WRITE: Duration = Duration::from_millis(5);
+/// While the log is busy, the marker is written at this interval.
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// The marker is synced once the log has been idle for this long. Until then each sync of the log flushes the disk's cache.
 const IDLE_BEFORE_SYNC: Duration = Duration::from_millis(100);
 /// While the log is busy, the marker is synced at this interval, because without direct I/O it stays in the page cache.
@@ -118,7 +126,7 @@ impl Wal {
         }
     }
 
-    /// Writes the marker after each sync of the log, and syncs it once the log is idle.
+    /// Writes the marker at each pause of the log, and syncs it once the log is idle.
     async fn mark_until_idle(
         &self,
         file: &mut Option<File>,
@@ -131,12 +139,14 @@ impl Wal {
             };
             let started = now();
             loop {
+                self.wait_for_pause().await;
                 let marker = self.marker();
                 marker_file.write_at(marker.encode(), 0).await?;
                 *marked_sequence = marker.next_sequence;
+                self.0.state.borrow_mut().stats.markers += 1;
                 if self.0.is_closing.get()
                     || started.elapsed() > SYNC_INTERVAL
-                    || timeout(IDLE_BEFORE_SYNC, self.0.synced.wait())
+                    || timeout(IDLE_BEFORE_SYNC, self.wait_for_batch(*marked_sequence))
                         .await
                         .is_err()
                 {
@@ -146,6 +156,26 @@ impl Wal {
             marker_file.sync_data().await?;
         }
         Ok(())
+    }
+
+    /// Waits until the log has been idle for [`IDLE_BEFORE_WRITE`], or for at most [`WRITE_INTERVAL`].
+    async fn wait_for_pause(&self) {
+        let deadline = now() + WRITE_INTERVAL;
+        while !self.0.is_closing.get() {
+            let pause_end = self.0.synced_at.get() + IDLE_BEFORE_WRITE;
+            let time_left = pause_end.min(deadline) - now();
+            if time_left.is_zero() {
+                return;
+            }
+            sleep(time_left).await;
+        }
+    }
+
+    /// Waits until the batch with this sequence number is synced, or the log is closing.
+    async fn wait_for_batch(&self, sequence: u64) {
+        while self.marker().next_sequence <= sequence && !self.0.is_closing.get() {
+            self.0.synced.wait().await;
+        }
     }
 
     fn marker(&self) -> Marker {

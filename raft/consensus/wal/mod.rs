@@ -30,7 +30,8 @@ use std::time::Duration;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, File, JoinHandle, OneshotSender, WaitQueue, oneshot, sleep, spawn_urgent,
+    ALIGNMENT, Event, File, Instant, JoinHandle, OneshotSender, WaitQueue, now, oneshot, sleep,
+    spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -95,6 +96,8 @@ pub struct WalStats {
     pub bytes: u64,
     /// Data syncs on log segments.
     pub syncs: u64,
+    /// Writes of the sync marker.
+    pub markers: u64,
     /// Time that writes and syncs took together, microseconds.
     pub flush_us: u64,
     /// How often the next segment was not ready when it was needed.
@@ -169,6 +172,8 @@ struct OpenLog {
     preparing: Cell<bool>,
     /// Notified when the sync marker should be written.
     synced: Event,
+    /// When the last batch became durable.
+    synced_at: Cell<Instant>,
     /// The task that writes the sync marker.
     marking: Cell<Option<JoinHandle<()>>>,
     is_closing: Cell<bool>,
@@ -228,6 +233,7 @@ impl Wal {
             prepared: Event::new(),
             preparing: Cell::new(false),
             synced: Event::new(),
+            synced_at: Cell::new(now()),
             marking: Cell::new(None),
             is_closing: Cell::new(false),
             lost_file: OnceCell::new(),
