@@ -14,6 +14,8 @@ pub const STORE_WRITE_BYTES: usize = 8 << 10;
 pub const STORE_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of entries whose rows are read ahead of apply.
 pub const PREFETCH_ENTRIES: usize = if cfg!(sim) { 6 } else { 256 };
+/// Apply itself reads the rows of entries up to this total size, bytes. That is about three PUTs.
+pub const PREFETCH_MIN_BYTES: usize = if cfg!(sim) { 256 } else { 1024 };
 /// The number of rows that one thread prefetches at a time. A larger entry is shared among the threads.
 pub const PREFETCH_CHUNK_ROWS: usize = if cfg!(sim) { 2 } else { 64 };
 /// Interval at which a node looks for a damaged store and for a check that is due, and at which trailing copies of its log

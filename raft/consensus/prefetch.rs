@@ -1,11 +1,14 @@
 //! Reads the rows that an entry's commands need, on several threads, while the entry is being replicated. Apply then finds them
 //! in memory, and does not wait for the disk once per command (as in TigerBeetle's prefetch phase).
 //!
+//! A small entry is left to apply while apply keeps up, because the hop to another thread costs more than its reads.
+//!
 //! Prefetching never changes what apply sees. A prefetched row is used only if no batch has written it since it was read, and
 //! any other row is read from the store.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine::FixedState;
@@ -14,7 +17,7 @@ use hashbrown::HashMap;
 
 use super::proposal::Proposal;
 use super::types::{Entry, Payload};
-use crate::limits::{PREFETCH_CHUNK_ROWS, PREFETCH_ENTRIES};
+use crate::limits::{PREFETCH_CHUNK_ROWS, PREFETCH_ENTRIES, PREFETCH_MIN_BYTES};
 use crate::state::command::{CommandKind, Scope, Selector};
 use crate::state::key::{self, Name};
 use crate::state::kv::{Batch, Kv, Reader, Slice, Visit, WriteBehind};
@@ -24,6 +27,8 @@ use crate::{Error, Result};
 const VALUE_BYTES_MAX: usize = 1024;
 /// The size of the table in [`RecentWrites`]. It is many times the number of rows that are written while an entry commits.
 const RECENT_WRITE_SLOTS: usize = 1 << 15;
+/// Apply keeps up while it is at most this many entries behind the log. A follower is one behind until the next entry arrives.
+const BACKLOG_ENTRIES_MAX: u64 = 2;
 
 /// Rows that were read from one snapshot.
 struct Chunk {
@@ -50,6 +55,8 @@ pub struct Prefetcher {
     jobs: flume::Sender<Job>,
     /// The results of the entries that are not applied yet, by log index.
     started: Arc<Mutex<BTreeMap<u64, flume::Receiver<Chunk>>>>,
+    /// The index of the last entry that apply has begun.
+    collected_index: Arc<AtomicU64>,
 }
 
 impl Prefetcher {
@@ -72,11 +79,17 @@ impl Prefetcher {
         Ok(Prefetcher {
             jobs,
             started: Arc::default(),
+            collected_index: Arc::default(),
         })
     }
 
     /// Begins to read the rows of an entry that enters the log, unless too many entries wait already. Does not block.
     pub fn begin(&self, entry: &Entry) {
+        let collected_index = self.collected_index.load(Ordering::Relaxed);
+        let keeps_up = entry.log_id.index <= collected_index + BACKLOG_ENTRIES_MAX;
+        if keeps_up && command_bytes(entry) <= PREFETCH_MIN_BYTES {
+            return;
+        }
         if self.started().len() >= PREFETCH_ENTRIES {
             return;
         }
@@ -89,12 +102,16 @@ impl Prefetcher {
 
     /// Waits for the rows of the entries that are applied next, and returns those that are still current.
     pub async fn collect(&self, entries: &[Entry], writes: &RecentWrites) -> PrefetchedRows {
-        let mut started = self.take_started(entries.last().map_or(0, |last| last.log_id.index));
-        let mut pending = Vec::with_capacity(entries.len());
+        let last_index = entries.last().map_or(0, |last| last.log_id.index);
+        self.collected_index.store(last_index, Ordering::Relaxed);
+        let mut started = self.take_started(last_index);
+        let is_large = entries.iter().map(command_bytes).sum::<usize>() > PREFETCH_MIN_BYTES;
+        let mut pending = Vec::new();
         for entry in entries {
             if let Some(results) = started.remove(&entry.log_id.index) {
                 pending.push(results);
-            } else if let Some((job, results)) = job_for(entry)
+            } else if is_large
+                && let Some((job, results)) = job_for(entry)
                 && self.jobs.send_async(job).await.is_ok()
             {
                 pending.push(results);
@@ -118,6 +135,13 @@ impl Prefetcher {
 
     fn started(&self) -> MutexGuard<'_, BTreeMap<u64, flume::Receiver<Chunk>>> {
         self.started.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn command_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        Payload::Normal(proposal) => proposal.bytes().len(),
+        Payload::Blank | Payload::Membership(_) => 0,
     }
 }
 
@@ -311,8 +335,8 @@ mod tests {
     use crate::state::command::{Command, DeleteVersion};
     use crate::state::kv::MemoryKv;
 
-    /// Returns an entry that deletes 100 keys of its own.
-    fn entry(index: u64) -> Entry {
+    /// Returns an entry that deletes `count` keys of its own.
+    fn entry(index: u64, count: usize) -> Entry {
         let delete = |number| {
             let delete = DeleteVersion {
                 bucket: "bucket".to_owned(),
@@ -321,7 +345,7 @@ mod tests {
             };
             Command::new([1; 16], CommandKind::DeleteVersion(delete))
         };
-        let proposal = Proposal::of(1, (0..100).map(delete).collect());
+        let proposal = Proposal::of(1, (0..count).map(delete).collect());
         Entry {
             log_id: log_id(1, 1, index),
             payload: Payload::Normal(proposal),
@@ -332,7 +356,9 @@ mod tests {
     fn all_rows_are_prefetched_even_if_more_entries_wait_than_fit_the_queue() {
         let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
         let prefetcher = Prefetcher::start(&kv, 1).unwrap();
-        let entries: Vec<Entry> = (0..PREFETCH_ENTRIES as u64 + 10).map(entry).collect();
+        let entries: Vec<Entry> = (0..PREFETCH_ENTRIES as u64 + 10)
+            .map(|index| entry(index, 100))
+            .collect();
         for entry in &entries {
             prefetcher.begin(entry);
         }
@@ -340,6 +366,21 @@ mod tests {
         let rows = block_on(prefetcher.collect(&entries, &RecentWrites::default()));
         assert_eq!(rows.0.len(), 100 * entries.len());
         assert!(prefetcher.started().is_empty());
+    }
+
+    #[test]
+    fn a_small_entry_is_prefetched_only_while_apply_is_behind() {
+        let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
+        let prefetcher = Prefetcher::start(&kv, 1).unwrap();
+        let prefetched_rows = |entry: Entry| {
+            prefetcher.begin(&entry);
+            let rows = block_on(prefetcher.collect(&[entry], &RecentWrites::default()));
+            rows.0.len()
+        };
+        assert_eq!(prefetched_rows(entry(1, 1)), 0);
+        assert_eq!(prefetched_rows(entry(2, 100)), 100);
+        assert_eq!(prefetched_rows(entry(9, 1)), 1);
+        assert_eq!(prefetched_rows(entry(10, 1)), 0);
     }
 
     #[test]
