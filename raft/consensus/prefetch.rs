@@ -15,7 +15,7 @@ use engine::FixedState;
 use engine::io::{preemption_point, spawn_worker};
 use hashbrown::HashMap;
 
-use super::proposal::Proposal;
+use super::proposal::{Commands, Proposal};
 use super::types::{Entry, Payload};
 use crate::limits::{PREFETCH_CHUNK_ROWS, PREFETCH_ENTRIES, PREFETCH_MIN_BYTES};
 use crate::state::command::{CommandKind, Scope, Selector};
@@ -216,7 +216,7 @@ impl<K: Kv> Worker<K> {
 }
 
 fn rows_of_entry(proposal: &Proposal) -> Result<Vec<Vec<u8>>> {
-    proposal.with_commands(|commands| {
+    proposal.inspect(|Commands { commands, .. }| {
         let mut keys = Vec::with_capacity(commands.len());
         for kind in commands.iter().filter_map(|command| command.kind.as_ref()) {
             add_rows_of(kind.operation(), &mut keys);

@@ -10,6 +10,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use smallvec::SmallVec;
 
 use crate::error::corrupt;
 use crate::state::command::{Command, CommandKind, MAX_COMMAND_BYTES, Stamp};
@@ -20,6 +22,10 @@ use crate::{Error, Result};
 pub const FRAME_BYTES: usize = 80;
 /// The maximum length of an encoded entry: the longest command and its frame.
 pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
+/// The maximum length of an encoded stamp.
+pub(crate) const STAMP_BYTES: usize = 56;
+/// The field number of [`Commands::commands`].
+const COMMANDS_TAG: u32 = 3;
 const VERSION: u8 = 2;
 /// The version of entries that hold a single command.
 const VERSION_SINGLE_COMMAND: u8 = 1;
@@ -52,39 +58,84 @@ pub struct Commands {
     pub stamp: Option<Stamp>,
 }
 
-impl Proposal {
-    /// Returns the number of bytes that a command adds to an entry.
+/// A command, and the bytes that it adds to an entry. Its own core encodes it, so that the Raft core only joins bytes.
+#[derive(Debug)]
+pub struct EncodedCommand {
+    command: Command,
+    bytes: Vec<u8>,
+}
+
+impl EncodedCommand {
+    /// Encodes a command.
     ///
     /// # Errors
     /// [`Error::TooLarge`] if the command exceeds [`MAX_COMMAND_BYTES`].
-    pub fn bytes_of(command: &Command) -> Result<usize> {
-        let bytes = command.encoded_len();
-        if bytes > MAX_COMMAND_BYTES {
+    pub fn new(command: Command) -> Result<EncodedCommand> {
+        let length = command.encoded_len();
+        if length > MAX_COMMAND_BYTES {
             return Err(Error::TooLarge {
-                bytes,
+                bytes: length,
                 limit: MAX_COMMAND_BYTES,
             });
         }
-        Ok(1 + prost::length_delimiter_len(bytes) + bytes)
+        Ok(EncodedCommand::with_length(command, length))
     }
 
-    /// Encodes commands that this node proposes at `at_ms`, milliseconds since 1970. Their [`Proposal::bytes_of`] must
-    /// total at most [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
+    fn with_length(command: Command, length: usize) -> EncodedCommand {
+        let mut bytes = Vec::with_capacity(1 + prost::length_delimiter_len(length) + length);
+        encode_key(COMMANDS_TAG, WireType::LengthDelimited, &mut bytes);
+        encode_varint(length as u64, &mut bytes);
+        command.encode_raw(&mut bytes);
+        EncodedCommand { command, bytes }
+    }
+
+    /// The command.
+    pub fn command(&self) -> &Command {
+        &self.command
+    }
+
+    /// The number of bytes that it adds to an entry.
+    pub fn size_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+}
+
+/// Returns the latest generation that one of the commands needs.
+pub(crate) fn generation_of<'a>(commands: impl Iterator<Item = &'a Command>) -> u32 {
+    let kinds = commands.filter_map(|command| command.kind.as_ref());
+    kinds
+        .map(CommandKind::generation)
+        .max()
+        .unwrap_or(OLDEST_GENERATION)
+}
+
+impl Proposal {
+    /// Encodes commands, and [joins](Proposal::join) them.
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
-        let kinds = commands.iter().filter_map(|command| command.kind.as_ref());
-        let generation = kinds
-            .map(CommandKind::generation)
-            .max()
-            .unwrap_or(OLDEST_GENERATION);
-        let message = Commands {
+        let encode = |command: Command| {
+            let length = command.encoded_len();
+            Box::new(EncodedCommand::with_length(command, length))
+        };
+        Proposal::join(at_ms, commands.into_iter().map(encode).collect())
+    }
+
+    /// Makes an entry of commands that this node proposes at `at_ms`, milliseconds since 1970. Their sizes must total at most
+    /// [`MAX_ENTRY_BYTES`] minus [`FRAME_BYTES`].
+    pub fn join(at_ms: u64, commands: SmallVec<[Box<EncodedCommand>; 4]>) -> Proposal {
+        let mut message = Commands {
             at_ms,
-            generation,
-            commands,
+            generation: generation_of(commands.iter().map(|encoded| &encoded.command)),
+            commands: Vec::with_capacity(commands.len()),
             stamp: None,
         };
-        let mut bytes = Vec::with_capacity(1 + message.encoded_len());
+        let command_bytes: usize = commands.iter().map(|encoded| encoded.size_bytes()).sum();
+        let mut bytes = Vec::with_capacity(FRAME_BYTES + command_bytes);
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
+        for encoded in commands {
+            bytes.extend_from_slice(&encoded.bytes);
+            message.commands.push(encoded.command);
+        }
         debug_assert!(
             bytes.len() <= MAX_ENTRY_BYTES,
             "entry size {} exceeds the limit",
@@ -96,7 +147,13 @@ impl Proposal {
         }))
     }
 
-    /// Returns a copy with the leader's stamp added. `self` must come from [`Proposal::of`].
+    /// Whether the entry has the current version, and room for a stamp.
+    pub(crate) fn can_be_stamped(&self) -> bool {
+        let bytes = self.bytes();
+        bytes.first() == Some(&VERSION) && bytes.len() + STAMP_BYTES <= MAX_ENTRY_BYTES
+    }
+
+    /// Returns a copy with the leader's stamp added. `self` must have no stamp, and [room](Proposal::can_be_stamped) for one.
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
         let stamp = Some(stamp);
         // Concatenated protobuf messages decode as one.
@@ -104,7 +161,7 @@ impl Proposal {
             stamp,
             ..Commands::default()
         };
-        let mut bytes = Vec::with_capacity(self.0.bytes.len() + suffix.encoded_len());
+        let mut bytes = Vec::with_capacity(self.0.bytes.len() + STAMP_BYTES);
         bytes.extend_from_slice(&self.0.bytes);
         suffix.encode_raw(&mut bytes);
         let decoded = self
@@ -122,21 +179,20 @@ impl Proposal {
     /// # Errors
     /// The entry is malformed, or needs a later version of this program.
     pub(crate) fn validate(&self) -> Result<()> {
-        let entry = self.take_commands()?;
-        if !entry.commands.iter().all(Command::is_known) {
-            return Err(Error::later_version());
+        if self.inspect(|entry| entry.commands.iter().all(Command::is_known))? {
+            Ok(())
+        } else {
+            Err(Error::later_version())
         }
-        *self.decoded() = Some(entry);
-        Ok(())
     }
 
-    /// Calls `inspect` with the commands, and keeps them decoded for apply.
+    /// Calls `inspect` with the decoded entry, and keeps that for apply.
     ///
     /// # Errors
     /// As for [`Proposal::take_commands`].
-    pub(crate) fn with_commands<T>(&self, inspect: impl FnOnce(&[Command]) -> T) -> Result<T> {
+    pub(crate) fn inspect<T>(&self, inspect: impl FnOnce(&Commands) -> T) -> Result<T> {
         let entry = self.take_commands()?;
-        let output = inspect(&entry.commands);
+        let output = inspect(&entry);
         *self.decoded() = Some(entry);
         Ok(output)
     }

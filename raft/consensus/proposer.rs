@@ -16,7 +16,7 @@ use futures_lite::future::BoxedLocal;
 
 use super::group::{ProposalResult, RaftHandle};
 use super::lifetime::Lifetime;
-use super::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use super::proposal::{EncodedCommand, FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
 use crate::consensus::feed::Feed;
 use crate::limits::{ENTRY_COMMANDS, MAX_ENTRIES_IN_FLIGHT};
 use crate::state::command::{Command, CommandKind, Noop};
@@ -30,9 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Submission {
     /// The command.
-    pub command: Box<Command>,
-    /// The command's encoded size in a log entry, bytes.
-    pub bytes: usize,
+    pub command: Box<EncodedCommand>,
     /// The core that waits for its outcome.
     pub core: usize,
     /// The time during which it may enter the log.
@@ -127,7 +125,7 @@ impl Waiter {
     fn of(submission: &Submission) -> Waiter {
         Waiter {
             core: submission.core,
-            command_id: submission.command.command_id,
+            command_id: submission.command.command().command_id,
             lifetime: Some(submission.lifetime.clone()),
         }
     }
@@ -144,10 +142,10 @@ impl Entry {
         let waiters = batch.iter().map(Waiter::of).collect();
         let commands = batch
             .into_iter()
-            .map(|submission| *submission.command)
+            .map(|submission| submission.command)
             .collect();
         Entry {
-            proposal: Proposal::of(unix_ms(), commands),
+            proposal: Proposal::join(unix_ms(), commands),
             waiters,
         }
     }
@@ -317,7 +315,7 @@ async fn gather(
 fn count_fitting(gathered: &[Submission]) -> usize {
     let mut bytes = FRAME_BYTES;
     for (count, submission) in gathered.iter().enumerate() {
-        bytes += submission.bytes;
+        bytes += submission.command.size_bytes();
         if bytes > MAX_ENTRY_BYTES {
             return count;
         }

@@ -11,7 +11,7 @@ use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_i
 use super::cache::PendingRead;
 use super::{CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::feed::{Applied, Feed};
-use crate::consensus::proposal::Proposal;
+use crate::consensus::proposal::EncodedCommand;
 use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
 use crate::state::key::Name;
@@ -98,7 +98,7 @@ impl Metadata {
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
-        let bytes = Proposal::bytes_of(&command)?;
+        let command = Box::new(EncodedCommand::new(command)?);
         self.0.next_command.set(number + 1);
         let (sender, outcome) = oneshot();
         let pending = PendingCommand {
@@ -107,8 +107,7 @@ impl Metadata {
         };
         self.0.pending.borrow_mut().insert(command_id, pending);
         let submission = Submission {
-            command: Box::new(command),
-            bytes,
+            command,
             core: self.0.core,
             lifetime,
         };

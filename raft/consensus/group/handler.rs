@@ -31,7 +31,6 @@ use super::validate::{Claims, SenderRole};
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
 use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
-use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot;
 use crate::consensus::state_machine::SnapshotData;
@@ -231,7 +230,7 @@ impl RpcHandler {
                 message(RpcKind::SnapshotAck, &ack?, &[])
             }
             RpcKind::Propose => {
-                let proposal = Proposal::of(0, validate::forwarded(from, bulk)?);
+                let proposal = validate::forwarded(from, bulk)?;
                 let result = raft.append_forwarded(from, &proposal, decode(body)?).await;
                 message(
                     RpcKind::ProposeReply,

@@ -9,9 +9,10 @@ use std::ops::RangeInclusive;
 use engine::ids::Origin;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 
-use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use crate::consensus::proposal::{Commands, Proposal, generation_of};
 use crate::consensus::types::{LeaderId, LogId, Membership, Payload, TypeConfig, Vote};
-use crate::state::command::{Command, CommandKind};
+use crate::state::command::CommandKind;
+use crate::state::generation::OLDEST_GENERATION;
 
 /// Terms and indexes stay below this bound, so that incrementing them cannot overflow.
 const COUNTER_MAX: u64 = 1 << 62;
@@ -211,14 +212,27 @@ pub fn append_reply(
     )
 }
 
-/// Decodes and checks the commands that member `from` forwards to the leader.
-pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Vec<Command>> {
-    let commands = Proposal::from_bytes(entry.to_vec())
-        .take_commands()
-        .map_err(io::Error::other)?
-        .commands;
-    let mut bytes = FRAME_BYTES;
-    for command in &commands {
+/// Checks the entry that member `from` forwards to the leader, whose bytes then go into the log as they are.
+pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Proposal> {
+    let proposal = Proposal::from_bytes(entry.to_vec());
+    proposal
+        .inspect(|entry| forwarded_commands(from, entry))
+        .map_err(io::Error::other)??;
+    require(
+        proposal.can_be_stamped(),
+        "a forwarded entry is too large, or of an earlier version",
+    )?;
+    Ok(proposal)
+}
+
+fn forwarded_commands(from: u64, entry: &Commands) -> io::Result<()> {
+    require(entry.stamp.is_none(), "a forwarded entry has a stamp")?;
+    // Version 0.3 names the earliest generation that has the commands.
+    require(
+        entry.generation.max(OLDEST_GENERATION) >= generation_of(entry.commands.iter()),
+        "a forwarded entry understates its generation",
+    )?;
+    for command in &entry.commands {
         require(command.is_known(), "a command is of an unknown kind")?;
         let origin = Origin::of(command.command_id.to_bytes());
         require(
@@ -231,11 +245,6 @@ pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Vec<Command>> {
                 "a forwarded command starts another node",
             )?;
         }
-        bytes += Proposal::bytes_of(command).map_err(io::Error::other)?;
     }
-    require(
-        bytes <= MAX_ENTRY_BYTES,
-        "the forwarded commands exceed the entry size limit",
-    )?;
-    Ok(commands)
+    Ok(())
 }

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::*;
-use crate::consensus::proposal::{FRAME_BYTES, MAX_ENTRY_BYTES, Proposal};
+use crate::consensus::proposal::{EncodedCommand, FRAME_BYTES, MAX_ENTRY_BYTES, Proposal, STAMP_BYTES};
 use crate::state::record::tests::{checksum, id};
 use crate::state::record::{
     ChecksumType, EncryptionRecord, MemberRecord, PartRecord, ProfileRecord, Retention,
@@ -417,12 +417,12 @@ fn an_entry_holds_many_commands() {
         "the original commands"
     );
     let each = one_of_each()
-        .iter()
-        .map(|command| Proposal::bytes_of(command).unwrap())
+        .into_iter()
+        .map(|command| EncodedCommand::new(command).unwrap().size_bytes())
         .sum::<usize>();
     let digest = Some(crate::state::record::DigestRecord {
         index: u64::MAX,
-        hash: 1,
+        hash: u64::MAX,
     });
     let stamp = crate::state::command::Stamp {
         at_ms: u64::MAX,
@@ -431,7 +431,8 @@ fn an_entry_holds_many_commands() {
         digest,
     };
     let stamped = proposal.stamped(stamp);
-    assert!(stamped.bytes().len() <= FRAME_BYTES + each);
+    assert!(stamped.bytes().len() <= proposal.bytes().len() + STAMP_BYTES);
+    assert!(proposal.bytes().len() + STAMP_BYTES <= FRAME_BYTES + each);
     assert_eq!(stamped.take_commands().unwrap().stamp, Some(stamp));
     let two = Proposal::of(300, one_of_each()[..2].to_vec());
     assert_eq!(hex::encode(two.bytes()), TWO);
@@ -499,13 +500,13 @@ fn the_longest_complete_fits_and_what_is_longer_is_refused() {
         ..Default::default()
     };
     assert!(
-        Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(
+        EncodedCommand::new(command(CommandKind::CompleteUpload(Box::new(
             complete.clone()
         ))))
         .is_ok()
     );
     complete.parts.extend_from_within(..);
-    let refused = Proposal::bytes_of(&command(CommandKind::CompleteUpload(Box::new(complete))));
+    let refused = EncodedCommand::new(command(CommandKind::CompleteUpload(Box::new(complete))));
     assert!(matches!(
         refused,
         Err(Error::TooLarge {

@@ -13,6 +13,7 @@ use crate::assemble;
 use crate::consensus::group::message::{PeerState, Voters};
 use crate::consensus::group::{Peers, ProposalResult, Unavailable};
 use crate::consensus::node::{GroupConfig, NoPeers, Node, Starting};
+use crate::consensus::proposal::Proposal;
 use crate::consensus::types::{Entry, Membership, Payload, log_id};
 use crate::state::command::{self, Command};
 use crate::state::kv::MemoryKv;
@@ -572,4 +573,17 @@ fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
             .expect("answers");
         assert_eq!(vote_after(&[]).await, Some(new));
     });
+}
+
+/// The leader appends the bytes of a forwarded entry, so no field of the frame may mislead apply.
+#[test]
+fn a_forwarded_entry_is_refused_if_it_is_stamped_or_understates_its_generation() {
+    let check = command::CommandKind::CheckRows(Default::default());
+    let proposal = Proposal::of(1, vec![Command::new([0; 16], check)]);
+    let accepted = validate::forwarded(2, proposal.bytes()).expect("valid");
+    assert_eq!(accepted.bytes(), proposal.bytes());
+    let stamped = proposal.stamped(command::Stamp::at(1));
+    assert!(validate::forwarded(2, stamped.bytes()).is_err());
+    let of_generation_8 = [proposal.bytes(), &[0x10, 8]].concat();
+    assert!(validate::forwarded(2, &of_generation_8).is_err());
 }
