@@ -39,6 +39,8 @@ pub struct Proposal(Arc<EncodedEntry>);
 struct EncodedEntry {
     bytes: Vec<u8>,
     decoded: Mutex<Option<Commands>>,
+    /// The member that has proposed the entry, if this node has stamped it.
+    proposer: Option<u32>,
 }
 
 /// The decoded form of an entry.
@@ -144,6 +146,7 @@ impl Proposal {
         Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(Some(message)),
+            proposer: None,
         }))
     }
 
@@ -155,6 +158,7 @@ impl Proposal {
 
     /// Returns a copy with the leader's stamp added. `self` must have no stamp, and [room](Proposal::can_be_stamped) for one.
     pub(crate) fn stamped(&self, stamp: Stamp) -> Proposal {
+        let proposer = Some(stamp.proposer);
         let stamp = Some(stamp);
         // Concatenated protobuf messages decode as one.
         let suffix = Commands {
@@ -171,7 +175,13 @@ impl Proposal {
         Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(decoded),
+            proposer,
         }))
+    }
+
+    /// Whether this node has stamped the entry for `member`. False for an entry that was read from a disk or a peer.
+    pub(crate) fn is_proposed_by(&self, member: u64) -> bool {
+        self.0.proposer.map(u64::from) == Some(member)
     }
 
     /// Checks that apply can execute an entry from a peer, and keeps the decoded commands for apply.
@@ -209,6 +219,7 @@ impl Proposal {
         Proposal(Arc::new(EncodedEntry {
             bytes,
             decoded: Mutex::new(None),
+            proposer: None,
         }))
     }
 

@@ -254,6 +254,9 @@ impl RpcHandler {
                     leader: vote.leader_id,
                 });
                 let index = raft.local_read_index(witness).await;
+                if let Some(index) = index {
+                    raft.shared.awaited_commits.raise(from, index);
+                }
                 message(RpcKind::ReadIndex, &ReadIndex { index }, &[])
             }
             RpcKind::Transfer => {

@@ -37,7 +37,7 @@ use super::message::{
     ClockReading, PeerState, Probe, ProposalResult, Propose, ProposeReply, RequestVote, RpcKind,
     SnapshotAck, TransferLeader, VoteReply,
 };
-use super::pipeline::{AppendResult, last_of, pipeline, send_append, split_append};
+use super::pipeline::{AppendResult, AwaitedCommits, last_of, pipeline, send_append, split_append};
 use super::read_index::Confirmations;
 use super::snapshot_transfer::{Outbox, Outgoing};
 use super::{Fence, validate};
@@ -108,6 +108,8 @@ pub struct ProtocolState {
     pub clocks: RefCell<Clocks>,
     /// The leader's rounds of confirmation for reads.
     pub(super) confirmations: Confirmations,
+    /// The commits that the leader must announce at once.
+    pub(super) awaited_commits: AwaitedCommits,
     /// The deadlines of commands.
     pub(super) deadlines: RefCell<Deadlines>,
     /// The nonce of this process.
@@ -130,6 +132,7 @@ impl ProtocolState {
             fence,
             clocks: RefCell::default(),
             confirmations: Confirmations::default(),
+            awaited_commits: AwaitedCommits::default(),
             deadlines: RefCell::default(),
             process,
         }

@@ -3,12 +3,18 @@
 //! Requests arrive in order ([`super::Peers::send`]), and their results are returned in order. The
 //! number in flight grows with the round-trip time. On a fast link only one request is in flight,
 //! so that the entries that accumulate meanwhile share a message and a sync.
+//!
+//! A request that only announces a commit is held back for up to [`COMMIT_DELAY`], and dropped if the next entry
+//! carries the news meanwhile. It is sent at once to a member that waits for it ([`AwaitedCommits`]).
 
-use std::collections::VecDeque;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
+use engine::io::{WaitQueue, timeout};
 use engine::limits::LINK_BULK_BYTES;
 use futures_lite::future::BoxedLocal;
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
@@ -18,9 +24,12 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendRe
 use super::message::{Append, AppendReply, RpcKind};
 use super::network::{ProtocolState, RPC_TIMEOUT, message, send, unreachable_error};
 use super::validate;
-use crate::consensus::types::{LogId, TypeConfig};
+use crate::consensus::types::{Entry, LogId, Payload, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
 use crate::limits::{APPEND_ENTRIES_MAX, APPENDS_IN_FLIGHT, ROUND_TRIP_PER_APPEND};
+
+/// The longest delay of a commit for which a member does not wait.
+const COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 // Entries that do not fit one message follow in the next.
 const _: () = assert!(MAX_PAYLOAD_BYTES <= LINK_BULK_BYTES);
@@ -29,6 +38,43 @@ type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type PendingAppend = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
 /// The result of one request, in the form that openraft expects.
 pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+/// For each member, the last log index that it waits to apply: that of its own proposal, or of a read.
+#[derive(Default)]
+pub(super) struct AwaitedCommits {
+    indexes: RefCell<BTreeMap<u64, u64>>,
+    raised: WaitQueue,
+}
+
+impl AwaitedCommits {
+    /// Records that a member waits until it has applied `index`.
+    pub(super) fn raise(&self, member: u64, index: u64) {
+        let mut indexes = self.indexes.borrow_mut();
+        let awaited = indexes.entry(member).or_default();
+        if index > *awaited {
+            *awaited = index;
+            self.raised.wake_all();
+        }
+    }
+
+    /// Completes when a member waits for a later commit than that of `index`.
+    async fn exceeds(&self, member: u64, index: u64) {
+        let check = || {
+            let indexes = self.indexes.borrow();
+            indexes.get(&member).filter(|awaited| **awaited > index)?;
+            Some(())
+        };
+        self.raised.wait_for(check).await;
+    }
+}
+
+/// Whether a member should learn at once that the entry is committed.
+fn is_awaited_by(entry: &Entry, member: u64) -> bool {
+    match &entry.payload {
+        Payload::Normal(proposal) => proposal.is_proposed_by(member),
+        Payload::Blank | Payload::Membership(_) => true,
+    }
+}
 
 /// Returns the last entry that a member has if it accepts the request.
 pub(super) fn last_of(request: &AppendRequest) -> Option<LogId> {
@@ -101,6 +147,8 @@ pub(super) fn pipeline(
         member,
         input: Some(input),
         rest: None,
+        held: None,
+        sent: None,
         in_flight: VecDeque::new(),
     };
     stream::poll_fn(move |cx| pipeline.poll_result(cx))
@@ -113,7 +161,30 @@ struct Pipeline<S> {
     input: Option<S>,
     /// The part of the last request that did not fit one message.
     rest: Option<AppendRequest>,
+    held: Option<HeldCommit>,
+    /// What the member knows once it has all requests so far; `None` before the first.
+    sent: Option<Sent>,
     in_flight: VecDeque<InFlight>,
+}
+
+/// A request that only announces a commit.
+struct HeldCommit {
+    request: AppendRequest,
+    /// Completes when the request must be sent.
+    due: BoxedLocal<()>,
+}
+
+#[derive(Clone, Copy)]
+struct Sent {
+    last: Option<LogId>,
+    committed: Option<LogId>,
+}
+
+/// Whether a request tells the member nothing but a later commit.
+fn only_commits(request: &AppendRequest, sent: Sent) -> bool {
+    request.entries.is_empty()
+        && request.prev_log_id == sent.last
+        && request.leader_commit > sent.committed
 }
 
 struct InFlight {
@@ -154,7 +225,52 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
     fn stop(&mut self) {
         self.input = None;
         self.rest = None;
+        self.held = None;
         self.in_flight.clear();
+    }
+
+    /// Returns the next request to send; `None` at the end.
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
+        if let Some(rest) = self.rest.take() {
+            return Poll::Ready(Some(rest));
+        }
+        while let Some(input) = &mut self.input
+            && let Poll::Ready(next) = input.poll_next(cx)
+        {
+            match (next, self.sent) {
+                (Some(request), Some(sent)) if only_commits(&request, sent) => {
+                    self.hold(request, sent)
+                }
+                (Some(request), _) => {
+                    self.held = None;
+                    return Poll::Ready(Some(request));
+                }
+                (None, _) => self.input = None,
+            }
+        }
+        if self.input.is_some() {
+            let Some(held) = &mut self.held else {
+                return Poll::Pending;
+            };
+            ready!(held.due.poll(cx));
+        }
+        Poll::Ready(self.held.take().map(|held| held.request))
+    }
+
+    fn hold(&mut self, request: AppendRequest, sent: Sent) {
+        if let Some(held) = &mut self.held {
+            held.request = request;
+            return;
+        }
+        let shared = self.shared.clone();
+        let member = self.member;
+        let sent_index = sent.committed.map_or(0, |id| id.index);
+        let due = Box::pin(async move {
+            let awaited = shared.awaited_commits.exceeds(member, sent_index);
+            // The request is due after a timeout too.
+            let _ = timeout(COMMIT_DELAY, awaited).await;
+        });
+        self.held = Some(HeldCommit { request, due });
     }
 
     /// Starts sending the next request. Returns `Ready` if a request was started.
@@ -167,6 +283,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
                 Err(error) => {
                     self.input = None;
                     self.rest = None;
+                    self.held = None;
                     Box::pin(async { Err(error) })
                 }
             });
@@ -176,18 +293,22 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
         if self.in_flight.len() >= APPENDS_IN_FLIGHT.min(depth as usize) {
             return Poll::Pending;
         }
-        let next = match (self.rest.take(), &mut self.input) {
-            (None, Some(input)) => ready!(input.poll_next(cx)),
-            (rest, _) => rest,
-        };
-        let Some(mut request) = next else {
-            self.input = None;
+        let Some(mut request) = ready!(self.poll_request(cx)) else {
             return Poll::Pending;
         };
         engine::reach!("appends-pipelined", !self.in_flight.is_empty());
         self.rest = split_append(&mut request);
         let previous = request.prev_log_id;
         let last = last_of(&request);
+        self.sent = Some(Sent {
+            last,
+            committed: request.leader_commit.min(last),
+        });
+        let mut entries = request.entries.iter();
+        if let Some(entry) = entries.rfind(|entry| is_awaited_by(entry, self.member)) {
+            let awaited_commits = &self.shared.awaited_commits;
+            awaited_commits.raise(self.member, entry.log_id.index);
+        }
         let stage = Stage::Sending(Box::pin(send_append(
             self.shared.clone(),
             self.member,

@@ -3,7 +3,9 @@ use proptest::prelude::*;
 use prost::Message;
 
 use super::*;
-use crate::consensus::proposal::{EncodedCommand, FRAME_BYTES, MAX_ENTRY_BYTES, Proposal, STAMP_BYTES};
+use crate::consensus::proposal::{
+    EncodedCommand, FRAME_BYTES, MAX_ENTRY_BYTES, Proposal, STAMP_BYTES,
+};
 use crate::state::record::tests::{checksum, id};
 use crate::state::record::{
     ChecksumType, EncryptionRecord, MemberRecord, PartRecord, ProfileRecord, Retention,

@@ -10,7 +10,9 @@ use futures_lite::future::poll_once;
 
 use super::*;
 use crate::consensus::group::{Fence, Peers, PendingResponse};
+use crate::consensus::proposal::Proposal;
 use crate::consensus::types::{Vote, log_id};
+use crate::state::command::Stamp;
 
 struct Member {
     round_trip: Duration,
@@ -60,6 +62,25 @@ type Results = stream::BoxedLocal<AppendResult>;
 
 /// Runs a test with a function that queues the request after an index.
 fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64), &mut Results)) {
+    with_pipeline(round_trip, async |member, _, queue, results| {
+        let request = |index| queue.send(request_after(index)).expect("queued");
+        test(member, &request, results).await;
+    });
+}
+
+fn request_after(index: u64) -> AppendRequest {
+    AppendRequest {
+        vote: Vote::new_committed(1, 1),
+        prev_log_id: Some(log_id(1, 1, index)),
+        entries: Vec::new(),
+        leader_commit: None,
+    }
+}
+
+fn with_pipeline(
+    round_trip: Duration,
+    test: impl AsyncFnOnce(&Member, &ProtocolState, flume::Sender<AppendRequest>, &mut Results),
+) {
     let directory = tempfile::tempdir().expect("temporary directory");
     block_on(async {
         let member = Rc::new(Member {
@@ -74,25 +95,10 @@ fn with_member(round_trip: Duration, test: impl AsyncFnOnce(&Member, &dyn Fn(u64
         .expect("opens");
         let progress = Arc::new(crate::consensus::feed::Progress::new(1));
         let shared = ProtocolState::new(member.clone(), Arc::default(), progress, fence, 1);
+        let shared = Rc::new(shared);
         let (queue, requests) = flume::unbounded();
-        let request = |index| {
-            let vote = Vote::new_committed(1, 1);
-            let prev_log_id = Some(log_id(1, 1, index));
-            queue
-                .send(AppendRequest {
-                    vote,
-                    prev_log_id,
-                    entries: Vec::new(),
-                    leader_commit: None,
-                })
-                .expect("queued");
-        };
-        test(
-            &member,
-            &request,
-            &mut pipeline(Rc::new(shared), 2, requests.into_stream()).boxed_local(),
-        )
-        .await;
+        let mut results = pipeline(shared.clone(), 2, requests.into_stream()).boxed_local();
+        test(&member, &shared, queue, &mut results).await;
     })
     .expect("executor");
 }
@@ -127,5 +133,51 @@ fn without_delay_one_request_is_in_flight() {
         assert!(matches!(results.next().await, Some(Ok(Ok(_)))));
         assert!(poll_once(results.next()).await.is_none());
         assert_eq!(member.count(), 1, "the second request follows");
+    });
+}
+
+/// Returns the request with the entry at `index`, which `proposer` has proposed.
+fn entry_of(proposer: u32, index: u64) -> AppendRequest {
+    let stamp = Stamp {
+        proposer,
+        ..Stamp::at(1)
+    };
+    let entry = Entry {
+        log_id: log_id(1, 1, index),
+        payload: Payload::Normal(Proposal::of(1, Vec::new()).stamped(stamp)),
+    };
+    AppendRequest {
+        entries: vec![entry],
+        leader_commit: Some(log_id(1, 1, index - 1)),
+        ..request_after(index - 1)
+    }
+}
+
+fn commit_of(index: u64) -> AppendRequest {
+    AppendRequest {
+        leader_commit: Some(log_id(1, 1, index)),
+        ..request_after(index)
+    }
+}
+
+#[test]
+fn a_commit_goes_with_the_next_entry_unless_the_member_waits_for_it() {
+    let round_trip = 16 * ROUND_TRIP_PER_APPEND;
+    with_pipeline(round_trip, async |member, shared, queue, results| {
+        let mut messages_after = async |requests: Vec<AppendRequest>| {
+            for request in requests {
+                queue.send(request).expect("queued");
+            }
+            assert!(poll_once(results.next()).await.is_none());
+            member.count()
+        };
+        assert_eq!(messages_after(vec![entry_of(3, 1), commit_of(1)]).await, 1);
+        assert_eq!(messages_after(vec![entry_of(3, 2), commit_of(2)]).await, 2);
+        shared.awaited_commits.raise(2, 2);
+        assert_eq!(messages_after(Vec::new()).await, 3, "a read waits");
+        assert_eq!(messages_after(vec![entry_of(2, 3), commit_of(3)]).await, 5);
+        assert_eq!(messages_after(vec![entry_of(3, 4), commit_of(4)]).await, 6);
+        engine::io::sleep(2 * COMMIT_DELAY).await;
+        assert_eq!(messages_after(Vec::new()).await, 7, "no entry has followed");
     });
 }
