@@ -5,13 +5,13 @@
 //! The rows after it belong to an earlier checkpoint, and are ignored until they are overwritten. So a start reads a
 //! number of rows that depends on the groups, not on the blobs.
 
-use std::collections::BTreeMap;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::{DriveId, Partition};
+use engine::placement::{DriveId, PARTITIONS, Partition};
 
+use super::group_counts::GroupCounts;
 use crate::Result;
 use crate::error::corrupt;
 use crate::limits::{CENSUS_ROW_COUNTS, GROUPS_PER_TURN};
@@ -21,12 +21,14 @@ use crate::state::record::{CensusRecord, Record, Totals};
 
 /// A checkpoint is written when the rows hold this many counts per group.
 const COUNTS_PER_GROUP: usize = 4;
+/// The encoded length of a count of up to six drives, bytes.
+const USUAL_COUNT_BYTES: usize = 48;
 
 /// The counts of all groups that have blobs, and the totals.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Census {
     /// The groups.
-    pub groups: BTreeMap<Group, BlobCount>,
+    pub groups: GroupCounts,
     /// The buckets and objects.
     pub totals: Totals,
     /// The number of the last checkpoint.
@@ -56,7 +58,7 @@ impl Census {
             while !rest.is_empty() {
                 let (group, count, after) = decode_count(rest)
                     .ok_or(corrupt(CensusRecord::NAME, "a count is malformed"))?;
-                set_count(&mut census.groups, group, count);
+                census.groups.set(group, count);
                 rest = after;
                 census.counts += 1;
             }
@@ -71,20 +73,9 @@ impl Census {
         group: &Group,
         change: impl FnOnce(&mut BlobCount),
     ) -> BlobCount {
-        let mut count = BlobCount::default();
-        match self.groups.get_mut(group) {
-            Some(stored_count) => {
-                change(stored_count);
-                count = *stored_count;
-                if count.blobs == 0 {
-                    self.groups.remove(group);
-                }
-            }
-            None => {
-                change(&mut count);
-                self.groups.insert(group.clone(), count);
-            }
-        }
+        let mut count = self.groups.get(group);
+        change(&mut count);
+        self.groups.set(group.clone(), count);
         count
     }
 
@@ -92,7 +83,7 @@ impl Census {
     pub(crate) fn rows_for(&mut self, changed: &[(Group, BlobCount)]) -> Vec<(Vec<u8>, Vec<u8>)> {
         // Count rows too, so that rows which hold only totals also trigger a checkpoint.
         let written = self.counts.max(self.rows as usize) + changed.len();
-        let counts: Vec<(&Group, &BlobCount)> =
+        let counts: Vec<&(Group, BlobCount)> =
             if written > COUNTS_PER_GROUP * self.groups.len() + CENSUS_ROW_COUNTS {
                 engine::reach!("census-checkpoint");
                 self.checkpoint += 1;
@@ -100,10 +91,7 @@ impl Census {
                 self.counts = 0;
                 self.groups.iter().collect()
             } else {
-                changed
-                    .iter()
-                    .map(|(group, count)| (group, count))
-                    .collect()
+                changed.iter().collect()
             };
         let mut rows = Vec::new();
         for row_counts in counts
@@ -113,7 +101,7 @@ impl Census {
             let mut record = CensusRecord {
                 checkpoint: self.checkpoint,
                 totals: self.totals,
-                counts: Vec::new(),
+                counts: Vec::with_capacity(row_counts.len() * USUAL_COUNT_BYTES),
             };
             for (group, count) in row_counts {
                 group.encode(&mut record.counts);
@@ -130,7 +118,7 @@ impl Census {
     /// Counts the blobs of the groups that match.
     pub fn count(&self, matches: impl Fn(&Group) -> bool) -> BlobCount {
         let mut sum = BlobCount::default();
-        for (group, count) in &self.groups {
+        for (group, count) in self.groups.iter() {
             if matches(group) {
                 sum += *count;
             }
@@ -189,22 +177,13 @@ fn decode_count(bytes: &[u8]) -> Option<(Group, BlobCount, &[u8])> {
     ))
 }
 
-/// Sets a group's count. Returns whether that adds or removes the group.
-fn set_count(groups: &mut BTreeMap<Group, BlobCount>, group: Group, count: BlobCount) -> bool {
-    if count.blobs == 0 {
-        groups.remove(&group).is_some()
-    } else {
-        groups.insert(group, count).is_none()
-    }
-}
-
 /// The census as of the last applied entry, for all cores. Only the apply thread writes it.
 #[derive(Debug, Default)]
 pub struct SharedCensus(RwLock<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
-    groups: BTreeMap<Group, BlobCount>,
+    groups: GroupCounts,
     totals: Totals,
     versions: CensusVersions,
 }
@@ -244,7 +223,7 @@ impl SharedCensus {
         let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
         published.totals = totals;
         for (group, count) in changed {
-            published.versions.groups += u64::from(set_count(&mut published.groups, group, count));
+            published.versions.groups += u64::from(published.groups.set(group, count));
             published.versions.counts += 1;
         }
     }
@@ -277,30 +256,32 @@ impl SharedCensus {
         includes_partition: impl Fn(Partition) -> bool,
         mut visit: impl FnMut(Group, BlobCount),
     ) {
-        let mut next = Some(0);
-        while let Some(partition) = next.take() {
-            let mut groups: Vec<(Group, BlobCount)> = Vec::new();
-            let mut last_partition = partition;
-            for (groups_seen, (group, count)) in self
-                .read()
-                .groups
-                .range(Group::first_of(partition)..)
-                .enumerate()
-            {
-                let starts_partition = group.partition != last_partition;
-                last_partition = group.partition;
-                if starts_partition && groups_seen >= GROUPS_PER_TURN {
-                    next = Some(group.partition);
-                    break;
-                }
-                if includes_partition(group.partition) {
-                    groups.push((group.clone(), *count));
-                }
-            }
+        let mut partitions = 0..PARTITIONS;
+        while !partitions.is_empty() {
+            let groups = self.next_groups(&mut partitions, &includes_partition);
             for (group, count) in groups {
                 visit(group, count);
                 engine::io::yield_if_needed().await;
             }
         }
+    }
+
+    /// Takes partitions from the front of a range, until it has about [`GROUPS_PER_TURN`] groups of the included ones.
+    fn next_groups(
+        &self,
+        partitions: &mut Range<Partition>,
+        includes_partition: impl Fn(Partition) -> bool,
+    ) -> Vec<(Group, BlobCount)> {
+        let published = self.read();
+        let mut groups = Vec::new();
+        while groups.len() < GROUPS_PER_TURN
+            && let Some(partition) = partitions.next()
+        {
+            let counts = published.groups.of_partition(partition);
+            if !counts.is_empty() && includes_partition(partition) {
+                groups.extend_from_slice(counts);
+            }
+        }
+        groups
     }
 }

@@ -3,14 +3,14 @@
 //! Apply changes those three in one batch, so a lost or an outdated row makes them disagree. That reveals damage
 //! without another replica. The memory depends on the placement groups, not on the rows.
 
-use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use engine::placement::group::{BlobCount, Group};
+use engine::placement::group::BlobCount;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::census::Census;
 use super::index::IndexEntry;
+use crate::state::cluster::group_counts::GroupCounts;
 use crate::state::key::{self, RowKey, TAG_CENSUS, TAG_INDEX};
 use crate::state::kv::{Batch, Reader};
 use crate::state::record::{BlobRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord};
@@ -22,7 +22,7 @@ pub struct Recount {
     hash: u64,
     /// The sum of the hashes of the index's keys, minus those of the keys that the blobs should have.
     index_balance: u64,
-    groups: BTreeMap<Group, BlobCount>,
+    groups: GroupCounts,
     totals: Totals,
 }
 
@@ -61,7 +61,7 @@ impl Recount {
             let Some(group) = blob.group() else { continue };
             let hash = xxh3_64(&key::index(&group, blob.data_id));
             self.index_balance = self.index_balance.wrapping_sub(hash);
-            *self.groups.entry(group).or_default() += BlobCount::one(blob.size);
+            self.groups.add(group, BlobCount::one(blob.size));
         }
         Ok(blobs)
     }
@@ -139,8 +139,9 @@ pub fn reindex(rows: &impl Reader) -> Result<Batch> {
     })?;
     let mut census = Census::default();
     census.totals = recount.totals;
-    census.groups.clone_from(&recount.groups);
-    for (row, value) in census.rows_for(&Vec::from_iter(recount.groups)) {
+    let counts: Vec<_> = recount.groups.iter().cloned().collect();
+    census.groups = recount.groups;
+    for (row, value) in census.rows_for(&counts) {
         batch.put(row, value);
     }
     Ok(batch)

@@ -81,7 +81,11 @@ pub(super) fn check_index(reader: &impl Reader, applier: &Applier) {
     }
     recount::check(reader).unwrap();
     let stored = Census::load(reader).unwrap();
-    assert_eq!((&stored.groups, stored.totals), (&groups, totals));
+    assert_eq!(
+        Vec::from_iter(stored.groups.iter().cloned()),
+        Vec::from_iter(groups)
+    );
+    assert_eq!(stored.totals, totals);
     assert_eq!(applier.derived.census, stored);
 }
 
