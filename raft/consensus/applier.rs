@@ -156,6 +156,22 @@ impl AppliedState {
                 AppliedState::from_row(&row)
             })
     }
+
+    /// Like [`AppliedState::read`], but decodes only the index of the last entry; 0 if there is none.
+    ///
+    /// # Errors
+    /// The store fails, or the row is corrupt.
+    pub(crate) fn read_index(reader: &impl Reader) -> crate::Result<u64> {
+        let Some(row) = reader.get(APPLIED)? else {
+            return Ok(0);
+        };
+        if let Some(rest) = row.strip_prefix(&[APPLIED_VERSION, 1])
+            && let Some(last) = Cursor(rest).log_id()
+        {
+            return Ok(last.index);
+        }
+        Ok(AppliedState::from_row(&row)?.last_index())
+    }
 }
 
 /// Counters of the apply thread since it started.

@@ -205,7 +205,8 @@ pub(crate) fn start_threads<K: Kv>(
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
         .into_iter()
-        .map(|feed| CoreInit {
+        .zip(&readers)
+        .map(|(feed, readers)| CoreInit {
             feed,
             submit: submit.clone(),
             readers: readers.clone(),
@@ -225,7 +226,7 @@ pub(crate) fn start_threads<K: Kv>(
         progress,
         process,
         writers,
-        readers,
+        readers: readers[0].clone(),
         alone,
     };
     Ok((init, cores))

@@ -1,7 +1,8 @@
 //! Thread pools that run blocking reads of the metadata store on behalf of the cores.
 //!
-//! Point reads, client scans and background scans each have their own queue and threads, so no class waits behind
-//! another. A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
+//! Each core has a queue and a thread for its point reads, which share a snapshot if they wait together. Client scans and
+//! background scans each have one queue for the node, so no class waits behind another.
+//! A long scan runs in chunks of one [`crate::state::kv::ScanBudget`] each, and goes to the back of its queue
 //! after each chunk. A read or a chunk fails with [`Error::Unavailable`] after [`DISK_TIMEOUT`].
 
 use std::ops::ControlFlow;
@@ -33,18 +34,23 @@ impl Reader for View<'_> {
 /// A view that can be kept between reads.
 pub type Snapshot = Box<dyn Reader + Send>;
 
-/// A read, which is given a snapshot taken when it leaves the queue.
-type ReadJob = Box<dyn FnOnce(Snapshot, &Progress) + Send>;
+/// The most point reads that share a snapshot. It keeps replaced rows in memory for as long as they take.
+const READS_PER_SNAPSHOT: usize = 32;
+
+/// A point read. It is given a view that was taken after it was queued, and the view's last applied log index.
+type PointJob = Box<dyn FnOnce(&View<'_>, Result<u64>, &Progress) + Send>;
+/// A chunk of a scan, which is given a snapshot taken when it leaves the queue.
+type ScanJob = Box<dyn FnOnce(Snapshot, &Progress) + Send>;
 
 /// A core's handle to the reader threads.
 #[derive(Clone)]
 pub struct Readers {
-    point: Pool,
+    point: flume::Sender<PointJob>,
     scans: Pool,
     background: Pool,
 }
 
-/// Starts the threads over a store. Their number grows with the `cores` that they serve.
+/// Starts the threads over a store, and returns a handle for each of the `cores`.
 ///
 /// # Errors
 /// No thread can be started.
@@ -52,12 +58,43 @@ pub(crate) fn start<K: Kv>(
     kv: Arc<WriteBehind<K>>,
     cores: usize,
     progress: &Arc<Progress>,
-) -> Result<Readers> {
-    Ok(Readers {
-        point: Pool::start(&kv, progress, "read", cores.clamp(2, 64))?,
-        scans: Pool::start(&kv, progress, "scan", (cores / 2).clamp(2, 16))?,
-        background: Pool::start(&kv, progress, "job-scan", 1)?,
-    })
+) -> Result<Vec<Readers>> {
+    let scans = Pool::start(&kv, progress, "scan", (cores / 2).clamp(2, 16))?;
+    let background = Pool::start(&kv, progress, "job-scan", 1)?;
+    let mut handles = Vec::with_capacity(cores);
+    for core in 0..cores {
+        let (point, queue) = flume::bounded(READ_QUEUE);
+        let kv = kv.clone();
+        let progress = progress.clone();
+        let name = format!("read-{core}");
+        spawn_worker(&name, move || serve_point_reads(kv, queue, progress))
+            .map_err(|error| Error::thread(name, error))?;
+        handles.push(Readers {
+            point,
+            scans: scans.clone(),
+            background: background.clone(),
+        });
+    }
+    Ok(handles)
+}
+
+async fn serve_point_reads<K: Kv>(
+    kv: Arc<WriteBehind<K>>,
+    queue: flume::Receiver<PointJob>,
+    progress: Arc<Progress>,
+) {
+    let mut jobs = Vec::new();
+    while let Ok(first) = queue.recv_async().await {
+        preemption_point().await;
+        jobs.push(first);
+        jobs.extend(queue.try_iter().take(READS_PER_SNAPSHOT - 1));
+        let snapshot = kv.snapshot();
+        let view = View(&snapshot);
+        let index = AppliedState::read_index(&view);
+        for job in jobs.drain(..) {
+            job(&view, index.clone(), &progress);
+        }
+    }
 }
 
 impl Readers {
@@ -69,13 +106,12 @@ impl Readers {
         &self,
         read: impl FnOnce(&View<'_>) -> Result<T> + Send + 'static,
     ) -> Result<(u64, T)> {
-        self.point
-            .run(move |snapshot| {
-                let view = View(&*snapshot);
-                let index = AppliedState::read(&view)?.last_index();
-                Ok((index, read(&view)?))
-            })
-            .await
+        let (reply, response) = oneshot::channel();
+        let job: PointJob = Box::new(move |view, index, progress| {
+            let result = index.and_then(|index| Ok((index, read(view)?)));
+            respond(result, reply, progress);
+        });
+        submit(&self.point, job, response).await
     }
 
     /// Runs a client's scan by calling `chunk` until it returns a value. All calls see the same view, taken after this
@@ -135,15 +171,15 @@ impl Readers {
             .await
     }
 
-    /// Returns the number of queued reads.
+    /// Returns the number of this core's queued point reads, and of all queued scans.
     pub fn depth(&self) -> usize {
-        self.point.0.len() + self.scans.0.len() + self.background.0.len()
+        self.point.len() + self.scans.0.len() + self.background.0.len()
     }
 }
 
-/// A queue and the threads that serve it.
+/// A queue of scans, and the threads that serve it.
 #[derive(Clone)]
-struct Pool(flume::Sender<ReadJob>);
+struct Pool(flume::Sender<ScanJob>);
 
 impl Pool {
     fn start<K: Kv>(
@@ -152,7 +188,7 @@ impl Pool {
         name: &str,
         threads: usize,
     ) -> Result<Pool> {
-        let (jobs, queue) = flume::bounded::<ReadJob>(READ_QUEUE);
+        let (jobs, queue) = flume::bounded::<ScanJob>(READ_QUEUE);
         for number in 0..threads {
             let kv = kv.clone();
             let queue = queue.clone();
@@ -173,28 +209,40 @@ impl Pool {
         read: impl FnOnce(Snapshot) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (reply, response) = oneshot::channel();
-        let job: ReadJob = Box::new(move |snapshot, progress| {
-            let result = read(snapshot);
-            if let Err(Error::Corrupt { .. }) = result {
-                progress.durability.lock().wants_check = true;
-            }
-            if let Err(Err(error)) = reply.send(result) {
-                tracing::warn!(%error, "a metadata read failed after its request was cancelled");
-            }
-        });
-        let stopping = Error::Unavailable(crate::error::STOPPING);
-        let completed = async {
-            self.0.send_async(job).await.map_err(|_| stopping.clone())?;
-            response.await.map_err(|_| stopping)?
-        };
-        timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
-            tracing::error!(
-                "a read of the metadata store took over {} s: check the disk",
-                DISK_TIMEOUT.as_secs_f64()
-            );
-            Err(Error::Unavailable("the metadata store does not respond"))
-        })
+        let job: ScanJob =
+            Box::new(move |snapshot, progress| respond(read(snapshot), reply, progress));
+        submit(&self.0, job, response).await
     }
+}
+
+/// Sends the result of a read to its caller, and asks for a check of the store if a row is corrupt.
+fn respond<T>(result: Result<T>, reply: oneshot::Sender<Result<T>>, progress: &Progress) {
+    if let Err(Error::Corrupt { .. }) = result {
+        progress.durability.lock().wants_check = true;
+    }
+    if let Err(Err(error)) = reply.send(result) {
+        tracing::warn!(%error, "a metadata read failed after its request was cancelled");
+    }
+}
+
+/// Queues a job, and waits for its response.
+async fn submit<J, T>(
+    queue: &flume::Sender<J>,
+    job: J,
+    response: oneshot::Receiver<Result<T>>,
+) -> Result<T> {
+    const STOPPING: Error = Error::Unavailable(crate::error::STOPPING);
+    let completed = async {
+        queue.send_async(job).await.map_err(|_| STOPPING)?;
+        response.await.map_err(|_| STOPPING)?
+    };
+    timeout(DISK_TIMEOUT, completed).await.unwrap_or_else(|_| {
+        tracing::error!(
+            "a read of the metadata store took over {} s: check the disk",
+            DISK_TIMEOUT.as_secs_f64()
+        );
+        Err(Error::Unavailable("the metadata store does not respond"))
+    })
 }
 
 #[cfg(test)]
@@ -209,7 +257,9 @@ mod tests {
     #[test]
     fn a_point_read_does_not_wait_for_scans_and_a_scan_keeps_its_view() {
         let kv = Arc::new(WriteBehind::new(Arc::new(MemoryKv::new())));
-        let readers = start(kv.clone(), 1, &Arc::new(Progress::new(1))).unwrap();
+        let readers = start(kv.clone(), 1, &Arc::new(Progress::new(1)))
+            .unwrap()
+            .remove(0);
         let test = async {
             let (began, running) = flume::unbounded();
             let (release, blocked) = flume::unbounded::<()>();
