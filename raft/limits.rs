@@ -25,6 +25,8 @@ pub const DURABILITY_INTERVAL: Duration = Duration::from_millis(500);
 pub const CHECK_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 60 });
 /// A copy of the metadata that holds up a write or a delete for this long is left out of the roster.
 pub const COPY_STALL_TIMEOUT: Duration = Duration::from_millis(if cfg!(sim) { 500 } else { 2000 });
+/// The length of the first segments of a Raft log, bytes. The longest entry fits into one.
+pub const MIN_SEGMENT_BYTES: u64 = if cfg!(sim) { 64 << 10 } else { 2 << 20 };
 /// Interval at which the leader reconciles the Raft membership.
 pub const MEMBERSHIP_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 200 } else { 1000 });
 /// The default time in which the continuous scrub reads every shard once.

@@ -85,7 +85,7 @@ pub struct GroupConfig {
     pub wal: WalConfig,
     /// Identifies this node's checkpoints and copies.
     pub provenance: Provenance,
-    /// A checkpoint is due after this many entries or one segment of the log, once they have outgrown the last one.
+    /// A checkpoint is due after this many entries or one full-sized segment of the log, once they have outgrown the last one.
     pub snapshot_every: u64,
     /// Number of cores.
     pub cores: usize,

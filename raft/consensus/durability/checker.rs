@@ -244,7 +244,8 @@ impl Checker {
             engine::reach!("early-snapshot");
             return entries > 0;
         }
-        let is_long = log_bytes >= wal.config().segment_bytes || entries >= self.entries_between;
+        let is_long =
+            log_bytes >= wal.config().max_segment_bytes() || entries >= self.entries_between;
         is_long && log_bytes >= bytes && entries > 0
     }
 

@@ -37,6 +37,8 @@ use crate::{Error, Result};
 const START_TIMEOUT: Duration = COPY_STALL_TIMEOUT.saturating_mul(5);
 /// A drive on which a copy has failed is not tried again for this long. It is also the interval between rosters.
 const RETRY_DELAY: Duration = COPY_STALL_TIMEOUT.saturating_mul(5);
+/// The greatest length of a copy's log segments. Its log is purged sooner than that of the data directory.
+const SEGMENT_BYTES: u64 = 16 << 20;
 
 /// The copies of a node.
 pub struct Copies {
@@ -279,14 +281,9 @@ impl Copies {
         WalConfig {
             directory: roster::copy_directory(disk.path(), self.provenance.lineage),
             disk: disk.clone(),
-            segment_bytes: self.segment_bytes(),
+            segment_bytes: self.primary.config().segment_bytes.min(SEGMENT_BYTES),
             cache_bytes: 0,
         }
-    }
-
-    /// Smaller segments make a new copy ready sooner.
-    fn segment_bytes(&self) -> u64 {
-        self.primary.config().segment_bytes.min(16 << 20)
     }
 
     pub(super) fn newest_checkpoint(&self) -> Option<Checkpoint> {
@@ -411,14 +408,17 @@ impl Copies {
         let failed_at =
             |drive: &NodeDrive| self.failed_at.borrow().get(&drive.id.number()).copied();
         let checkpoint_bytes = self.newest_checkpoint().map_or(0, |newest| newest.bytes);
-        let copy_bytes = checkpoint_bytes + 2 * self.segment_bytes();
-        let needed_bytes = copy_bytes + METADATA_RESERVE_BYTES;
+        let copy_bytes = |drive: &NodeDrive| {
+            checkpoint_bytes + 2 * self.config_for(&drive.disk).max_segment_bytes()
+        };
         let is_candidate = |drive: &&NodeDrive| match follower_on(drive) {
             Some(follower) => !follower.is_stopped.get(),
             None => {
                 failed_at(drive).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
                     && !self.sweeping.borrow().contains(&drive.id.number())
-                    && (is_listed(drive) || drive.disk.unclaimed_bytes() >= needed_bytes)
+                    && (is_listed(drive)
+                        || drive.disk.unclaimed_bytes()
+                            >= copy_bytes(drive) + METADATA_RESERVE_BYTES)
             }
         };
         let mut candidates: Vec<&NodeDrive> = self.working_drives().filter(is_candidate).collect();
@@ -440,8 +440,9 @@ impl Copies {
                     .is_some_and(|parent| disk.path().starts_with(parent));
                 let is_new = follower_on(drive).is_none();
                 let room = self.drives.status(drive).room_bytes;
-                let takes_room_of_repair =
-                    is_new && !is_listed(drive) && room.is_some_and(|room| room < copy_bytes);
+                let takes_room_of_repair = is_new
+                    && !is_listed(drive)
+                    && room.is_some_and(|room| room < copy_bytes(drive));
                 (
                     shares_a_disk,
                     shares_a_disk && is_beside_data_dir,

@@ -12,8 +12,8 @@ use engine::io::{ALIGNMENT, File, align_up, now, remove_file, sleep, spawn, sync
 use engine::limits::{FILE_CHECK_INTERVAL, METADATA_STORE_RESERVE_BYTES};
 
 use super::record::LogRecord;
-use super::segment::{self, HEADER_PAGE, Header, Segment};
-use super::{BATCH_BYTES, MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
+use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
+use super::{MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
 use crate::consensus::types::LogId;
 
 /// Pause between attempts to create a segment on a full disk.
@@ -139,8 +139,7 @@ impl Wal {
     }
 
     fn take_batch(&self) -> Option<Batch> {
-        let limit = BATCH_BYTES
-            .min(usize::try_from(self.0.config.segment_bytes / 4).unwrap_or(BATCH_BYTES));
+        let limit = self.0.config.min_segment_bytes() as usize / 4;
         let state = &mut *self.0.state.borrow_mut();
         if state.pending.is_empty() || state.failed.is_some() {
             return None;
@@ -238,7 +237,8 @@ impl Wal {
         let fits = {
             let state = self.0.state.borrow();
             let end = state.position + align_up(bytes as u64);
-            !state.segments.is_empty() && end <= self.0.config.segment_bytes
+            let active = state.segments.back();
+            active.is_some_and(|active| end <= active.bytes)
         };
         if fits {
             return Ok(false);
@@ -267,6 +267,7 @@ impl Wal {
             state.segments.push_back(Segment {
                 id: blank.id,
                 file: blank.file,
+                bytes: blank.bytes,
                 max_index: 0,
             });
             state.position = HEADER_PAGE;
@@ -333,34 +334,38 @@ impl Wal {
             remove_file(&segment::path(&config.directory, surplus.id)).await?;
             sync_dir(&config.directory).await?;
         }
-        let (id, spare) = {
-            let mut state = self.0.state.borrow_mut();
-            if state.next.is_some() {
-                return Ok(());
-            }
-            (state.next_id, state.spares.pop_front())
-        };
-        let blank = match spare {
-            Some(spare) => {
-                engine::reach!("wal-segment-recycled");
-                segment::recycle(&config.directory, spare, id).await?
-            }
-            None => {
-                let claim = config
-                    .disk
-                    .claim(config.segment_bytes, METADATA_STORE_RESERVE_BYTES)
-                    .await;
-                let growth = claim.ok_or(io::ErrorKind::StorageFull)?;
-                let created = segment::create(&config.directory, id, config.segment_bytes).await;
-                growth.settle().await;
-                created?
-            }
-        };
+        if self.0.state.borrow().next.is_some() {
+            return Ok(());
+        }
+        let id = self.0.state.borrow().next_id;
+        let blank = self.create_or_recycle(id).await?;
         let mut state = self.0.state.borrow_mut();
         // Advance the id only on success: a skipped id would look like a lost segment.
         state.next_id = id + 1;
         state.next = Some(blank);
         Ok(())
+    }
+
+    /// Recycles the oldest spare, unless the log has outgrown it and the disk has room for a longer segment.
+    async fn create_or_recycle(&self, id: u64) -> io::Result<BlankSegment> {
+        let config = &self.0.config;
+        let (used_bytes, spare_bytes) = {
+            let state = self.0.state.borrow();
+            let used_bytes: u64 = state.segments.iter().map(|segment| segment.bytes).sum();
+            (used_bytes, state.spares.front().map(|spare| spare.bytes))
+        };
+        let bytes = used_bytes.clamp(config.min_segment_bytes(), config.max_segment_bytes());
+        if spare_bytes.is_none_or(|spare_bytes| spare_bytes < bytes)
+            && let Some(growth) = config.disk.claim(bytes, METADATA_STORE_RESERVE_BYTES).await
+        {
+            let created = segment::create(&config.directory, id, bytes).await;
+            growth.settle().await;
+            return created;
+        }
+        let spare = self.0.state.borrow_mut().spares.pop_front();
+        let spare = spare.ok_or(io::ErrorKind::StorageFull)?;
+        engine::reach!("wal-segment-recycled");
+        segment::recycle(&config.directory, spare, id).await
     }
 
     /// Retires segments that hold only purged entries, oldest first.

@@ -1,5 +1,5 @@
 //! The Raft write-ahead log: one ordered stream of entries, votes, and commit, truncate and purge markers, stored in
-//! fixed-size segment files.
+//! segment files.
 //!
 //! Writes use group commit: [`Wal::append`] only buffers, and one task writes and syncs the pending records and then
 //! notifies all waiters, so the number of syncs does not grow with the number of writers. Each batch starts on a new
@@ -8,7 +8,8 @@
 //! until a restart reads it.
 //!
 //! Segments are zeroed ahead of use (syncing never-written blocks costs up to 50 times as much as syncing written
-//! blocks). The next segment is prepared while the active one fills. Segments that hold only purged entries are
+//! blocks). The next segment is prepared while the active one fills. It is as long as those in use
+//! together, within limits, so a short log takes little space. Segments that hold only purged entries are
 //! recycled, oldest first, so that a crash leaves consecutive ids. Each segment starts with a copy of the vote and the
 //! purge and commit markers, so that recycling never loses them.
 
@@ -30,8 +31,8 @@ use std::time::Duration;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, File, Instant, JoinHandle, OneshotSender, WaitQueue, now, oneshot, sleep,
-    spawn_urgent,
+    ALIGNMENT, Event, File, Instant, JoinHandle, OneshotSender, WaitQueue, align_up, now, oneshot,
+    sleep, spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -39,11 +40,12 @@ use record::LogRecord;
 use segment::{BlankSegment, Segment};
 
 use super::types::{Entry, LogId, TypeConfig, Vote};
+use crate::limits::MIN_SEGMENT_BYTES;
 
 /// Upper bound on the size of a batch, and so on the range that a torn write can affect.
 const MAX_BATCH_BYTES: u64 = 4 << 20;
-/// A batch is closed once it has this many bytes.
-const BATCH_BYTES: usize = 1 << 20;
+/// A segment takes at most one in this many bytes of its file system.
+const SEGMENTS_PER_DISK: u64 = 64;
 /// Segments kept for reuse; more are removed.
 const MAX_SPARES: usize = 2;
 /// Entries that begin within this many bytes are read together.
@@ -66,14 +68,14 @@ pub struct WalConfig {
     pub directory: PathBuf,
     /// The free-space accounting of the file system, shared by the whole node.
     pub disk: Arc<DiskSpace>,
-    /// Length of a segment, bytes; a multiple of 4096, and 64 KiB or more.
+    /// The greatest length of a segment, bytes; a multiple of 4096, and 64 KiB or more.
     pub segment_bytes: u64,
     /// Entries kept in memory for readers, bytes.
     pub cache_bytes: usize,
 }
 
 impl WalConfig {
-    /// Returns the defaults: 64 MiB segments and 4 MiB of cached entries (about 10,000; apply needs the last few
+    /// Returns the defaults: segments of up to 64 MiB, and 4 MiB of cached entries (about 10,000; apply needs the last few
     /// hundred).
     pub fn new(directory: PathBuf, disk: Arc<DiskSpace>) -> WalConfig {
         WalConfig {
@@ -81,6 +83,20 @@ impl WalConfig {
             disk,
             segment_bytes: 64 << 20,
             cache_bytes: 4 << 20,
+        }
+    }
+
+    fn min_segment_bytes(&self) -> u64 {
+        self.segment_bytes.min(MIN_SEGMENT_BYTES)
+    }
+
+    /// Returns the length to which segments grow on this disk, bytes.
+    pub fn max_segment_bytes(&self) -> u64 {
+        match self.disk.total_bytes() {
+            // The disk's size is not known.
+            0 => self.segment_bytes,
+            total => align_up(total / SEGMENTS_PER_DISK)
+                .clamp(self.min_segment_bytes(), self.segment_bytes),
         }
     }
 }
@@ -322,9 +338,9 @@ impl Wal {
         let Some(first) = state.index.location_after(index) else {
             return 0;
         };
-        let segments = state.segments.iter();
-        let later_segments = segments.filter(|later| later.id > first.segment).count() as u64;
-        let end = later_segments * self.0.config.segment_bytes + state.position;
+        let filled = state.segments.iter().rev().skip(1);
+        let filled = filled.take_while(|segment| segment.id >= first.segment);
+        let end = filled.map(|segment| segment.bytes).sum::<u64>() + state.position;
         end.saturating_sub(first.offset.into())
     }
 

@@ -10,7 +10,7 @@
 //! | L4  | the next file, header torn, no second batch     | its first write was torn                          | discard, zero, use it as the next segment |
 //! | L5  | the next file, header valid, no complete batch  | its first write was torn                          | discard, zero, append to it               |
 //! | L6  | two such files at the end                       | the second was prepared when the first was begun  | remove the second                         |
-//! | L7  | such a file shorter than a segment              | created with other limits, or truncated by a copy | fill it with zeros                        |
+//! | L7  | such a file shorter than any segment            | created with other limits, or truncated by a copy | fill it with zeros                        |
 //! | L8  | a file without its header, with a second batch  | corruption                                        | refuse                                    |
 //! | L9  | a file without its header before a used one     | corruption                                        | refuse                                    |
 //! | L10 | an id missing between used ones                 | a lost segment                                    | refuse                                    |
@@ -38,7 +38,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use engine::buf::is_zero;
-use engine::io::{ALIGNMENT, File, list_or_create_dir, remove_file, sync_dir, timeout};
+use engine::io::{ALIGNMENT, File, align_up, list_or_create_dir, remove_file, sync_dir, timeout};
 use engine::limits::DISK_TIMEOUT;
 
 use super::index::WalIndex;
@@ -79,7 +79,6 @@ fn refused(path: &Path, why: impl std::fmt::Display) -> io::Error {
 /// Reads all segments of a log.
 pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
     let directory = &*config.directory;
-    let segment_bytes = config.segment_bytes;
     let mut recovered = Recovered {
         index: WalIndex::new(config.cache_bytes),
         segments: Vec::new(),
@@ -106,6 +105,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         };
         let file = Rc::new(File::open(&path).await?);
         let len = file.len().await?;
+        let bytes = align_up(len).max(config.min_segment_bytes());
         let mut window = Window::new(file.clone(), len);
         let header =
             segment::parse_header(id, window.at(0).await?).map_err(|why| refused(&path, why))?;
@@ -114,10 +114,10 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             // The header and the first batch are one write, and only that write may have been torn.
             is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, 0).await?;
             engine::reach!("wal-blank-was-used-before", is_dirty);
-            if len < segment_bytes {
-                segment::zero(&file, len, segment_bytes).await?;
+            if len < bytes {
+                segment::zero(&file, len - len % HEADER_PAGE, bytes).await?;
             }
-            recovered.blanks.push(BlankSegment { id, file });
+            recovered.blanks.push(BlankSegment { id, file, bytes });
             continue;
         };
         if !recovered.blanks.is_empty() {
@@ -147,6 +147,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
         let mut used_segment = Segment {
             id,
             file,
+            bytes,
             max_index: 0,
         };
         let end = replay(&path, &mut used_segment, &mut window, &mut recovered).await?;
@@ -166,7 +167,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             format!("the end of the log is damaged or missing (synced writes lost: {lost})"),
         ));
     }
-    finish_recovery(directory, segment_bytes, is_dirty, &mut recovered).await?;
+    finish_recovery(directory, is_dirty, &mut recovered).await?;
     Ok(recovered)
 }
 
@@ -365,7 +366,6 @@ async fn check_no_later_batch(
 /// Zeroes the remains of a torn write, in the active segment and in blank segments.
 async fn finish_recovery(
     directory: &Path,
-    segment_bytes: u64,
     is_dirty: bool,
     recovered: &mut Recovered,
 ) -> io::Result<()> {
@@ -375,7 +375,7 @@ async fn finish_recovery(
         .map_err(|why| refused(directory, why))?;
     if let Some(active) = recovered.segments.last() {
         let from = recovered.position;
-        let to = segment_bytes.min(from + MAX_BATCH_BYTES);
+        let to = active.bytes.min(from + MAX_BATCH_BYTES);
         // If blank segments follow, `is_dirty` does not describe the active segment, so assume that it is dirty.
         engine::reach!("wal-tail-zeroed", is_dirty);
         if from < to && (is_dirty || !recovered.blanks.is_empty()) {
@@ -388,7 +388,7 @@ async fn finish_recovery(
         segment::zero(
             &blank.file,
             0,
-            segment_bytes.min(HEADER_PAGE + MAX_BATCH_BYTES),
+            blank.bytes.min(HEADER_PAGE + MAX_BATCH_BYTES),
         )
         .await?;
         blank.file.sync_data().await?;

@@ -39,6 +39,8 @@ pub struct Segment {
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
+    /// The file's length, bytes.
+    pub bytes: u64,
     /// The highest index of an entry in the segment; 0 if it holds no entries.
     pub max_index: u64,
 }
@@ -49,6 +51,8 @@ pub struct BlankSegment {
     pub id: u64,
     /// The file.
     pub file: Rc<File>,
+    /// The file's length, bytes.
+    pub bytes: u64,
 }
 
 /// Returns the path of a segment's file.
@@ -168,6 +172,7 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
     Ok(BlankSegment {
         id,
         file: Rc::new(file),
+        bytes,
     })
 }
 
@@ -175,5 +180,9 @@ pub async fn create(directory: &Path, id: u64, bytes: u64) -> io::Result<BlankSe
 pub async fn recycle(directory: &Path, old: Segment, id: u64) -> io::Result<BlankSegment> {
     rename(&path(directory, old.id), &path(directory, id)).await?;
     sync_dir(directory).await?;
-    Ok(BlankSegment { id, file: old.file })
+    Ok(BlankSegment {
+        id,
+        file: old.file,
+        bytes: old.bytes,
+    })
 }

@@ -8,7 +8,7 @@ use openraft::storage::IOFlushed;
 
 use super::segment::Header;
 use super::*;
-use crate::consensus::proposal::Proposal;
+use crate::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
 use crate::consensus::types::{LeaderId, Payload, log_id};
 
 const SEGMENT: u64 = 64 << 10;
@@ -194,6 +194,45 @@ fn old_entries_are_read_from_their_segments_and_purged_segments_are_used_again()
             restart(wal, directory).await.last(),
             Some(log_id(1, 1, 200))
         );
+    });
+}
+
+#[test]
+fn segments_grow_with_the_log_and_a_short_one_is_not_used_again() {
+    in_directory(async |directory| {
+        let config = WalConfig {
+            segment_bytes: 4 * MIN_SEGMENT_BYTES,
+            ..config(directory)
+        };
+        let open = async || {
+            Wal::open(config.clone(), |why| panic!("{why}"))
+                .await
+                .expect("opens")
+        };
+        let lengths = || {
+            let mut paths = read_dir(directory).expect("lists");
+            paths.retain(|path| segment::id_of(path).is_some());
+            paths.sort();
+            let length = |path: &PathBuf| std::fs::metadata(path).expect("exists").len();
+            Vec::from_iter(paths.iter().map(|path| length(path) / MIN_SEGMENT_BYTES))
+        };
+        let wal = open().await;
+        append(&wal, [entry(0, MAX_ENTRY_BYTES)]).await;
+        wal.close().await.expect("closes");
+        assert_eq!(lengths(), [1, 1]);
+
+        let wal = open().await;
+        append(&wal, (1..10).map(|index| entry(index, MAX_ENTRY_BYTES))).await;
+        assert!((9 << 20..13 << 20).contains(&wal.bytes_after(0)));
+        wal.close().await.expect("closes");
+        assert_eq!(lengths(), [1, 1, 2, 4, 4]);
+
+        let wal = open().await;
+        wal.purge(log_id(1, 1, 1)).await.expect("purges");
+        append(&wal, (10..14).map(|index| entry(index, MAX_ENTRY_BYTES))).await;
+        wal.close().await.expect("closes");
+        assert_eq!(lengths(), [1, 1, 2, 4, 4, 4]);
+        assert_eq!(indexes(&open().await).await, Vec::from_iter(2..14));
     });
 }
 
