@@ -47,6 +47,8 @@ const STALL_US: u64 = 10_000;
 /// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
 /// object versions, and version 2 had no placement index.
 const APPLIED_VERSION: u8 = 3;
+/// The length of that row for about five members, bytes.
+const USUAL_APPLIED_BYTES: usize = 256;
 const OLD_LAYOUT: &str = "cannot read a metadata store that was written by an earlier version: \
     run that version, and copy the objects to a new cluster";
 
@@ -100,7 +102,8 @@ impl AppliedState {
 
     /// Encodes the `s/applied` row: the version; two log ids, each preceded by a presence byte; the membership.
     pub fn to_row(&self) -> Vec<u8> {
-        let mut row = vec![APPLIED_VERSION];
+        let mut row = Vec::with_capacity(USUAL_APPLIED_BYTES);
+        row.push(APPLIED_VERSION);
         for id in [&self.last, self.membership.log_id()] {
             row.push(u8::from(id.is_some()));
             row.extend(id.as_ref().map(log_id_bytes).unwrap_or_default());

@@ -12,7 +12,7 @@ use openraft::raft::{
 };
 
 use crate::consensus::types::{Entry, LeaderId, LogId, TypeConfig, Vote, log_id};
-use crate::consensus::wal::record::{Cursor, put_entry, take_entry};
+use crate::consensus::wal::record::{Cursor, entry_bytes, put_entry, take_entry};
 
 /// The type of a message. The values continue those of the cluster port's control calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
@@ -151,7 +151,7 @@ pub struct Append {
 impl Append {
     /// Encodes a request.
     pub fn encode(request: &AppendEntriesRequest<TypeConfig>) -> (Append, Vec<u8>) {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(request.entries.iter().map(entry_bytes).sum());
         let mut lengths = Vec::with_capacity(request.entries.len());
         for entry in &request.entries {
             let start = bytes.len();

@@ -403,11 +403,12 @@ fn encode_batch(
     position: u64,
     is_new_segment: bool,
 ) -> (Buf, Vec<(LogId, RecordLocation)>) {
-    let mut bytes = Vec::new();
+    let all_records = checkpoint.iter().chain(records);
+    let mut bytes = Vec::with_capacity(all_records.clone().map(LogRecord::encoded_len).sum());
     let mut locations = Vec::new();
     let salt = segment::salt(header.log_salt, segment);
     let record_count = checkpoint.len() + records.len();
-    for (number, record) in checkpoint.iter().chain(records).enumerate() {
+    for (number, record) in all_records.enumerate() {
         let start = bytes.len();
         record.encode(
             salt,
@@ -428,7 +429,8 @@ fn encode_batch(
             ));
         }
     }
-    let mut buf = Buf::with_capacity(bytes.len() + ALIGNMENT);
+    let header_bytes = if is_new_segment { ALIGNMENT } else { 0 };
+    let mut buf = Buf::with_capacity(header_bytes + bytes.len());
     if is_new_segment {
         buf.extend_from_slice(&segment::header(segment, header));
     }

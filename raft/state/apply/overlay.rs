@@ -6,6 +6,9 @@ use std::ops::Bound;
 use crate::Result;
 use crate::state::kv::{Batch, Reader, Slice, Visit, scan_with_changes};
 
+/// The rows that the state machine adds to each batch: the applied state and the digest.
+const BOOKKEEPING_ROWS: usize = 2;
+
 /// The rows of `base` with buffered changes on top.
 pub struct Overlay<'a, R> {
     base: &'a R,
@@ -33,9 +36,9 @@ impl<'a, R: Reader> Overlay<'a, R> {
 
     /// Returns the changes as a batch, with one change per row.
     pub fn into_batch(self) -> Batch {
-        Batch {
-            changes: self.changes.into_iter().collect(),
-        }
+        let mut changes = Vec::with_capacity(self.changes.len() + BOOKKEEPING_ROWS);
+        changes.extend(self.changes);
+        Batch { changes }
     }
 }
 
