@@ -20,6 +20,8 @@ pub const SLICE_PAYLOAD_BYTES: usize = SLICE_BLOCKS * BLOCK_PAYLOAD_BYTES;
 
 /// Largest payload that is stored as one record in a log segment, bytes.
 pub const SMALL_BLOB_BYTES: usize = 128 << 10;
+/// From this many cores on, core 0 is left to Raft, whose work grows with the writes of all cores.
+pub const CORES_TO_RESERVE_ONE: usize = if cfg!(sim) { 3 } else { 8 };
 /// Maximum number of blocks in an extent.
 pub const EXTENT_BLOCKS: usize = if cfg!(sim) { 32 } else { 1024 };
 /// Largest framed size of an extent, bytes.

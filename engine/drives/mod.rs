@@ -38,7 +38,7 @@ use crate::limits::{
     DEFAULT_OPEN_FILES, DRIVE_SLOTS, LEAST_ROOM_BYTES, MIN_OPEN_FILES, REPAIR_HEADROOM_DIVISOR,
     REPAIR_HEADROOM_MAX_BYTES,
 };
-use crate::placement::{DriveId, Partition};
+use crate::placement::{DriveId, Partition, owning_core};
 
 pub(crate) const NO_FREE_SLOT: Error =
     Error::Busy("the node has opened too many drives; restart it");
@@ -296,7 +296,7 @@ impl NodeDrives {
 
     /// The core that owns a store of a drive.
     pub fn core_of(&self, drive: &NodeDrive, store: usize) -> usize {
-        (drive.first_store + store) % self.cores
+        owning_core(drive.first_store + store, self.cores)
     }
 
     /// Sets whether clients leave the [`repair_headroom`] of each drive. The only drive of a cluster needs none.

@@ -20,6 +20,7 @@ use crc_fast::CrcAlgorithm;
 use smallvec::SmallVec;
 
 use crate::ids::mix64;
+use crate::limits::CORES_TO_RESERVE_ONE;
 use crate::limits::SMALL_BLOB_BYTES;
 
 /// Number of partitions. It never changes.
@@ -108,7 +109,21 @@ fn hash(name: &[u8]) -> Partition {
 /// # Panics
 /// If `cores` is 0.
 pub fn home_core(partition: Partition, cores: usize) -> usize {
-    usize::from(partition) % cores
+    owning_core(partition.into(), cores)
+}
+
+/// Whether core 0 only runs Raft on a node with `cores` cores. It then owns no partition and no store.
+pub fn is_raft_core_reserved(cores: usize) -> bool {
+    cores >= CORES_TO_RESERVE_ONE
+}
+
+/// Deals out numbered items to the cores in turn, and returns the core of one.
+pub(crate) fn owning_core(item: usize, cores: usize) -> usize {
+    if is_raft_core_reserved(cores) {
+        1 + item % (cores - 1)
+    } else {
+        item % cores
+    }
 }
 
 /// How a blob is coded: k data shards and m parity shards.
@@ -228,5 +243,14 @@ mod tests {
     fn home_core_is_the_remainder() {
         assert_eq!(home_core(4095, 4), 3);
         assert_eq!(home_core(4095, 1), 0);
+    }
+
+    #[test]
+    fn core_0_of_a_large_node_owns_no_partition() {
+        let mut counts = [0; 9];
+        for partition in 0..PARTITIONS {
+            counts[home_core(partition, 9)] += 1;
+        }
+        assert_eq!(counts, [0, 512, 512, 512, 512, 512, 512, 512, 512]);
     }
 }

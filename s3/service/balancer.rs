@@ -12,8 +12,8 @@
 //! working. Consecutive requests touch no shared memory.
 //!
 //! Core 0 also runs Raft, whose work grows with the requests of all cores. With four cores it gets
-//! half as many connections as each other core, and with eight or more cores it gets a quarter as
-//! many.
+//! half as many connections as each other core. With eight or more, it gets only those for which no
+//! other core has room.
 //!
 //! Choosing a core and counting the connection there is one step under a lock: cores that accept at
 //! the same time would otherwise all pick the same one.
@@ -23,12 +23,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::io::{Accepted, Receiver, Sender, mailboxes};
+use engine::placement::is_raft_core_reserved;
 
 use super::Port;
 use crate::limits::{CLOSING_CONNECTIONS, HANDED_CONNECTIONS};
-
-/// The maximum weight of a connection on core 0. On the other cores its weight is 1.
-const RAFT_CORE_WEIGHT: usize = 4;
 
 /// The load of a core. Aligned to a cache line to avoid false sharing between cores.
 #[derive(Default)]
@@ -90,11 +88,18 @@ fn choose(
     connections_max: usize,
 ) -> Option<usize> {
     let cores_with_room = (0..loads.len()).filter(|core| loads[*core].total < connections_max);
-    let raft_core_weight = (loads.len() / 2).clamp(1, RAFT_CORE_WEIGHT);
+    let raft_core_weight = (loads.len() / 2).max(1);
+    let is_reserved = is_raft_core_reserved(loads.len());
     cores_with_room.min_by_key(|&core| {
         let weight = if core == 0 { raft_core_weight } else { 1 };
         let ConnectionCounts { active, total } = loads[core];
-        ((active + 1) * weight, total, core != accepting_core)
+        let is_last_resort = core == 0 && is_reserved;
+        (
+            is_last_resort,
+            (active + 1) * weight,
+            total,
+            core != accepting_core,
+        )
     })
 }
 
@@ -260,7 +265,7 @@ mod tests {
 
     #[test]
     fn core_0_gets_fewer_connections_on_a_large_machine() {
-        for (cores, on_core_0) in [(2, 12), (4, 6), (16, 3)] {
+        for (cores, on_core_0) in [(2, 12), (4, 6), (16, 0)] {
             let mut loads = vec![(0, 0); cores];
             for _ in 0..12 * (cores - 1) + on_core_0 {
                 let core = choose_from_pairs(&loads, 0, 1000).unwrap();
@@ -292,6 +297,9 @@ mod tests {
     fn a_core_at_its_cap_gets_no_connection() {
         assert_eq!(choose_from_pairs(&[(0, 10), (9, 9)], 0, 10), Some(1));
         assert_eq!(choose_from_pairs(&[(0, 10), (10, 10)], 0, 10), None);
+        let mut loads = [(0, 10); 8];
+        loads[0] = (9, 9);
+        assert_eq!(choose_from_pairs(&loads, 1, 10), Some(0));
     }
 
     #[test]

@@ -141,7 +141,7 @@ pub struct Flags {
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
     domain: Vec<String>,
-    /// Number of worker threads [default: one per available CPU]
+    /// Number of worker threads [default: one per available CPU, less one above 8]
     #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
     cores: Option<u16>,
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]

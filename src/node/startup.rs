@@ -53,6 +53,15 @@ pub fn begin(config: &Config) -> Result<()> {
     event_log::start(&config.event_log)
 }
 
+/// Returns one core for each CPU. A large machine keeps a CPU free for apply, through which every write passes.
+fn default_cores(cpus: usize) -> u16 {
+    let mut cores = cpus;
+    if engine::placement::is_raft_core_reserved(cpus - 1) {
+        cores -= 1;
+    }
+    cores.min(crate::data_dir::CORES_MAX.into()) as u16
+}
+
 /// Checks the machine, and acquires the resources that the node needs. `credentials` begins with the root credential.
 pub fn prepare(
     mut config: Config,
@@ -64,9 +73,7 @@ pub fn prepare(
     let record = identity.record.clone();
     let open_files = checks::open_files()?;
     let cpus = std::thread::available_parallelism().map_or(1, |cpus| cpus.get());
-    let cores = config
-        .cores
-        .unwrap_or(cpus.min(usize::from(crate::data_dir::CORES_MAX)) as u16);
+    let cores = config.cores.unwrap_or(default_cores(cpus));
     let memory = MemoryPlan::new(config.memory, cores, memory::of_machine())?;
     memory.limit_page_size();
     crate::net::replies::set_limit(memory.replies);
@@ -219,4 +226,14 @@ fn signers(credentials: Vec<Credentials>) -> Signers {
         let secret = Secret::new(pair.secret_access_key.as_str());
         (pair.access_key_id, secret)
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_machine_keeps_a_cpu_free() {
+        assert_eq!([1, 8, 9, 64, 512].map(default_cores), [1, 8, 8, 63, 256]);
+    }
 }
