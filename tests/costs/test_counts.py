@@ -54,6 +54,15 @@ def test_a_filled_store_writes_each_byte_once_keeps_its_files_open_and_rests():
         falls_to(0.25, lambda: idle_cpu_share(node))
 
 
+def test_a_lone_put_puts_few_threads_to_sleep_and_writes_few_pages():
+    """On a large cluster most batches hold one request. The object takes two pages, and its log entry one."""
+    require("perf", root=True)
+    with cluster(1, cores=1, drives=0) as [node]:
+        flags = {"size": 4096, "connections": 1, "requests": 500, "signing": "unsigned"}
+        falls_to(12, lambda: kernel_counts([node], node.user, "put", **flags)["thread sleeps"])
+        falls_to(14 << 10, lambda: kernel_counts([node], node.user, "put", **flags)["bytes written"])
+
+
 def test_apply_reads_no_disk_for_a_cold_overwrite():
     with cluster(1, cores=1, drives=1, serve_args=["--memory", "128MiB"]) as [node]:
         flags = {"size": 64, "keys": 40_000, "signing": "unsigned", "connections": 256}
