@@ -1,33 +1,57 @@
-//! A size-bounded key-value cache with approximate LRU eviction.
+//! A size-bounded key-value cache that evicts the least recently used entry.
 //!
-//! It has two generations: when the young generation exceeds half of the capacity, the old generation is dropped and
-//! the young one takes its place. A hit in the old generation promotes the entry.
+//! The work of an insertion depends on the size of its entry, and not on the size of the cache: it evicts only what it needs
+//! to fit, and can make only one small table grow. A cache with one table, as in the usual libraries, would stop its core
+//! while millions of entries are rehashed.
+//!
+//! The order of eviction depends only on the calls, so the simulator can replay it.
 
 use std::hash::{BuildHasher, Hasher};
-use std::mem::swap;
+use std::mem::replace;
 
 use hashbrown::HashTable;
+use slab::Slab;
 
 use crate::FixedState;
 
 /// Memory charged per entry besides its key and its value.
 const ENTRY_OVERHEAD_BYTES: usize = 112;
+/// A cache has one table for each such part of its capacity, so a table has at most about 19,000 entries.
+const BYTES_PER_TABLE: usize = 2 << 20;
 
-struct Item<V> {
+/// Where an entry is stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Position {
+    table: u32,
+    slot: u32,
+}
+
+/// An entry, and its neighbours in the order of use.
+struct Entry<V> {
     key: Box<[u8]>,
+    hash: u64,
     value: V,
     bytes: usize,
+    newer: Option<Position>,
+    older: Option<Position>,
+}
+
+/// The entries whose hashes lie in one range.
+struct Table<V> {
+    entries: Slab<Entry<V>>,
+    slots: HashTable<u32>,
 }
 
 /// The cache. Values should be cheap to clone.
 pub struct LruCache<V> {
-    young: HashTable<Item<V>>,
-    old: HashTable<Item<V>>,
-    young_bytes: usize,
-    half_bytes: usize,
+    tables: Box<[Table<V>]>,
+    newest: Option<Position>,
+    oldest: Option<Position>,
+    len: usize,
+    bytes: usize,
+    capacity_bytes: usize,
 }
 
-/// Both tables use the same hash, so that a key is hashed once.
 fn hash(key: &[u8]) -> u64 {
     let mut hasher = FixedState.build_hasher();
     hasher.write(key);
@@ -35,30 +59,28 @@ fn hash(key: &[u8]) -> u64 {
 }
 
 impl<V: Clone> LruCache<V> {
-    /// Creates a cache that holds at most `bytes` of entries.
+    /// Creates a cache that holds at most `bytes` of entries, or a single larger entry.
     pub fn new(bytes: usize) -> LruCache<V> {
+        let new_table = |_| Table {
+            entries: Slab::new(),
+            slots: HashTable::new(),
+        };
+        let table_count = bytes.div_ceil(BYTES_PER_TABLE).max(1);
         LruCache {
-            young: HashTable::new(),
-            old: HashTable::new(),
-            young_bytes: 0,
-            half_bytes: bytes / 2,
+            tables: (0..table_count).map(new_table).collect(),
+            newest: None,
+            oldest: None,
+            len: 0,
+            bytes: 0,
+            capacity_bytes: bytes,
         }
     }
 
     /// Returns the value of a key, and marks the entry as recently used.
     pub fn get(&mut self, key: &[u8]) -> Option<V> {
-        let hash = hash(key);
-        if let Some(entry) = self.young.find(hash, |entry| *entry.key == *key) {
-            return Some(entry.value.clone());
-        }
-        let (entry, _) = self
-            .old
-            .find_entry(hash, |entry| *entry.key == *key)
-            .ok()?
-            .remove();
-        let value = entry.value.clone();
-        self.add(hash, entry);
-        Some(value)
+        let position = self.find(hash(key), key)?;
+        self.mark_used(position);
+        Some(self.entry(position).value.clone())
     }
 
     /// Stores a value of `bytes` bytes, unless the key has a value for which `replaces` returns false.
@@ -71,119 +93,223 @@ impl<V: Clone> LruCache<V> {
     ) {
         let hash = hash(key);
         let bytes = ENTRY_OVERHEAD_BYTES + key.len() + bytes;
-        if let Some(entry) = self.young.find_mut(hash, |entry| *entry.key == *key) {
-            if replaces(&entry.value) {
-                self.young_bytes = self.young_bytes + bytes - entry.bytes;
-                entry.value = value;
-                entry.bytes = bytes;
-                self.rotate_if_full();
+        if let Some(position) = self.find(hash, key) {
+            let entry = self.entry(position);
+            if !replaces(&entry.value) {
+                return;
             }
-            return;
+            entry.value = value;
+            let replaced_bytes = replace(&mut entry.bytes, bytes);
+            self.bytes = self.bytes - replaced_bytes + bytes;
+            self.mark_used(position);
+        } else {
+            self.add(Entry {
+                key: key.into(),
+                hash,
+                value,
+                bytes,
+                newer: None,
+                older: None,
+            });
         }
-        let key = match self.old.find_entry(hash, |entry| *entry.key == *key) {
-            Ok(occupied) if !replaces(&occupied.get().value) => return,
-            Ok(occupied) => {
-                let (old_entry, _) = occupied.remove();
-                old_entry.key
-            }
-            Err(_) => key.into(),
-        };
-        self.add(hash, Item { key, value, bytes });
+        while self.bytes > self.capacity_bytes
+            && self.len > 1
+            && let Some(oldest) = self.oldest
+        {
+            crate::reach!("cache-entry-evicted");
+            self.remove(oldest);
+        }
     }
 
     /// Removes a key's value if `matches` returns true for it.
     pub fn remove_if(&mut self, key: &[u8], matches: impl Fn(&V) -> bool) {
-        let hash = hash(key);
-        let is_match = |entry: &Item<V>| *entry.key == *key && matches(&entry.value);
-        if let Ok(occupied) = self.young.find_entry(hash, is_match) {
-            let (entry, _) = occupied.remove();
-            self.young_bytes -= entry.bytes;
-        } else if let Ok(occupied) = self.old.find_entry(hash, is_match) {
-            occupied.remove();
+        if let Some(position) = self.find(hash(key), key)
+            && matches(&self.entry(position).value)
+        {
+            self.remove(position);
         }
     }
 
-    /// Adds a key that the younger generation does not have.
-    fn add(&mut self, hash: u64, entry: Item<V>) {
-        self.young_bytes += entry.bytes;
-        self.young
-            .insert_unique(hash, entry, |entry| self::hash(&entry.key));
-        self.rotate_if_full();
-    }
-
-    /// Rotates the generations once the young generation exceeds half of the capacity.
-    fn rotate_if_full(&mut self) {
-        if self.young_bytes > self.half_bytes {
-            crate::reach!("cache-generation-dropped", !self.old.is_empty());
-            // Both tables keep their allocations: the next generation will be as large as the last.
-            swap(&mut self.young, &mut self.old);
-            self.young.clear();
-            self.young_bytes = 0;
-        }
-    }
-
-    /// Removes all entries.
+    /// Drops all entries at once, which takes too long for a cache of more than a few MiB.
     pub fn clear(&mut self) {
-        self.young.clear();
-        self.old.clear();
-        self.young_bytes = 0;
+        *self = LruCache::new(self.capacity_bytes);
     }
 
     /// Number of entries.
     pub fn len(&self) -> usize {
-        self.young.len() + self.old.len()
+        self.len
     }
 
     /// Whether there are no entries.
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.len == 0
+    }
+
+    /// Chooses a table by the middle of a hash, because the table itself uses both ends.
+    fn table_of(&self, hash: u64) -> u32 {
+        let middle = u64::from((hash >> 24) as u32);
+        ((middle * self.tables.len() as u64) >> 32) as u32
+    }
+
+    fn find(&self, hash: u64, key: &[u8]) -> Option<Position> {
+        let table = self.table_of(hash);
+        let Table { entries, slots } = &self.tables[table as usize];
+        let slot = *slots.find(hash, |slot| *entries[*slot as usize].key == *key)?;
+        Some(Position { table, slot })
+    }
+
+    fn entry(&mut self, position: Position) -> &mut Entry<V> {
+        &mut self.tables[position.table as usize].entries[position.slot as usize]
+    }
+
+    /// Adds an entry whose key is not in the cache.
+    fn add(&mut self, entry: Entry<V>) {
+        self.len += 1;
+        self.bytes += entry.bytes;
+        let hash = entry.hash;
+        let table = self.table_of(hash);
+        let Table { entries, slots } = &mut self.tables[table as usize];
+        let slot = entries.insert(entry) as u32;
+        slots.insert_unique(hash, slot, |slot| entries[*slot as usize].hash);
+        self.link_as_newest(Position { table, slot });
+    }
+
+    fn remove(&mut self, position: Position) {
+        self.unlink(position);
+        let Table { entries, slots } = &mut self.tables[position.table as usize];
+        let entry = entries.remove(position.slot as usize);
+        slots
+            .find_entry(entry.hash, |slot| *slot == position.slot)
+            .expect("every entry is in its table")
+            .remove();
+        self.len -= 1;
+        self.bytes -= entry.bytes;
+    }
+
+    fn mark_used(&mut self, position: Position) {
+        if self.newest != Some(position) {
+            self.unlink(position);
+            self.link_as_newest(position);
+        }
+    }
+
+    fn unlink(&mut self, position: Position) {
+        let Entry { newer, older, .. } = *self.entry(position);
+        match newer {
+            Some(newer) => self.entry(newer).older = older,
+            None => self.newest = older,
+        }
+        match older {
+            Some(older) => self.entry(older).newer = newer,
+            None => self.oldest = newer,
+        }
+    }
+
+    fn link_as_newest(&mut self, position: Position) {
+        let older = self.newest.replace(position);
+        let entry = self.entry(position);
+        entry.newer = None;
+        entry.older = older;
+        match older {
+            Some(older) => self.entry(older).newer = Some(position),
+            None => self.oldest = Some(position),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::rc::Rc;
+
+    use proptest::prelude::*;
+
     use super::*;
 
-    fn four_of_ten_bytes() -> LruCache<u32> {
-        LruCache::new(4 * (ENTRY_OVERHEAD_BYTES + 11))
+    /// Regression: half of the cache was dropped at once, and its one table was rehashed at once. With 1 GiB, a core stood still
+    /// for 47 ms.
+    #[test]
+    fn an_insertion_drops_one_entry_and_moves_few_however_large_the_cache_is() {
+        const ENTRY_BYTES: usize = 1024;
+        let capacity_bytes = 64 * BYTES_PER_TABLE;
+        let entries_max = capacity_bytes / ENTRY_BYTES;
+        let value_bytes = ENTRY_BYTES - ENTRY_OVERHEAD_BYTES - size_of::<usize>();
+        let mut cache = LruCache::new(capacity_bytes);
+        let value = Rc::new(());
+        for count in 1..=entries_max * 3 / 2 {
+            let key = count.to_le_bytes();
+            cache.insert(&key, value.clone(), value_bytes, |_| true);
+            let live_values = Rc::strong_count(&value) - 1;
+            assert_eq!(live_values, count.min(entries_max));
+            // Only this table can have grown.
+            let table = &cache.tables[cache.table_of(hash(&key)) as usize];
+            assert!(table.entries.len() < 2 * BYTES_PER_TABLE / ENTRY_BYTES);
+        }
     }
 
     #[test]
-    fn values_that_grow_in_place_are_counted() {
-        let mut recent = four_of_ten_bytes();
-        recent.insert(b"a", 1, 1, |_| true);
-        recent.insert(b"a", 2, 1_000_000, |_| true);
-        recent.insert(b"b", 3, 1_000_000, |_| true);
-        assert_eq!(recent.get(b"a"), None);
-        assert_eq!(recent.len(), 1);
+    fn an_entry_that_exceeds_the_capacity_stays_until_the_next_insertion() {
+        let mut cache = LruCache::new(1000);
+        cache.insert(b"a", 1, 1, |_| true);
+        cache.insert(b"b", 2, 1, |_| true);
+        cache.insert(b"a", 3, 1_000_000, |_| true);
+        assert_eq!((cache.get(b"a"), cache.get(b"b")), (Some(3), None));
+        cache.insert(b"c", 4, 1, |_| true);
+        assert_eq!((cache.get(b"a"), cache.get(b"c")), (None, Some(4)));
     }
 
-    #[test]
-    fn used_entries_stay_and_memory_is_bounded() {
-        let mut recent = four_of_ten_bytes();
-        recent.insert(b"a", 0, 10, |_| true);
-        for number in 0..100_u8 {
-            assert!(recent.get(b"a").is_some(), "{number}");
-            recent.insert(&[number], 1, 10, |_| true);
-            assert!(recent.len() <= 6);
-        }
-        assert_eq!(recent.get(&[3]), None);
+    #[derive(Clone, Debug)]
+    enum Call {
+        Get,
+        Insert { bytes: usize, replaces: bool },
+        Remove { matches: bool },
+        Clear,
     }
 
-    #[test]
-    fn a_value_is_removed_from_either_generation_only_if_it_matches() {
-        let mut recent = four_of_ten_bytes();
-        for key in [b"a", b"b", b"c", b"d"] {
-            recent.insert(key, key[0].into(), 10, |_| true);
+    fn call() -> impl Strategy<Value = Call> {
+        prop_oneof![
+            20 => Just(Call::Get),
+            40 => (0..BYTES_PER_TABLE, any::<bool>()).prop_map(|(bytes, replaces)| Call::Insert { bytes, replaces }),
+            10 => any::<bool>().prop_map(|matches| Call::Remove { matches }),
+            1 => Just(Call::Clear),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn the_cache_behaves_like_a_list_in_the_order_of_use(calls in prop::collection::vec((0..12_u8, call()), 0..200)) {
+            let capacity_bytes = 3 * BYTES_PER_TABLE;
+            let mut cache = LruCache::new(capacity_bytes);
+            // The keys, values and sizes, oldest first.
+            let mut list: Vec<(u8, usize, usize)> = Vec::new();
+            for (value, (key, call)) in calls.into_iter().enumerate() {
+                let found = list.iter().position(|entry| entry.0 == key);
+                match call {
+                    Call::Get => {
+                        let entry = found.map(|index| list.remove(index));
+                        list.extend(entry);
+                        prop_assert_eq!(cache.get(&[key]), entry.map(|entry| entry.1));
+                    }
+                    Call::Insert { bytes, replaces } => {
+                        cache.insert(&[key], value, bytes, |_| replaces);
+                        if replaces || found.is_none() {
+                            list.retain(|entry| entry.0 != key);
+                            list.push((key, value, ENTRY_OVERHEAD_BYTES + 1 + bytes));
+                        }
+                        while list.iter().map(|entry| entry.2).sum::<usize>() > capacity_bytes {
+                            list.remove(0);
+                        }
+                    }
+                    Call::Remove { matches } => {
+                        cache.remove_if(&[key], |_| matches);
+                        list.retain(|entry| entry.0 != key || !matches);
+                    }
+                    Call::Clear => {
+                        cache.clear();
+                        list.clear();
+                    }
+                }
+                prop_assert_eq!(cache.len(), list.len());
+            }
         }
-        assert_eq!((recent.old.len(), recent.young.len()), (3, 1));
-        for key in [b"a", b"d"] {
-            let before = recent.len();
-            recent.remove_if(key, |value| *value == u32::from(b'b'));
-            assert_eq!(recent.len(), before);
-            recent.remove_if(key, |value| *value == u32::from(key[0]));
-            assert_eq!((recent.get(key), recent.len()), (None, before - 1));
-        }
-        assert_eq!(recent.young_bytes, 0);
     }
 }

@@ -13,8 +13,24 @@ use engine::FixedState;
 use engine::lru::LruCache;
 use hashbrown::HashMap;
 
-/// A key's value (`None` if absent), and the log index at which it is known to be valid.
-type CacheEntry<V> = (Option<Arc<V>>, u64);
+struct CacheEntry<V> {
+    /// `None` if the key is absent.
+    value: Option<Arc<V>>,
+    /// The log index at which the value is known to be valid.
+    index: u64,
+    /// The entry counts only during this epoch.
+    epoch: u64,
+}
+
+// A derived implementation would require `V: Clone`.
+impl<V> Clone for CacheEntry<V> {
+    fn clone(&self) -> Self {
+        CacheEntry {
+            value: self.value.clone(),
+            ..*self
+        }
+    }
+}
 
 struct InFlightRead<V> {
     readers: usize,
@@ -35,8 +51,10 @@ pub struct Cache<V> {
     entries: LruCache<CacheEntry<V>>,
     in_flight: HashMap<Rc<[u8]>, InFlightRead<V>, FixedState>,
     weigh: fn(&V) -> usize,
-    /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
+    /// The number of snapshots that were installed.
     epoch: u64,
+    /// Log index of the last installed snapshot. Older values are not cached, because no update would correct them.
+    epoch_index: u64,
     stats: CacheStats,
 }
 
@@ -47,7 +65,7 @@ pub struct CacheStats {
     pub hits: u64,
     /// Lookups that did not.
     pub misses: u64,
-    /// Entries.
+    /// Entries, including those of earlier epochs that have yet to be evicted.
     pub entries: usize,
 }
 
@@ -59,40 +77,52 @@ impl<V> Cache<V> {
             in_flight: HashMap::default(),
             weigh,
             epoch: 0,
+            epoch_index: 0,
             stats: CacheStats::default(),
         }
     }
 
     /// Looks up a key. Returns `None` on a miss, and `Some(None)` if the key is known to be absent.
     pub fn get(&mut self, key: &[u8]) -> Option<Option<Arc<V>>> {
-        let entry = self.entries.get(key);
-        match entry {
-            Some(_) => self.stats.hits += 1,
-            None => self.stats.misses += 1,
+        match self.entries.get(key) {
+            Some(entry) if entry.epoch == self.epoch => {
+                self.stats.hits += 1;
+                Some(entry.value)
+            }
+            _ => {
+                self.stats.misses += 1;
+                None
+            }
         }
-        entry.map(|(value, _)| value)
     }
 
     /// Stores a value that is valid at log index `index`, unless the cached entry has a higher
     /// index.
     fn store(&mut self, key: &[u8], value: Option<Arc<V>>, index: u64, on_same_index: OnSameIndex) {
-        if index < self.epoch {
+        if index < self.epoch_index {
             return;
         }
         let bytes = value.as_ref().map_or(0, |value| (self.weigh)(value));
-        self.entries
-            .insert(key, (value, index), bytes, |(_, cached_index)| {
-                let is_newer = *cached_index < index
-                    || (on_same_index == OnSameIndex::Replace && *cached_index == index);
-                engine::reach!("stale-row-not-cached", !is_newer);
-                is_newer
-            });
+        let epoch = self.epoch;
+        let entry = CacheEntry {
+            value,
+            index,
+            epoch,
+        };
+        self.entries.insert(key, entry, bytes, |cached| {
+            let is_newer = cached.epoch < epoch
+                || cached.index < index
+                || (on_same_index == OnSameIndex::Replace && cached.index == index);
+            engine::reach!("stale-row-not-cached", !is_newer);
+            is_newer
+        });
     }
 
-    /// Clears the cache after a snapshot up to log index `index` was installed, because a snapshot produces no updates.
+    /// Invalidates all entries after a snapshot up to log index `index` was installed, because a snapshot produces no updates.
+    /// They are freed as new entries evict them, since freeing millions at once would stall the core.
     pub fn begin_epoch(&mut self, index: u64) {
-        self.entries.clear();
-        self.epoch = index;
+        self.epoch += 1;
+        self.epoch_index = index;
     }
 
     /// Applies an update from log index `index`.
@@ -113,8 +143,7 @@ impl<V> Cache<V> {
         }
         // Keep a newer value: it includes the change, and its index rejects the older updates
         // that are still to come.
-        self.entries
-            .remove_if(key, |(_, cached_index)| *cached_index <= index);
+        self.entries.remove_if(key, |cached| cached.index <= index);
     }
 
     /// Registers a store read of a key, and returns the key for the end of the read.
@@ -258,6 +287,18 @@ mod tests {
             Some(Arc::new(3))
         );
         assert_eq!(cache.get(b"b"), Some(Some(Arc::new(3))));
+    }
+
+    #[test]
+    fn a_new_epoch_frees_nothing_at_once_and_hides_even_values_with_a_higher_index() {
+        let mut cache = cache();
+        let old = Arc::new(1);
+        cache.update(b"a", Some(old.clone()), 12);
+        cache.begin_epoch(9);
+        assert_eq!(Arc::strong_count(&old), 2);
+        assert_eq!(cache.get(b"a"), None);
+        cache.update(b"a", Some(Arc::new(2)), 10);
+        assert_eq!(cache.get(b"a"), Some(Some(Arc::new(2))));
     }
 
     #[test]

@@ -124,7 +124,7 @@ pub const REACHED: &[&str] = &[
     "metadata-copy-given-up",
     "snapshot",
     "read-waits-for-a-late-core",
-    "cache-generation-dropped",
+    "cache-entry-evicted",
     "hot-blob-served",
     "stale-row-not-cached",
     "reclaim-queue-refilled-from-the-store",
