@@ -24,6 +24,8 @@
 //! newest first, uploads oldest first, parts by number. This holds because no component may contain a NUL, which a
 //! [`Name`] guarantees.
 
+use std::ffi::CStr;
+
 use engine::placement::Partition;
 use engine::placement::group::Group;
 
@@ -517,8 +519,8 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
 
 /// Splits at the next NUL: the text before it, and the bytes after it.
 pub(crate) fn component(bytes: &[u8]) -> Option<(&str, &[u8])> {
-    let nul = bytes.iter().position(|&byte| byte == 0)?;
-    Some((std::str::from_utf8(&bytes[..nul]).ok()?, &bytes[nul + 1..]))
+    let text = CStr::from_bytes_until_nul(bytes).ok()?.to_str().ok()?;
+    Some((text, &bytes[text.len() + 1..]))
 }
 
 #[cfg(test)]

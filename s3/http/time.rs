@@ -74,6 +74,7 @@ fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)
 }
 
 /// Writes the last digits of a number into `field`, with leading zeros.
+#[inline]
 fn write_digits(field: &mut [u8], mut number: u32) {
     for digit in field.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;

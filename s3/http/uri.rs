@@ -83,9 +83,17 @@ fn push(byte: u8, table: &[bool; 256], out: &mut Vec<u8>) {
 /// Appends `bytes`, percent-encoded with upper-case digits.
 pub fn encode_into(bytes: &[u8], set: EncodeSet, out: &mut Vec<u8>) {
     let table = set.table();
-    for &byte in bytes {
+    let unchanged = count_unchanged(bytes, table);
+    out.extend_from_slice(&bytes[..unchanged]);
+    for &byte in &bytes[unchanged..] {
         push(byte, table, out);
     }
+}
+
+/// Returns the number of bytes at the start that need no encoding.
+fn count_unchanged(bytes: &[u8], table: &[bool; 256]) -> usize {
+    let first_changed = bytes.iter().position(|byte| !table[usize::from(*byte)]);
+    first_changed.unwrap_or(bytes.len())
 }
 
 /// Appends `raw`, decoded and encoded again, so that it comes out in canonical form however the
@@ -96,10 +104,7 @@ pub fn recode_into(raw: &[u8], set: EncodeSet, plus: Plus, out: &mut Vec<u8>) {
     loop {
         // Most bytes are unchanged.
         let rest = &raw[offset..];
-        let unchanged = rest
-            .iter()
-            .position(|byte| !table[usize::from(*byte)])
-            .unwrap_or(rest.len());
+        let unchanged = count_unchanged(rest, table);
         out.extend_from_slice(&rest[..unchanged]);
         offset += unchanged;
         if offset == raw.len() {

@@ -115,8 +115,8 @@ fn objects(
             xml.open("Contents");
             xml.key("Key", key, is_url_encoded);
             xml.second("LastModified", version.modified_ms);
-            xml.etag(&version.etag());
-            write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
+            xml.etag_of(version.md5, version.part_count);
+            write_spec(version.checksum, xml);
             xml.number("Size", version.size);
             if let Some(owner) = owner {
                 owner.write("Owner", xml);
@@ -263,7 +263,7 @@ fn tags_as_query(version: &VersionRecord) -> String {
 
 /// Writes a version's ETag, checksum algorithm, size and storage class.
 fn write_content_fields(version: &VersionRecord, xml: &mut Xml<'_>) {
-    xml.etag(&version.etag());
+    xml.etag_of(version.md5, version.part_count);
     write_spec(version.checksum.as_ref().map(Checksum::spec), xml);
     xml.number("Size", version.size);
     write_storage_class(version.storage_class.as_deref(), xml);

@@ -62,8 +62,13 @@ impl Checksum {
 /// Writes the algorithm and type of an object's checksum, without the value.
 fn write_spec(spec: Option<ChecksumSpec>, xml: &mut write::Xml<'_>) {
     if let Some((algorithm, kind)) = spec.and_then(ChecksumSpec::known) {
-        xml.text("ChecksumAlgorithm", checksum::name(algorithm));
-        xml.text("ChecksumType", checksum::type_name(kind));
+        xml.raw(&[
+            "<ChecksumAlgorithm>",
+            checksum::name(algorithm),
+            "</ChecksumAlgorithm><ChecksumType>",
+            checksum::type_name(kind),
+            "</ChecksumType>",
+        ]);
     }
 }
 

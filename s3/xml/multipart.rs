@@ -102,7 +102,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
         xml.open("Part");
         xml.number("PartNumber", part.number.into());
         xml.second("LastModified", part.modified_ms);
-        xml.etag(&part.md5.to_hex());
+        xml.etag_of(part.md5, 0);
         xml.number("Size", part.size);
         if let Some(algorithm) = algorithm
             && !part.checksum.is_empty()

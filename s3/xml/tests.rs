@@ -5,7 +5,8 @@ use raft::state::catalog::list::{
     Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker,
 };
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, PartRecord, UploadRecord, VersionKind, VersionRecord,
+    BlobRecord, BucketRecord, Bytes16, ListedFields, PartRecord, UploadRecord, VersionKind,
+    VersionRecord,
 };
 
 use super::list::{Continuation, ListEcho};
@@ -49,18 +50,11 @@ fn inner(root: &str, write: impl FnOnce(&mut Vec<u8>)) -> String {
 }
 
 fn object(key: &str, checksum: Option<ChecksumSpec>) -> Listed<ListedObject> {
-    let checksum = checksum.map(
-        |ChecksumSpec { algorithm, kind }| raft::state::record::Checksum {
-            algorithm,
-            kind,
-            value: Vec::new(),
-        },
-    );
-    let version = VersionRecord {
+    let version = ListedFields {
         md5: e().0,
         size: 3,
         checksum,
-        ..VersionRecord::default()
+        ..ListedFields::default()
     };
     Listed::Row(ListedObject {
         key: key.to_owned(),

@@ -9,6 +9,8 @@
 //! reject the whole document, including an error's code.) Lists with `encoding-type=url` preserve
 //! such keys.
 
+use raft::state::record::{Bytes16, write_etag};
+
 use crate::http::push_u64;
 use crate::http::time::iso8601_ms;
 use crate::http::uri::{self, EncodeSet};
@@ -38,16 +40,23 @@ impl<'a> Xml<'a> {
     }
 
     /// Opens an element.
+    #[inline]
     pub fn open(&mut self, name: &str) {
-        self.raw(&["<", name, ">"]);
+        self.out.push(b'<');
+        self.out.extend_from_slice(name.as_bytes());
+        self.out.push(b'>');
     }
 
     /// Closes an element.
+    #[inline]
     pub fn close(&mut self, name: &str) {
-        self.raw(&["</", name, ">"]);
+        self.out.extend_from_slice(b"</");
+        self.out.extend_from_slice(name.as_bytes());
+        self.out.push(b'>');
     }
 
     /// Writes an element with escaped text.
+    #[inline]
     pub fn text(&mut self, name: &str, text: &str) {
         self.open(name);
         escape(text, self.out);
@@ -62,6 +71,7 @@ impl<'a> Xml<'a> {
     }
 
     /// Writes an element that contains a number.
+    #[inline]
     pub fn number(&mut self, name: &str, number: u64) {
         self.open(name);
         push_u64(number, self.out);
@@ -87,6 +97,7 @@ impl<'a> Xml<'a> {
     }
 
     /// Writes an element that contains a time in milliseconds.
+    #[inline]
     pub fn time(&mut self, name: &str, unix_ms: u64) {
         self.open(name);
         self.out.extend_from_slice(&iso8601_ms(unix_ms));
@@ -95,6 +106,7 @@ impl<'a> Xml<'a> {
 
     /// Writes a time without its fraction of a second, as AWS does, so that it agrees with the
     /// Last-Modified header.
+    #[inline]
     pub fn second(&mut self, name: &str, unix_ms: u64) {
         self.time(name, unix_ms - unix_ms % 1000);
     }
@@ -106,8 +118,16 @@ impl<'a> Xml<'a> {
         self.raw(&["&quot;</ETag>"]);
     }
 
+    /// Writes the ETag element of an object with this MD5 and this number of parts.
+    pub fn etag_of(&mut self, md5: Bytes16, part_count: u32) {
+        self.raw(&["<ETag>&quot;"]);
+        write_etag(md5, part_count, self.out);
+        self.raw(&["&quot;</ETag>"]);
+    }
+
     /// Writes an element that contains a key or prefix, percent-encoded if the request has
     /// `encoding-type=url`.
+    #[inline]
     pub fn key(&mut self, name: &str, key: &str, is_url_encoded: bool) {
         self.open(name);
         if is_url_encoded {
@@ -123,7 +143,18 @@ impl<'a> Xml<'a> {
         escape(text, self.out);
     }
 
+    /// The length of the buffer, in bytes.
+    pub(super) fn written_bytes(&self) -> usize {
+        self.out.len()
+    }
+
+    /// Makes room for `bytes` more.
+    pub(super) fn reserve(&mut self, bytes: usize) {
+        self.out.reserve(bytes);
+    }
+
     /// Writes text that is already XML.
+    #[inline]
     pub(super) fn raw(&mut self, parts: &[&str]) {
         for part in parts {
             self.out.extend_from_slice(part.as_bytes());
@@ -140,6 +171,15 @@ pub fn is_xml_char(character: char) -> bool {
 /// U+FFFD.
 pub fn escape(text: &str, out: &mut Vec<u8>) {
     let bytes = text.as_bytes();
+    // Without branches, the compiler tests many bytes at a time.
+    let may_need_escaping = bytes.iter().fold(false, |found, &byte| {
+        let is_markup = (byte == b'&') | (byte == b'<') | (byte == b'>') | (byte == b'"');
+        found | is_markup | (byte < 0x20) | (byte == 0xef)
+    });
+    if !may_need_escaping {
+        out.extend_from_slice(bytes);
+        return;
+    }
     let mut copied_up_to = 0;
     for (offset, &byte) in bytes.iter().enumerate() {
         let (length, replacement): (usize, &[u8]) = match byte {

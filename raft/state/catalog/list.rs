@@ -26,7 +26,7 @@ use crate::state::key::{self, Name};
 use crate::state::kv::{Reader, ScanBudget};
 use crate::state::read;
 use crate::state::record::{
-    BucketRecord, Bytes16, PartRecord, Record, UploadRecord, VersionRecord,
+    BucketRecord, Bytes16, ListedFields, PartRecord, Record, UploadRecord, VersionRecord,
 };
 
 /// The parameters of a listing of a bucket's keys.
@@ -65,8 +65,8 @@ pub struct Page<T, M> {
 pub struct ListedObject {
     /// The object's key.
     pub key: String,
-    /// The object's current version, without its blobs if there are several.
-    pub version: VersionRecord,
+    /// What a listing shows of the object's current version.
+    pub version: ListedFields,
 }
 
 /// A version in a listing.
@@ -150,7 +150,7 @@ pub fn objects(
         if !older.is_empty() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }
-        let version = VersionRecord::from_row(value)?;
+        let version = ListedFields::from_row(value)?;
         if version.is_delete_marker() {
             return Ok(RowAction::Skip { same_tail: 0 });
         }

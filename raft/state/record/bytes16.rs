@@ -56,9 +56,22 @@ impl Bytes16 {
         }
     }
 
+    /// Returns the 32 lower-case hexadecimal digits of the bytes.
+    pub fn hex_digits(self) -> [u8; 32] {
+        let mut digits = [[0; 2]; 16];
+        for (pair, byte) in digits.iter_mut().zip(self.to_bytes()) {
+            *pair = [byte >> 4, byte & 15];
+        }
+        // Without a table, the compiler converts sixteen digits at a time.
+        std::array::from_fn(|index| match digits.as_flattened()[index] {
+            digit @ ..10 => b'0' + digit,
+            digit => b'a' - 10 + digit,
+        })
+    }
+
     /// Formats the bytes as lower-case hexadecimal.
     pub fn to_hex(self) -> String {
-        format!("{:032x}", u128::from_be_bytes(self.to_bytes()))
+        self.hex_digits().into_iter().map(char::from).collect()
     }
 }
 

@@ -31,7 +31,9 @@ pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType}
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
 pub use super::catalog::object::tag::{Tag, Tags};
 pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
-pub use super::catalog::version::record::{VersionKind, VersionPointer, VersionRecord, public_id};
+pub use super::catalog::version::record::{
+    ListedFields, VersionKind, VersionPointer, VersionRecord, public_id, write_etag,
+};
 pub use super::changes::consumer::{
     ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, ReplicaLoss, Scan,
     ScanEstimate, TargetOutage, Verification, VerificationPhase, VersionCount,

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::state::kv::{Batch, Kv, MemoryKv};
-use crate::state::record::{VersionKind, VersionPointer};
+use crate::state::record::{Checksum, VersionKind, VersionPointer};
 
 fn id(byte: u8) -> Bytes16 {
     [byte; 16].into()
@@ -46,6 +46,39 @@ fn page(kv: &MemoryKv, query: Query<'_>) -> (Vec<String>, Option<String>) {
         Listed::CommonPrefix(common) => format!("[{common}]"),
     };
     (page.entries.into_iter().map(text).collect(), page.next)
+}
+
+#[test]
+fn the_listed_fields_are_those_of_the_whole_record() {
+    let checksum = Checksum {
+        algorithm: 1,
+        kind: 1,
+        value: vec![7; 4],
+    };
+    let version = VersionRecord {
+        version_id: [1; 16].into(),
+        kind: VersionKind::DeleteMarker.into(),
+        modified_ms: 2,
+        size: 3,
+        md5: [4; 16].into(),
+        part_count: 5,
+        checksum: Some(checksum.clone()),
+        storage_class: Some("GLACIER".into()),
+        has_blob_list: true,
+        ..VersionRecord::default()
+    };
+    let expected = ListedFields {
+        kind: version.kind,
+        modified_ms: 2,
+        size: 3,
+        md5: version.md5,
+        part_count: 5,
+        checksum: Some(checksum.spec()),
+        storage_class: Some("GLACIER".into()),
+    };
+    assert_eq!(ListedFields::from_row(&version.to_row()), Ok(expected));
+    let unknown_kind = VersionRecord { kind: 9, ..version };
+    assert!(ListedFields::from_row(&unknown_kind.to_row()).is_err());
 }
 
 fn query<'a>(prefix: &'a str, delimiter: &'a str, marker: &'a str, max: usize) -> Query<'a> {

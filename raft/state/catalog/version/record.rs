@@ -2,8 +2,8 @@
 //! name than its id (`n/` row).
 
 use crate::state::record::{
-    BlobRecord, BucketRecord, Bytes16, Checksum, ObjectHeaders, ObjectLock, Record, Tags,
-    Versioning,
+    BlobRecord, BucketRecord, Bytes16, Checksum, ChecksumSpec, ObjectHeaders, ObjectLock, Record,
+    Tags, Versioning,
 };
 
 /// Whether a version is an object or a delete marker. Numbers are frozen.
@@ -152,6 +152,43 @@ impl VersionRecord {
     }
 }
 
+/// The fields of a [`VersionRecord`] that a listing of objects shows. Decoding a `v/` row as this skips the others.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[allow(missing_docs)]
+pub struct ListedFields {
+    #[prost(enumeration = "VersionKind", tag = "3")]
+    pub kind: i32,
+    #[prost(uint64, tag = "4")]
+    pub modified_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub size: u64,
+    #[prost(message, required, tag = "6")]
+    pub md5: Bytes16,
+    #[prost(uint32, tag = "7")]
+    pub part_count: u32,
+    /// A [`Checksum`] without its value.
+    #[prost(message, optional, tag = "9")]
+    pub checksum: Option<ChecksumSpec>,
+    #[prost(string, optional, tag = "11")]
+    pub storage_class: Option<String>,
+}
+
+impl ListedFields {
+    /// Whether the version is a delete marker.
+    pub fn is_delete_marker(&self) -> bool {
+        self.kind() == VersionKind::DeleteMarker
+    }
+}
+
+impl Record for ListedFields {
+    const NAME: &'static str = VersionRecord::NAME;
+
+    fn check(&self) -> Result<(), &'static str> {
+        VersionKind::try_from(self.kind).map_err(|_| "unknown version kind")?;
+        self.checksum.map_or(Ok(()), ChecksumSpec::check)
+    }
+}
+
 /// An `n/` row: the id of the version with an alias, or of the null version if that is not the newest.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct VersionPointer {
@@ -197,10 +234,16 @@ pub fn public_id(version_id: Bytes16, null_version: bool) -> String {
 
 /// See [`VersionRecord::etag`].
 pub(crate) fn etag(md5: Bytes16, part_count: u32) -> String {
-    let md5 = md5.to_hex();
-    if part_count == 0 {
-        md5
-    } else {
-        format!("{md5}-{part_count}")
+    let mut text = Vec::new();
+    write_etag(md5, part_count, &mut text);
+    text.into_iter().map(char::from).collect()
+}
+
+/// Appends the text of [`VersionRecord::etag`], which needs no escaping in a header or in XML.
+pub fn write_etag(md5: Bytes16, part_count: u32, out: &mut Vec<u8>) {
+    out.extend_from_slice(&md5.hex_digits());
+    if part_count > 0 {
+        out.push(b'-');
+        out.extend_from_slice(part_count.to_string().as_bytes());
     }
 }
