@@ -3,6 +3,7 @@
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use futures_lite::future::block_on;
 use raft::state::catalog::list::{self, ListedObject};
 use raft::state::key::Name;
 use raft::state::kv::{Batch, Kv, MemoryKv};
@@ -64,7 +65,13 @@ fn write(page: &Page, out: &mut Vec<u8>) {
         next_token: page.next.as_deref(),
         ..xml::Continuation::default()
     };
-    xml::objects_v2(echo, continuation, &page.entries, None, out);
+    block_on(xml::objects_v2(
+        echo,
+        continuation,
+        &page.entries,
+        None,
+        out,
+    ));
 }
 
 fn pages(c: &mut Criterion) {

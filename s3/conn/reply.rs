@@ -81,6 +81,11 @@ impl Reply {
     pub(crate) fn xml(write: impl FnOnce(&mut Vec<u8>)) -> Reply {
         let mut body = Vec::new();
         write(&mut body);
+        Reply::document(body)
+    }
+
+    /// A reply with an XML document.
+    pub(crate) fn document(body: Vec<u8>) -> Reply {
         let mut reply = Reply {
             body: ReplyBody::Bytes(body),
             ..Reply::empty(200)

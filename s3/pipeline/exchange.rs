@@ -26,7 +26,7 @@ use crate::request::{condition, encryption as sse, ineffective, object_headers, 
 use crate::route::Route;
 use crate::service::Service;
 use crate::service::admission::{Admitted, account};
-use crate::service::fair_semaphore::Share;
+use crate::service::fair_semaphore::{FairPermit, Share};
 use crate::service::scheduler::Turns;
 use crate::service::stages::Stage;
 
@@ -262,8 +262,14 @@ impl<'r, 'w> Exchange<'r, 'w> {
 
     /// Runs a scan of the metadata within the caller's share of the scanning threads.
     pub(crate) async fn scan<T>(&self, scan: impl Future<Output = raft::Result<T>>) -> S3Result<T> {
-        let _permit = self.service.admission.admit_scan(self.share()).await?;
+        let _permit = self.admit_scan().await?;
         Ok(scan.await?)
+    }
+
+    /// Waits until the caller may scan the metadata. A listing of keys holds the permit until it has written its document, which
+    /// limits the memory of unfinished documents.
+    pub(crate) async fn admit_scan(&self) -> S3Result<FairPermit> {
+        self.service.admission.admit_scan(self.share()).await
     }
 
     /// Returns about how many bytes a command makes every node write.

@@ -1,8 +1,10 @@
 //! Writes the XML responses of ListBuckets, GetBucketLocation, ListObjects, ListObjectsV2 and
 //! ListObjectVersions.
 //!
-//! Each function takes the request parameters that the response echoes, and the page.
+//! Each function takes the request parameters that the response echoes, and the page. Those that
+//! list keys yield to other tasks, because a page can take several MiB.
 
+use engine::io::yield_now;
 use raft::state::catalog::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
 use raft::state::record::{BucketRecord, Checksum, ObjectLock, VersionRecord};
 
@@ -10,6 +12,11 @@ use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
 use crate::http::uri::{EncodeSet, encode_into};
 use crate::request::object_lock::{hold_name, mode_name};
+
+/// A listing yields whenever it has written this many bytes.
+const YIELD_BYTES: usize = 64 << 10;
+/// The usual length of an entry's XML, in bytes.
+const ENTRY_BYTES: usize = 384;
 
 /// Appends `ListAllMyBucketsResult`.
 pub fn buckets(
@@ -81,27 +88,34 @@ impl ListEcho<'_> {
 }
 
 /// Writes the rows, then the common prefixes, in the order in which AWS sends them.
-pub(super) fn entries<T>(
+pub(super) async fn entries<T>(
     xml: &mut Xml<'_>,
     is_url_encoded: bool,
     entries: &[Listed<T>],
     row: impl Fn(&mut Xml<'_>, &T),
 ) {
-    for entry in entries {
-        if let Listed::Row(listed) = entry {
-            row(xml, listed);
+    xml.reserve(entries.len() * ENTRY_BYTES);
+    let is_row = |entry: &&Listed<T>| matches!(entry, Listed::Row(_));
+    let rows = entries.iter().filter(is_row);
+    let prefixes = entries.iter().filter(|entry| !is_row(entry));
+    let mut yielded_at_bytes = xml.written_bytes();
+    for entry in rows.chain(prefixes) {
+        match entry {
+            Listed::Row(listed) => row(xml, listed),
+            Listed::CommonPrefix(prefix) => {
+                xml.open("CommonPrefixes");
+                xml.key("Prefix", prefix, is_url_encoded);
+                xml.close("CommonPrefixes");
+            }
         }
-    }
-    for entry in entries {
-        if let Listed::CommonPrefix(prefix) = entry {
-            xml.open("CommonPrefixes");
-            xml.key("Prefix", prefix, is_url_encoded);
-            xml.close("CommonPrefixes");
+        if xml.written_bytes() - yielded_at_bytes >= YIELD_BYTES {
+            yielded_at_bytes = xml.written_bytes();
+            yield_now().await;
         }
     }
 }
 
-fn objects(
+async fn objects(
     xml: &mut Xml<'_>,
     is_url_encoded: bool,
     owner: Option<Owner<'_>>,
@@ -124,11 +138,12 @@ fn objects(
             write_storage_class(version.storage_class.as_deref(), xml);
             xml.close("Contents");
         },
-    );
+    )
+    .await;
 }
 
 /// Appends `ListBucketResult` of ListObjects, which names the owner of each object.
-pub fn objects_v1(
+pub async fn objects_v1(
     echo: ListEcho<'_>,
     marker: &str,
     page: &Page<ListedObject, String>,
@@ -146,7 +161,7 @@ pub fn objects_v1(
         xml.key("NextMarker", next, echo.is_url_encoded);
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    objects(&mut xml, echo.is_url_encoded, Some(owner), &page.entries);
+    objects(&mut xml, echo.is_url_encoded, Some(owner), &page.entries).await;
     xml.close("ListBucketResult");
 }
 
@@ -161,7 +176,7 @@ pub struct Continuation<'a> {
 
 /// Appends `ListBucketResult` of ListObjectsV2. It names the owner of each object if `owner` is
 /// given.
-pub fn objects_v2(
+pub async fn objects_v2(
     echo: ListEcho<'_>,
     continuation: Continuation<'_>,
     page_entries: &[Listed<ListedObject>],
@@ -177,13 +192,13 @@ pub fn objects_v2(
     xml.optional("ContinuationToken", continuation.token);
     xml.optional("NextContinuationToken", continuation.next_token);
     echo.write_rest(continuation.next_token.is_some(), &mut xml);
-    objects(&mut xml, echo.is_url_encoded, owner, page_entries);
+    objects(&mut xml, echo.is_url_encoded, owner, page_entries).await;
     xml.number("KeyCount", page_entries.len() as u64);
     xml.close("ListBucketResult");
 }
 
 /// Appends `ListVersionsResult`.
-pub fn versions(
+pub async fn versions(
     echo: ListEcho<'_>,
     (key_marker, version_marker): (&str, &str),
     page: &Page<ListedVersion, (String, Option<VersionMarker>)>,
@@ -205,7 +220,8 @@ pub fn versions(
         echo.is_url_encoded,
         &page.entries,
         |xml, listed| write_version(listed, echo, owner, xml),
-    );
+    )
+    .await;
     xml.close("ListVersionsResult");
 }
 

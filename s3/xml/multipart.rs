@@ -115,7 +115,7 @@ pub fn parts(echo: PartsEcho<'_>, page: &PartsPage, owner: Owner<'_>, out: &mut 
 }
 
 /// Appends `ListMultipartUploadsResult`.
-pub fn uploads(
+pub async fn uploads(
     echo: ListEcho<'_>,
     (key_marker, upload_id_marker): (&str, &str),
     page: &Page<UploadRecord, (String, Option<Bytes16>)>,
@@ -155,6 +155,7 @@ pub fn uploads(
             write_spec(upload.checksum, xml);
             xml.close("Upload");
         },
-    );
+    )
+    .await;
     xml.close("ListMultipartUploadsResult");
 }

@@ -1,6 +1,9 @@
 //! Golden tests of the XML responses. Clients depend on the order of the elements.
 
+use std::pin::pin;
+
 use engine::hash;
+use futures_lite::future::{block_on, poll_once};
 use raft::state::catalog::list::{
     Listed, ListedObject, ListedVersion, Page, PartsPage, VersionMarker,
 };
@@ -93,6 +96,23 @@ fn buckets_are_listed_and_located() {
 }
 
 #[test]
+fn a_page_of_long_keys_is_written_in_small_steps() {
+    let page = vec![object(&"&".repeat(1024), None); 1000];
+    let echo = ListEcho::default();
+    let mut out = Vec::new();
+    let mut steps = 1;
+    {
+        let continuation = Continuation::default();
+        let mut writing = pin!(list::objects_v2(echo, continuation, &page, None, &mut out));
+        while block_on(poll_once(&mut writing)).is_none() {
+            steps += 1;
+        }
+    }
+    assert!(out.len() > 5_000_000);
+    assert!(out.len() / steps < 80_000, "{steps} steps");
+}
+
+#[test]
 fn objects_are_listed_before_prefixes() {
     let echo = ListEcho {
         bucket: "b",
@@ -111,13 +131,13 @@ fn objects_are_listed_before_prefixes() {
     };
     let etag = e().1;
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v2(
+        inner("ListBucketResult", |out| block_on(list::objects_v2(
             echo,
             continuation,
             &found,
             None,
             out
-        )),
+        ))),
         format!(
             "<Name>b</Name><Prefix>a%20</Prefix><StartAfter>a</StartAfter><ContinuationToken>t</ContinuationToken>\
              <NextContinuationToken>n</NextContinuationToken><Delimiter>/</Delimiter><MaxKeys>2</MaxKeys>\
@@ -141,26 +161,26 @@ fn objects_are_listed_before_prefixes() {
          <Owner><ID>o</ID><DisplayName>n</DisplayName></Owner><StorageClass>STANDARD</StorageClass></Contents>"
     );
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(
+        inner("ListBucketResult", |out| block_on(list::objects_v1(
             echo,
             "m",
             &page(None),
             OWNER,
             out
-        )),
+        ))),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><MaxKeys>2</MaxKeys>\
              <IsTruncated>false</IsTruncated>{rest}"
         )
     );
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(
+        inner("ListBucketResult", |out| block_on(list::objects_v1(
             echo,
             "m",
             &page(Some("x".into())),
             OWNER,
             out
-        )),
+        ))),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><MaxKeys>2</MaxKeys>\
              <IsTruncated>true</IsTruncated>{rest}"
@@ -171,13 +191,13 @@ fn objects_are_listed_before_prefixes() {
         ..echo
     };
     assert_eq!(
-        inner("ListBucketResult", |out| list::objects_v1(
+        inner("ListBucketResult", |out| block_on(list::objects_v1(
             echo,
             "m",
             &page(Some("x".into())),
             OWNER,
             out
-        )),
+        ))),
         format!(
             "<Name>b</Name><Prefix>a </Prefix><Marker>m</Marker><NextMarker>x</NextMarker><Delimiter>/</Delimiter>\
              <MaxKeys>2</MaxKeys><IsTruncated>true</IsTruncated>{rest}"
@@ -221,13 +241,13 @@ fn versions_are_listed_with_their_ids() {
     };
     let owner = "<Owner><ID>o</ID><DisplayName>n</DisplayName></Owner>";
     assert_eq!(
-        inner("ListVersionsResult", |out| list::versions(
+        inner("ListVersionsResult", |out| block_on(list::versions(
             echo,
             ("", ""),
             &page,
             OWNER,
             out
-        )),
+        ))),
         format!(
             "<Name>b</Name><Prefix></Prefix><KeyMarker></KeyMarker><VersionIdMarker></VersionIdMarker>\
              <NextKeyMarker>k</NextKeyMarker><NextVersionIdMarker>null</NextVersionIdMarker><MaxKeys>9</MaxKeys>\
@@ -337,12 +357,8 @@ fn parts_and_uploads_are_listed() {
         next: None,
     };
     assert_eq!(
-        inner("ListMultipartUploadsResult", |out| multipart::uploads(
-            echo,
-            ("", ""),
-            &page,
-            OWNER,
-            out
+        inner("ListMultipartUploadsResult", |out| block_on(
+            multipart::uploads(echo, ("", ""), &page, OWNER, out)
         )),
         format!(
             "<Bucket>b</Bucket><KeyMarker></KeyMarker><UploadIdMarker></UploadIdMarker><Prefix></Prefix>\

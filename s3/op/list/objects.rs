@@ -16,13 +16,14 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let page = ex
-        .scan(metadata.list_objects(request.query(bucket, &marker)))
+    let _permit = ex.admit_scan().await?;
+    let page = metadata
+        .list_objects(request.query(bucket, &marker))
         .await?;
     request.check_next_marker(page.next.as_deref())?;
-    Ok(Reply::xml(|out| {
-        list::objects_v1(request.echo(bucket), &marker, &page, OWNER, out)
-    }))
+    let mut body = Vec::new();
+    list::objects_v1(request.echo(bucket), &marker, &page, OWNER, &mut body).await;
+    Ok(Reply::document(body))
 }
 
 /// Handles ListObjectsV2.
@@ -42,8 +43,9 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let page = ex
-        .scan(metadata.list_objects(request.query(bucket, &marker)))
+    let _permit = ex.admit_scan().await?;
+    let page = metadata
+        .list_objects(request.query(bucket, &marker))
         .await?;
     let next_token = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
@@ -51,13 +53,14 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         token: token.as_deref(),
         next_token: next_token.as_deref(),
     };
-    Ok(Reply::xml(|out| {
-        list::objects_v2(
-            request.echo(bucket),
-            continuation,
-            &page.entries,
-            owner,
-            out,
-        )
-    }))
+    let mut body = Vec::new();
+    list::objects_v2(
+        request.echo(bucket),
+        continuation,
+        &page.entries,
+        owner,
+        &mut body,
+    )
+    .await;
+    Ok(Reply::document(body))
 }

@@ -31,17 +31,18 @@ pub(crate) async fn uploads(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let page = ex
-        .scan(metadata.list_uploads(request.query(bucket, &key_marker), after_upload))
+    let _permit = ex.admit_scan().await?;
+    let page = metadata
+        .list_uploads(request.query(bucket, &key_marker), after_upload)
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
         key_marker.as_ref(),
         id_marker.as_deref().unwrap_or_default(),
     );
-    Ok(Reply::xml(|out| {
-        multipart::uploads(request.echo(bucket), markers, &page, OWNER, out)
-    }))
+    let mut body = Vec::new();
+    multipart::uploads(request.echo(bucket), markers, &page, OWNER, &mut body).await;
+    Ok(Reply::document(body))
 }
 
 /// Handles ListParts.

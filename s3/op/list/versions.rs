@@ -31,8 +31,9 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .transpose()?;
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
-    let page = ex
-        .scan(metadata.list_versions(request.query(bucket, &key_marker), after_version))
+    let _permit = ex.admit_scan().await?;
+    let page = metadata
+        .list_versions(request.query(bucket, &key_marker), after_version)
         .await?;
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
@@ -45,9 +46,9 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         has_tags,
         ..request.echo(bucket)
     };
-    Ok(Reply::xml(|out| {
-        list::versions(echo, markers, &page, OWNER, out)
-    }))
+    let mut body = Vec::new();
+    list::versions(echo, markers, &page, OWNER, &mut body).await;
+    Ok(Reply::document(body))
 }
 
 /// Whether the caller may read the tags and the lock of every version on a page. Only a caller who may replicate is given that
