@@ -39,7 +39,7 @@ def node(lab):
 def excess(callgrind, row, tolerance):
     """Lists the counts of a row that are over their limits."""
     # On an overloaded machine, timers can fall into most samples despite the slow clock. They only ever add.
-    counts = callgrind.measure(row, rank=0)
+    counts = callgrind.sample(row, rank=0).counts()
     print(row, counts)
     found = []
     for column, measured in zip(("instructions", "allocations"), MEASURED[row]):

@@ -35,6 +35,7 @@ COLUMNS = ("instructions", "hashing", "allocations", "clock reads")
 # Valgrind has no SHA-NI, so hashes and ciphers take many more instructions there than on a server.
 HASHING = re.compile(r"sha2::|(kernels|hash)::(md5|sha256|sha_ni|lanes|stitch)|md5::|crc_fast|aes|gcm|sha256_block")
 ALLOCATOR = re.compile(r"mi_(malloc|zalloc|realloc)_aligned('\d+)?")
+COST = re.compile(r"[-+*\d]+ (\d+)")
 
 
 @dataclasses.dataclass
@@ -74,27 +75,55 @@ ROWS = {
 }
 
 
-def totals(profiles):
-    """Returns the sum of each of COLUMNS over callgrind's files."""
-    found = collections.Counter()
-    for profile in profiles:
-        lines = iter(profile.read_text().splitlines())
+class Profile:
+    """One of callgrind's files. Functions are given by name, and costs in instructions."""
+
+    def __init__(self, path):
+        # The cost of each function without its callees.
+        self.own_cost = collections.Counter()
+        # The cost of each function with its callees, for each other function that calls it.
+        self.cost_by_caller = collections.defaultdict(collections.Counter)
+        self.calls = collections.Counter()
+        lines = iter(path.read_text().splitlines())
         for line in lines:
             if line.startswith("fn="):
-                column = "hashing" if HASHING.search(line) else "instructions"
+                function = line.removeprefix("fn=")
             elif line.startswith("cfn="):
                 callee = line.removeprefix("cfn=")
             elif line.startswith("calls="):
-                calls = int(line.removeprefix("calls=").split()[0])
-                if ALLOCATOR.fullmatch(callee):
-                    found["allocations"] += calls
-                elif callee == "clock_gettime":
-                    found["clock reads"] += calls
-                # The next line is the cost of the callee.
-                next(lines)
-            elif cost := re.fullmatch(r"[-+*\d]+ (\d+)", line):
-                found[column] += int(cost[1])
+                self.calls[callee] += int(line.removeprefix("calls=").split()[0])
+                cost = COST.fullmatch(next(lines))
+                if cost and callee != function:
+                    self.cost_by_caller[callee][function] += int(cost[1])
+            elif cost := COST.fullmatch(line):
+                self.own_cost[function] += int(cost[1])
+
+
+def totals(paths):
+    """Returns the sum of each of COLUMNS over callgrind's files."""
+    found = collections.Counter()
+    for profile in map(Profile, paths):
+        for function, cost in profile.own_cost.items():
+            found["hashing" if HASHING.search(function) else "instructions"] += cost
+        for function, calls in profile.calls.items():
+            if ALLOCATOR.fullmatch(function):
+                found["allocations"] += calls
+        found["clock reads"] += profile.calls["clock_gettime"]
     return found
+
+
+@dataclasses.dataclass
+class Sample:
+    """Callgrind's files for some requests of a row."""
+
+    paths: list[pathlib.Path]
+    requests: int
+
+    def counts(self):
+        """Returns each of COLUMNS per request."""
+        found = totals(self.paths)
+        assert found["hashing"] and found["allocations"], "the profile is empty, or the binary has no symbols"
+        return {column: found[column] / self.requests for column in COLUMNS}
 
 
 class Callgrind:
@@ -173,8 +202,8 @@ class Callgrind:
             for wire in requests:
                 workload.check(wire.final(workload.method == "HEAD"))
 
-    def measure(self, row, keep_in=None, rank=SAMPLES // 2):
-        """Returns each of COLUMNS per request of a row.
+    def sample(self, row, keep_in=None, rank=SAMPLES // 2):
+        """Sends the requests of a row, and returns one of their samples.
 
         `rank` chooses the sample, from 0 for the cheapest. Its profiles are copied to the directory `keep_in`."""
         workload = ROWS[row]
@@ -192,6 +221,4 @@ class Callgrind:
             keep_in.mkdir(parents=True, exist_ok=True)
             for profile in sample:
                 shutil.copy(profile, keep_in / f"{row}.{count}.{profile.name}")
-        found = totals(sample)
-        assert found["hashing"] and found["allocations"], "the profile is empty, or the binary has no symbols"
-        return {column: found[column] / count for column in COLUMNS}
+        return Sample(sample, count)
