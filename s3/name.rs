@@ -107,7 +107,7 @@ impl ObjectKey {
 /// Whether the key, read as a path, escapes its root through `..`. AWS rejects such keys, since
 /// clients that map keys to files would write outside their directory.
 fn escapes_root(key: &str) -> bool {
-    if memchr::memmem::find(key.as_bytes(), b"..").is_none() {
+    if !key.contains("..") {
         return false;
     }
     let mut depth = 0usize;

@@ -4,6 +4,9 @@
 //! 600 bytes) and records the positions of its parts, so that the head outlives the receive buffer
 //! without an allocation per header. A connection reuses this memory for its next request.
 //!
+//! A request is asked for dozens of headers that it does not have. So the parser notes the names in a
+//! bit mask, and marks the [routine](ROUTINE_HEADERS) headers, which the checks for features skip.
+//!
 //! To prevent request smuggling, it rejects everything that two HTTP parsers could read
 //! differently: bare CR or LF, folded headers, a space before the colon, more than one
 //! Content-Length, Content-Length together with Transfer-Encoding, any transfer coding except
@@ -32,6 +35,26 @@ pub const CONDITIONS: [&str; 4] = [
     "if-none-match",
     "if-modified-since",
     "if-unmodified-since",
+];
+
+/// The headers that clients send with every request. They ask for no feature and protect nothing, so
+/// [`RequestHead::feature_headers`] leaves them out. Any other header is checked, even if it is unknown.
+pub const ROUTINE_HEADERS: [&str; 15] = [
+    "host",
+    "authorization",
+    "x-amz-date",
+    "x-amz-content-sha256",
+    "content-length",
+    "content-type",
+    "user-agent",
+    "accept",
+    "accept-encoding",
+    "amz-sdk-invocation-id",
+    "amz-sdk-request",
+    "connection",
+    "date",
+    "expect",
+    "range",
 ];
 
 /// The request's method.
@@ -80,9 +103,31 @@ impl Span {
         }
     }
 
+    /// Appends `part` to `whole`, and returns its position there.
+    fn append(whole: &mut Vec<u8>, part: &[u8]) -> Span {
+        let start = whole.len();
+        whole.extend_from_slice(part);
+        Span {
+            start: start as u32,
+            end: whole.len() as u32,
+        }
+    }
+
+    #[inline]
     fn range(self) -> Range<usize> {
         self.start as usize..self.end as usize
     }
+}
+
+/// One header line.
+#[derive(Debug, Clone, Copy)]
+struct Line {
+    name: Span,
+    /// The position of the name in `RequestHead::lower_names`.
+    lower_name: Span,
+    value: Span,
+    /// This is the first line of one of the [`ROUTINE_HEADERS`].
+    is_routine: bool,
 }
 
 /// The head of one request. Create one per connection and parse each head into it.
@@ -97,7 +142,9 @@ pub struct RequestHead {
     path: Span,
     query: Span,
     query_index: QueryIndex,
-    headers: SmallVec<[(Span, Span); 24]>,
+    headers: Vec<Line>,
+    /// The names of the headers in lower case, one after the other.
+    lower_names: Vec<u8>,
     /// The number of headers sent as header lines; the rest come from a presigned query.
     sent: usize,
     /// A one-word Bloom filter of the header names (see [`name_bit`]): most lookups are for absent
@@ -112,6 +159,7 @@ pub struct RequestHead {
 }
 
 /// Hashes a header name to one of 64 bits by its length and last byte, ignoring case.
+#[inline]
 fn name_bit(name: &[u8]) -> u64 {
     let last = name.last().map_or(0, |byte| usize::from(byte | 0x20));
     1 << ((name.len() + 31 * last) % 64)
@@ -135,12 +183,13 @@ impl RequestHead {
     /// The memory that the head takes, in bytes: its text, the headers of a presigned query, and
     /// the index of the query.
     pub fn size_bytes(&self) -> usize {
-        self.bytes.len() + self.query_index.size_bytes()
+        self.bytes.len() + self.lower_names.len() + self.query_index.size_bytes()
     }
 
     /// Frees the memory of an unusually long head, so that an idle connection does not hold it.
     pub fn trim(&mut self) {
-        if self.bytes.capacity() + self.query_index.size_bytes() > KEEP_BYTES {
+        let text_bytes = self.bytes.capacity() + self.lower_names.capacity();
+        if text_bytes + self.query_index.size_bytes() > KEEP_BYTES {
             *self = RequestHead::default();
         }
     }
@@ -205,6 +254,7 @@ impl RequestHead {
         self.bytes.clear();
         self.bytes.extend_from_slice(head);
         self.headers.clear();
+        self.lower_names.clear();
         self.authority = None;
         let whole = self.bytes.as_slice();
         let mut slots = [const { MaybeUninit::<httparse::Header<'_>>::uninit() }; HEADERS_MAX];
@@ -239,19 +289,41 @@ impl RequestHead {
             } else {
                 value
             };
-            self.headers.push((
-                Span::of(whole, header.name.as_bytes()),
-                Span::of(whole, value),
-            ));
+            let name = header.name.as_bytes();
+            self.headers.push(Line {
+                name: Span::of(whole, name),
+                lower_name: Span::append(&mut self.lower_names, name),
+                value: Span::of(whole, value),
+                is_routine: false,
+            });
         }
+        self.lower_names.make_ascii_lowercase();
         let (authority, path, query) = split_target(target)?;
         self.authority = authority.map(|authority| Span::of(whole, authority));
         self.path = Span::of(whole, path);
         self.query = Span::of(whole, query);
         self.query_index.parse(query)?;
+        self.index_names();
         self.parse_framing_headers()?;
         self.sent = self.headers.len();
         self.add_query_headers()
+    }
+
+    /// Notes which headers the request has, and which of them are routine.
+    fn index_names(&mut self) {
+        self.name_filter = 0;
+        let mut is_seen = [false; ROUTINE_HEADERS.len()];
+        for line in &mut self.headers {
+            let name = &self.lower_names[line.lower_name.range()];
+            self.name_filter |= name_bit(name);
+            let routine = ROUTINE_HEADERS
+                .iter()
+                .position(|routine| routine.as_bytes() == name);
+            if let Some(index) = routine {
+                line.is_routine = !is_seen[index];
+                is_seen[index] = true;
+            }
+        }
     }
 
     /// Adds the headers that the signer of a presigned URL put into its query. They are treated
@@ -313,10 +385,14 @@ impl RequestHead {
                     .field("MaxHeadersAllowed", HEADERS_MAX.to_string()));
             }
             self.name_filter |= name_bit(&name);
-            let name_span = self.append(&name);
-            let value_span = self.append(value.trim_ascii());
-            self.headers.push((name_span, value_span));
-            known.insert(name, Some(value_span));
+            let line = Line {
+                name: Span::append(&mut self.bytes, &name),
+                lower_name: Span::append(&mut self.lower_names, &name),
+                value: Span::append(&mut self.bytes, value.trim_ascii()),
+                is_routine: false,
+            };
+            self.headers.push(line);
+            known.insert(name, Some(line.value));
         }
         Ok(())
     }
@@ -325,22 +401,24 @@ impl RequestHead {
     /// long names instead would take up to [`HEADERS_MAX`] passes over the head.
     fn values_by_name(&self) -> BTreeMap<Vec<u8>, Option<Span>> {
         let mut values = BTreeMap::new();
-        for (name, value) in &self.headers {
+        for line in &self.headers {
             values
-                .entry(self.bytes[name.range()].to_ascii_lowercase())
+                .entry(self.lower_name(line).to_vec())
                 .and_modify(|only_value| *only_value = None)
-                .or_insert(Some(*value));
+                .or_insert(Some(line.value));
         }
         values
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Span {
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(bytes);
-        Span {
-            start: start as u32,
-            end: self.bytes.len() as u32,
-        }
+    fn lower_name(&self, line: &Line) -> &[u8] {
+        &self.lower_names[line.lower_name.range()]
+    }
+
+    fn name_and_value(&self, line: &Line) -> (&[u8], &[u8]) {
+        (
+            &self.bytes[line.name.range()],
+            &self.bytes[line.value.range()],
+        )
     }
 
     /// Interprets the headers that determine where the message ends and whether the connection
@@ -351,12 +429,10 @@ impl RequestHead {
         self.keep_alive = !self.http_1_0;
         self.expect_continue = false;
         self.host = None;
-        self.name_filter = 0;
-        for &(name, value) in &self.headers {
-            let text = &self.bytes[value.range()];
-            let name = &self.bytes[name.range()];
-            self.name_filter |= name_bit(name);
-            if name.eq_ignore_ascii_case(b"content-length") {
+        for line in &self.headers {
+            let text = &self.bytes[line.value.range()];
+            let name = &self.lower_names[line.lower_name.range()];
+            if name == b"content-length" {
                 if self.content_length.is_some() {
                     return Err(bad_request("There is more than one Content-Length."));
                 }
@@ -364,7 +440,7 @@ impl RequestHead {
                     parse_decimal(text)
                         .ok_or_else(|| bad_request("Content-Length is not a number."))?,
                 );
-            } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
+            } else if name == b"transfer-encoding" {
                 if self.chunked || self.http_1_0 || !text.eq_ignore_ascii_case(b"chunked") {
                     return Err(bad_request(
                         "The only transfer encoding supported is 'chunked', given once, in \
@@ -372,7 +448,7 @@ impl RequestHead {
                     ));
                 }
                 self.chunked = true;
-            } else if name.eq_ignore_ascii_case(b"connection") {
+            } else if name == b"connection" {
                 for token in text.split(|b| *b == b',').map(<[u8]>::trim_ascii) {
                     if token.eq_ignore_ascii_case(b"close") {
                         self.keep_alive = false;
@@ -380,9 +456,9 @@ impl RequestHead {
                         self.keep_alive = true;
                     }
                 }
-            } else if name.eq_ignore_ascii_case(b"expect") {
+            } else if name == b"expect" {
                 self.expect_continue = !self.http_1_0 && text.eq_ignore_ascii_case(b"100-continue");
-            } else if name.eq_ignore_ascii_case(b"host") && self.host.replace(value).is_some() {
+            } else if name == b"host" && self.host.replace(line.value).is_some() {
                 return Err(bad_request("There is more than one Host."));
             }
         }
@@ -405,21 +481,25 @@ impl RequestHead {
     }
 
     /// The method.
+    #[inline]
     pub fn method(&self) -> Method {
         self.method
     }
 
     /// The method as sent.
+    #[inline]
     pub fn method_text(&self) -> &[u8] {
         &self.bytes[self.method_text.range()]
     }
 
     /// The path as sent, encoded; `*` for `OPTIONS *`.
+    #[inline]
     pub fn path(&self) -> &[u8] {
         &self.bytes[self.path.range()]
     }
 
     /// The query as sent, without `?`.
+    #[inline]
     pub fn query(&self) -> Query<'_> {
         self.query_index.query(&self.bytes[self.query.range()])
     }
@@ -433,62 +513,76 @@ impl RequestHead {
     }
 
     /// The first value of a header, trimmed. The case of `name` does not matter.
+    #[inline]
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.header_all(name).next()
     }
 
     /// The first value of a header, if it is text (UTF-8).
+    #[inline]
     pub fn header_str(&self, name: &str) -> Option<&str> {
         self.header(name)
             .and_then(|value| std::str::from_utf8(value).ok())
     }
 
     /// All values of a header, in order.
+    #[inline]
     pub fn header_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.values(name.as_bytes(), &self.headers)
     }
 
     /// The lines of a header as one comma-separated list (RFC 9110, 5.3). Bytes that are not UTF-8
     /// become U+FFFD.
+    #[inline]
     pub fn header_list(&self, name: &str) -> Option<Cow<'_, str>> {
-        let mut lines = self.header_all(name).map(String::from_utf8_lossy);
-        let mut list = lines.next()?;
-        for line in lines {
-            let list = list.to_mut();
-            list.push(',');
-            list.push_str(&line);
-        }
-        Some(list)
+        let mut lines = self.header_all(name);
+        let first = lines.next()?;
+        Some(join_lines(first, lines))
     }
 
     /// All values of a header, excluding those from a presigned query.
+    #[inline]
     pub fn sent_header_all(&self, name: &str) -> impl Iterator<Item = &[u8]> {
         self.values(name.as_bytes(), &self.headers[..self.sent])
     }
 
-    fn values<'a>(
-        &'a self,
-        name: &[u8],
-        headers: &'a [(Span, Span)],
-    ) -> impl Iterator<Item = &'a [u8]> {
-        let candidates = if self.name_filter & name_bit(name) == 0 {
-            &[]
-        } else {
-            headers
-        };
-        candidates
+    #[inline]
+    fn values<'a, 'n>(&'a self, name: &'n [u8], lines: &'a [Line]) -> Values<'a, 'n> {
+        let may_be_present = self.name_filter & name_bit(name) != 0;
+        Values {
+            head: self,
+            name,
+            lines: if may_be_present { lines } else { &[] },
+        }
+    }
+
+    /// Like [`RequestHead::sent_header_all`], for a name in lower case that a client has chosen.
+    pub fn sent_values(&self, lower_name: &[u8]) -> impl Iterator<Item = &[u8]> {
+        self.headers[..self.sent]
             .iter()
-            .filter(move |(header_name, _)| {
-                self.bytes[header_name.range()].eq_ignore_ascii_case(name)
-            })
-            .map(|(_, value)| &self.bytes[value.range()])
+            .filter(move |line| self.lower_name(line) == lower_name)
+            .map(|line| &self.bytes[line.value.range()])
     }
 
     /// All headers in order, those from a presigned query last: names as sent, values trimmed.
     pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.headers.iter().map(|line| self.name_and_value(line))
+    }
+
+    /// Like [`RequestHead::headers`], without the first line of each of the [`ROUTINE_HEADERS`].
+    pub fn feature_headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.headers
             .iter()
-            .map(|(name, value)| (&self.bytes[name.range()], &self.bytes[value.range()]))
+            .filter(|line| !line.is_routine)
+            .map(|line| self.name_and_value(line))
+    }
+
+    /// The names of the [`RequestHead::feature_headers`] in lower case, excluding those from a presigned query.
+    pub fn sent_feature_names(&self) -> impl Iterator<Item = &[u8]> {
+        self.headers[..self.sent]
+            .iter()
+            .filter(|line| !line.is_routine)
+            .map(|line| self.lower_name(line))
     }
 
     /// All headers, excluding those from a presigned query.
@@ -497,6 +591,7 @@ impl RequestHead {
     }
 
     /// The announced length of the body, if any.
+    #[inline]
     pub fn content_length(&self) -> Option<u64> {
         self.content_length
     }
@@ -515,6 +610,53 @@ impl RequestHead {
     pub fn keep_alive(&self) -> bool {
         self.keep_alive
     }
+}
+
+/// The values of one header. Only the test for an absent header is inlined, so that it costs a few instructions.
+struct Values<'a, 'n> {
+    head: &'a RequestHead,
+    name: &'n [u8],
+    /// The lines that remain to be searched.
+    lines: &'a [Line],
+}
+
+impl<'a> Values<'a, '_> {
+    #[inline(never)]
+    fn search(&mut self) -> Option<&'a [u8]> {
+        while let Some(line) = self.lines.split_off_first() {
+            if line.name.range().len() != self.name.len() {
+                continue;
+            }
+            // Most callers give the name in lower case, which is quicker to compare.
+            let name = self.head.lower_name(line);
+            if name == self.name || name.eq_ignore_ascii_case(self.name) {
+                return Some(&self.head.bytes[line.value.range()]);
+            }
+        }
+        None
+    }
+}
+
+impl<'a> Iterator for Values<'a, '_> {
+    type Item = &'a [u8];
+
+    #[inline]
+    fn next(&mut self) -> Option<&'a [u8]> {
+        if self.lines.is_empty() {
+            return None;
+        }
+        self.search()
+    }
+}
+
+fn join_lines<'a>(first: &'a [u8], others: impl Iterator<Item = &'a [u8]>) -> Cow<'a, str> {
+    let mut list = String::from_utf8_lossy(first);
+    for line in others {
+        let list = list.to_mut();
+        list.push(',');
+        list.push_str(&String::from_utf8_lossy(line));
+    }
+    list
 }
 
 /// The signature version of a presigned URL.
@@ -576,7 +718,7 @@ type Target<'a> = (Option<&'a [u8]>, &'a [u8], &'a [u8]);
 
 /// Splits a request target into authority, path and query (RFC 9112, 3.2).
 fn split_target(target: &[u8]) -> Result<Target<'_>, S3Error> {
-    if target.contains(&b'#') {
+    if memchr::memchr(b'#', target).is_some() {
         return Err(Code::InvalidURI.with("The request target has a fragment; encode '#' as %23."));
     }
     let (authority, rest) = match target {

@@ -132,9 +132,10 @@ fn escape_at(raw: &[u8], offset: usize) -> Option<u8> {
 
 /// Decodes once; borrows if nothing was encoded. A broken escape is [`Code::InvalidURI`].
 pub fn decode(raw: &[u8], plus: Plus) -> Result<Cow<'_, [u8]>, S3Error> {
-    let first_special = raw
-        .iter()
-        .position(|&byte| byte == b'%' || (plus == Plus::Space && byte == b'+'));
+    let first_special = match plus {
+        Plus::Space => memchr::memchr2(b'%', b'+', raw),
+        Plus::Literal => memchr::memchr(b'%', raw),
+    };
     let Some(first) = first_special else {
         return Ok(Cow::Borrowed(raw));
     };
@@ -199,6 +200,9 @@ impl QueryIndex {
         let QueryIndex { names, parameters } = self;
         names.clear();
         parameters.clear();
+        if raw.is_empty() {
+            return Ok(());
+        }
         for (count, (name, value)) in Query::new(raw).pairs().enumerate() {
             if count == PARAMETERS_MAX {
                 return Err(Code::InvalidURI.with(format!(
@@ -272,7 +276,16 @@ impl<'a> Query<'a> {
     }
 
     /// The raw value of a parameter.
+    #[inline]
     pub fn get_raw(&self, name: &str) -> Option<&'a [u8]> {
+        // Most requests have no query.
+        if self.raw.is_empty() {
+            return None;
+        }
+        self.search(name)
+    }
+
+    fn search(&self, name: &str) -> Option<&'a [u8]> {
         match self.index {
             Some(index) => index
                 .find(name.as_bytes())
@@ -285,6 +298,7 @@ impl<'a> Query<'a> {
     }
 
     /// The decoded value of a parameter.
+    #[inline]
     pub fn get(&self, name: &str) -> Result<Option<Cow<'a, str>>, S3Error> {
         self.get_raw(name)
             .map(|value| decode_str(value, Plus::Space))
@@ -292,6 +306,7 @@ impl<'a> Query<'a> {
     }
 
     /// Whether the query has a parameter of this name, with or without a value.
+    #[inline]
     pub fn has(&self, name: &str) -> bool {
         self.get_raw(name).is_some()
     }

@@ -73,6 +73,9 @@ impl Acl {
     pub fn from_head(head: &RequestHead) -> S3Result<Option<Acl>> {
         let mut header_acl = None;
         for (_, header, permission) in PERMISSIONS {
+            if head.header(header).is_none() {
+                continue;
+            }
             let lines = head.header_all(header);
             for grantee in lines.flat_map(|line| line.split(|byte| *byte == b',')) {
                 let grantee = std::str::from_utf8(grantee).unwrap_or_default().trim();

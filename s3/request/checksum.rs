@@ -129,7 +129,7 @@ impl DeclaredDigests {
             .map(parse_content_md5)
             .transpose()?;
         let mut value = None;
-        for (name, text) in head.headers() {
+        for (name, text) in head.feature_headers() {
             let Some(kind) = checksum_suffix(name) else {
                 continue;
             };

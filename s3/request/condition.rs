@@ -29,6 +29,9 @@ const LIST_HEADERS: [&str; 4] = [
 /// InvalidArgument if a list exceeds [`TAGS_MAX`] or [`LIST_BYTES_MAX`].
 pub fn check_list_sizes(head: &RequestHead) -> Result<(), S3Error> {
     for name in LIST_HEADERS {
+        if head.header(name).is_none() {
+            continue;
+        }
         let bytes: usize = head.header_all(name).map(<[u8]>::len).sum();
         let mut tags = head
             .header_all(name)

@@ -60,12 +60,12 @@ impl CustomerKey {
         names: &KeyHeaders,
         key_allowed: bool,
     ) -> S3Result<Option<CustomerKey>> {
-        let header_values = [names.algorithm, names.key, names.md5].map(|name| head.header(name));
-        if header_values == [None; 3] {
+        let algorithm = head.header(names.algorithm);
+        let key = head.header(names.key);
+        let key_md5 = head.header(names.md5);
+        if algorithm.is_none() && key.is_none() && key_md5.is_none() {
             return Ok(None);
         }
-
-        let [algorithm, key, key_md5] = header_values;
         let algorithm =
             algorithm.ok_or_else(|| missing_key_header("a valid encryption algorithm"))?;
         let key = key.ok_or_else(|| missing_key_header("an appropriate secret key"))?;

@@ -60,7 +60,7 @@ pub fn refuse(head: &RequestHead, operation: Operation) -> S3Result<()> {
 }
 
 fn refuse_headers(head: &RequestHead, operation: Operation) -> S3Result<()> {
-    for (name, value) in head.headers() {
+    for (name, value) in head.feature_headers() {
         if has_one_value(name) && head.header(&String::from_utf8_lossy(name)) != Some(value) {
             // Signatures join the lines with commas, so the holder of a URL could cut a signed
             // value at a comma.

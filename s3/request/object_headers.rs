@@ -172,6 +172,7 @@ fn to_text(value: &[u8]) -> Cow<'_, str> {
 
 /// Returns the lines of a header joined by commas, which is the value that a signature covers;
 /// `None` if that is empty.
+#[inline]
 fn joined(head: &RequestHead, name: &str) -> Option<String> {
     let mut lines = head.header_all(name).map(to_text);
     let mut value = lines.next()?.into_owned();
@@ -185,6 +186,7 @@ fn joined(head: &RequestHead, name: &str) -> Option<String> {
 /// Returns Content-Encoding as sent, minus `aws-chunked`, which describes the request's framing and
 /// not the object.
 fn content_encoding(head: &RequestHead) -> Option<String> {
+    head.header("content-encoding")?;
     let mut codings = String::new();
     for line in head.header_all("content-encoding").map(to_text) {
         for coding in line
@@ -203,7 +205,7 @@ fn content_encoding(head: &RequestHead) -> Option<String> {
 /// joined by commas.
 fn user_metadata(head: &RequestHead) -> Result<Vec<UserMetadata>, S3Error> {
     let mut entries: Vec<UserMetadata> = Vec::new();
-    for (name, value) in head.headers() {
+    for (name, value) in head.feature_headers() {
         let Some(name) =
             strip_prefix_ignoring_case(name, USER_PREFIX).filter(|name| !name.is_empty())
         else {
@@ -291,7 +293,7 @@ pub fn refuse_unsupported(
     features: &[Feature],
     owner: Owner<'_>,
 ) -> Result<(), S3Error> {
-    for (name, value) in head.headers() {
+    for (name, value) in head.feature_headers() {
         let Some(rest) = strip_prefix_ignoring_case(name, "x-amz-") else {
             continue;
         };

@@ -375,3 +375,27 @@ fn headers_in_a_presigned_query_count_as_sent() {
         (Some(&b"1"[..]), Some(&b"t"[..]))
     );
 }
+
+#[test]
+fn only_the_first_line_of_a_routine_header_is_no_feature_header() {
+    let head = parse(
+        "PUT /b/k?X-Amz-Signature=0&x-amz-acl=private HTTP/1.1\r\nHOST: h\r\nX-Amz-Date: 1\r\nIf-Match: a\r\n\
+         x-amz-date: 2\r\nUnknown: u\r\nHosts: s\r\n\r\n",
+    )
+    .unwrap();
+    let names: Vec<_> = head
+        .feature_headers()
+        .map(|(name, _)| String::from_utf8_lossy(name))
+        .collect();
+    assert_eq!(
+        names,
+        ["If-Match", "x-amz-date", "Unknown", "Hosts", "x-amz-acl"]
+    );
+    let sent: Vec<_> = head
+        .sent_feature_names()
+        .map(String::from_utf8_lossy)
+        .collect();
+    assert_eq!(sent, ["if-match", "x-amz-date", "unknown", "hosts"]);
+    assert!(head.sent_values(b"x-amz-date").eq([b"1", b"2"]));
+    assert_eq!(head.sent_values(b"x-amz-acl").next(), None);
+}

@@ -241,3 +241,33 @@ fn a_header_of_a_feature_that_the_operation_supports_passes() {
         Code::NotImplemented
     );
 }
+
+/// The checks skip the first line of a routine header, so it must not matter to them. They do see a second line.
+#[test]
+fn no_check_has_anything_to_say_about_a_routine_header() {
+    use crate::http::head::ROUTINE_HEADERS;
+    use crate::request::checksum::DeclaredDigests;
+    use crate::request::ineffective;
+
+    for name in ROUTINE_HEADERS {
+        // The parser refuses a second line of these.
+        if matches!(name, "host" | "content-length") {
+            continue;
+        }
+        let text = format!("PUT /b/k HTTP/1.1\r\nHost: h\r\n{name}: x\r\n{name}: x\r\n\r\n");
+        let mut head = RequestHead::new();
+        head.parse(text.as_bytes()).unwrap();
+        assert_eq!(head.feature_headers().count(), 1, "{name}");
+        assert_eq!(refuse_unsupported(&head, &[], crate::iam::OWNER), Ok(()));
+        assert_eq!(user_metadata(&head), Ok(Vec::new()));
+        assert_eq!(
+            DeclaredDigests::from_head(&head),
+            Ok(DeclaredDigests::default())
+        );
+        for row in crate::operation::ROWS {
+            assert_eq!(ineffective::refuse(&head, row.operation), Ok(()), "{name}");
+        }
+        let is_always_signed = matches!(name, "x-amz-date" | "x-amz-content-sha256");
+        assert!(is_always_signed || !name.starts_with("x-amz-"), "{name}");
+    }
+}
