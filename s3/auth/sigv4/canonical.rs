@@ -3,23 +3,29 @@
 //!
 //! S3's rules differ from those of other services: the path is encoded once and not normalised.
 
+use std::borrow::Cow;
+
 use smallvec::SmallVec;
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{HEADERS_MAX, RequestHead};
 use crate::http::uri::{self, EncodeSet, Plus};
 
-/// Header names in lower case, so that sorting and searching them compares plain bytes.
-type LowerCase = SmallVec<[u8; 512]>;
-
-fn lower_case(text: &[u8]) -> LowerCase {
-    let mut lower = LowerCase::from_slice(text);
-    lower.make_ascii_lowercase();
-    lower
+/// Converts the list in `SignedHeaders` to lower case, which it usually has already.
+pub(crate) fn lower_case(text: &[u8]) -> Cow<'_, [u8]> {
+    // Without an early exit, the compiler tests many bytes at a time.
+    let has_upper_case = text
+        .iter()
+        .fold(false, |found, byte| found | byte.is_ascii_uppercase());
+    if has_upper_case {
+        Cow::Owned(text.to_ascii_lowercase())
+    } else {
+        Cow::Borrowed(text)
+    }
 }
 
 /// Rejects a request that does not sign `host` and every `x-amz-*` header present. (The signature
-/// always covers `x-amz-date` and `x-amz-content-sha256`.)
+/// always covers `x-amz-date` and `x-amz-content-sha256`.) `signed_headers` must be in lower case.
 ///
 /// The signed names must be distinct and limited in number, so that the canonical request is about
 /// as long as the head. Otherwise a 64 KiB head could list one long header repeatedly and expand to
@@ -29,30 +35,29 @@ pub(crate) fn check_signed_headers(
     signed_headers: &[u8],
     presigned: bool,
 ) -> Result<(), S3Error> {
-    let signed_headers = lower_case(signed_headers);
-    let mut names: SmallVec<[&[u8]; 16]> = signed_headers
-        .split(|b| *b == b';')
-        .take(HEADERS_MAX + 1)
-        .collect();
-    names.sort_unstable();
-    if names.len() > HEADERS_MAX || names.windows(2).any(|pair| pair[0] == pair[1]) {
+    let mut names: SmallVec<[&[u8]; 16]> = SmallVec::new();
+    for name in signed_headers.split(|b| *b == b';').take(HEADERS_MAX + 1) {
+        names.push(name);
+    }
+    let names = names.as_mut_slice();
+    // Clients send the names in order.
+    let mut are_distinct = names.is_sorted_by(|a, b| a < b);
+    if !are_distinct {
+        names.sort_unstable();
+        are_distinct = names.is_sorted_by(|a, b| a < b);
+    }
+    if names.len() > HEADERS_MAX || !are_distinct {
         return Err(Code::AccessDenied
             .with("SignedHeaders names a header twice or lists too many headers."));
     }
     let is_signed = |name: &[u8]| names.binary_search(&name).is_ok();
-    if !is_signed(b"host") {
+    if !names.contains(&b"host".as_slice()) {
         return Err(not_signed("host"));
     }
-    for (name, _) in head.sent_headers() {
-        let is_amz = name
-            .get(..6)
-            .is_some_and(|start| start.eq_ignore_ascii_case(b"x-amz-"));
-        let always_signed = name.eq_ignore_ascii_case(b"x-amz-date")
-            || name.eq_ignore_ascii_case(b"x-amz-content-sha256");
-        if is_amz && !always_signed && !is_signed(&lower_case(name)) {
-            return Err(not_signed(
-                &String::from_utf8_lossy(name).to_ascii_lowercase(),
-            ));
+    for name in head.sent_feature_names() {
+        let always_signed = name == b"x-amz-date" || name == b"x-amz-content-sha256";
+        if name.starts_with(b"x-amz-") && !always_signed && !is_signed(name) {
+            return Err(not_signed(&String::from_utf8_lossy(name)));
         }
     }
     // If-Match overrides If-Unmodified-Since (RFC 9110, 13.2.2), so the holder of a URL could use
@@ -92,7 +97,7 @@ pub(crate) enum ValueOrder {
 }
 
 /// Appends the canonical request to `out`. For a presigned request, the signature query parameter
-/// is omitted.
+/// is omitted. `signed_headers` must be in lower case.
 pub(crate) fn request(
     head: &RequestHead,
     signed_headers: &[u8],
@@ -110,40 +115,19 @@ pub(crate) fn request(
     out.push(b'\n');
     query(head, presigned, order, out);
     out.push(b'\n');
-    // All names go into one buffer, so that converting their case needs no allocation for each.
-    let mut names = LowerCase::new();
-    for (name, _) in head.sent_headers() {
-        names.extend_from_slice(name);
-    }
-    names.make_ascii_lowercase();
-    let mut headers: SmallVec<[(&[u8], &[u8]); 24]> = SmallVec::new();
-    let mut start = 0;
-    for (name, value) in head.sent_headers() {
-        headers.push((&names[start..start + name.len()], value));
-        start += name.len();
-    }
-    // The sort is stable, so the lines of one header keep their order.
-    headers.sort_by_key(|(name, _)| *name);
-    let signed_headers = lower_case(signed_headers);
     for name in signed_headers.split(|b| *b == b';') {
         out.extend_from_slice(name);
         out.push(b':');
-        let mut first = true;
-        let start = headers.partition_point(|(sent_name, _)| *sent_name < name);
-        for (_, value) in headers[start..]
-            .iter()
-            .take_while(|(sent_name, _)| *sent_name == name)
-        {
-            if !first {
+        for (index, value) in head.sent_values(name).enumerate() {
+            if index > 0 {
                 out.push(b',');
             }
-            first = false;
             collapse_spaces(value, out);
         }
         out.push(b'\n');
     }
     out.push(b'\n');
-    out.extend_from_slice(&signed_headers);
+    out.extend_from_slice(signed_headers);
     out.push(b'\n');
     out.extend_from_slice(payload);
 }

@@ -1,6 +1,8 @@
 //! Verifies SigV4 signatures sent in the Authorization header.
 
-use super::{ALGORITHM, Claim, ContentSha256, SKEW_SECONDS_MAX, Verified, Verifier, hex32, scope};
+use super::{
+    ALGORITHM, Claim, ContentSha256, SKEW_SECONDS_MAX, Verified, Verifier, canonical, hex32, scope,
+};
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::http::time;
@@ -33,7 +35,7 @@ impl Verifier {
             scope,
             timestamp,
             signed_s,
-            signed_headers,
+            signed_headers: canonical::lower_case(signed_headers),
             signature,
             payload_text,
             presigned: false,

@@ -184,7 +184,13 @@ pub(crate) fn update(mac: &mut HmacSha256, pieces: &[&[u8]]) {
 /// Compares `claimed` with the MAC's result in constant time.
 pub(crate) fn matches(mac: HmacSha256, claimed: &[u8; 32]) -> bool {
     let computed_mac: [u8; 32] = mac.finalize().into_bytes().into();
-    computed_mac.ct_eq(claimed).into()
+    words(&computed_mac).ct_eq(&words(claimed)).into()
+}
+
+/// `subtle` compares one element at a time, so four words are quicker than 32 bytes.
+fn words(bytes: &[u8; 32]) -> [u64; 4] {
+    let (chunks, _) = bytes.as_chunks::<8>();
+    std::array::from_fn(|index| u64::from_ne_bytes(chunks[index]))
 }
 
 /// A cache of signing keys: one per access key, day and region. A lookup must

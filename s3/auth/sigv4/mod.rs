@@ -18,9 +18,12 @@ pub mod keys;
 mod mismatch;
 mod query;
 
+use std::borrow::Cow;
+
 use canonical::ValueOrder;
 use keys::{Credentials, Secret, SigningKey, SigningKeyCache};
 use raft::metadata::KeyTable;
+use raft::state::record::Bytes16;
 use sha2::{Digest, Sha256};
 
 use super::identities::{Identities, Signer};
@@ -173,7 +176,8 @@ struct Claim<'a> {
     timestamp: &'a [u8],
     /// The same time, in seconds since 1970.
     signed_s: u64,
-    signed_headers: &'a [u8],
+    /// The names of the signed headers, in lower case.
+    signed_headers: Cow<'a, [u8]>,
     signature: [u8; 32],
     /// The payload hash as it appears in the canonical request.
     payload_text: &'a [u8],
@@ -362,7 +366,7 @@ impl Verifier {
         };
         let scope = &claim.scope;
         self.check_scope(scope, claim.timestamp, claim.service, error_code)?;
-        canonical::check_signed_headers(head, claim.signed_headers, claim.presigned)?;
+        canonical::check_signed_headers(head, &claim.signed_headers, claim.presigned)?;
         let Signer { secret, principal } =
             self.identities.find(scope.access_key, claim.token, now_s)?;
         // Only the keys for S3 are cached.
@@ -400,36 +404,30 @@ impl Verifier {
         self.scratch.clear();
         canonical::request(
             head,
-            claim.signed_headers,
+            &claim.signed_headers,
             claim.payload_text,
             claim.presigned,
             order,
             &mut self.scratch,
         );
         let hash: [u8; 32] = Sha256::digest(&self.scratch).into();
+        let canonical_bytes = self.scratch.len();
+        // One update of the MAC is much cheaper than one for each piece.
+        let text = &mut self.scratch;
+        text.extend_from_slice(b"AWS4-HMAC-SHA256\n");
+        text.extend_from_slice(claim.timestamp);
+        text.push(b'\n');
+        for part in [scope.day, scope.region, claim.service] {
+            text.extend_from_slice(part.as_bytes());
+            text.push(b'/');
+        }
+        text.extend_from_slice(b"aws4_request\n");
+        text.extend_from_slice(&hex64(&hash));
+        let (canonical_request, string_to_sign) = text.split_at(canonical_bytes);
         let mut mac = key.mac();
-        keys::update(
-            &mut mac,
-            &[
-                b"AWS4-HMAC-SHA256\n",
-                claim.timestamp,
-                b"\n",
-                scope.day.as_bytes(),
-                b"/",
-            ],
-        );
-        keys::update(
-            &mut mac,
-            &[
-                scope.region.as_bytes(),
-                b"/",
-                claim.service.as_bytes(),
-                b"/aws4_request\n",
-                &hex64(&hash),
-            ],
-        );
+        keys::update(&mut mac, &[string_to_sign]);
         if !keys::matches(mac, &claim.signature) {
-            return Err(mismatch::error(claim, &self.scratch, &hash));
+            return Err(mismatch::error(claim, canonical_request, &hash));
         }
         Ok(())
     }
@@ -509,8 +507,10 @@ fn split_last(text: &str) -> Option<(&str, &str)> {
 /// Encodes 32 bytes as 64 lower-case hexadecimal digits.
 pub fn hex64(bytes: &[u8; 32]) -> [u8; 64] {
     let mut out = [0; 64];
-    // The lengths match, which is the only way to fail.
-    let _ = hex::encode_to_slice(bytes, &mut out);
+    let (halves, _) = bytes.as_chunks::<16>();
+    for (digits, half) in out.as_chunks_mut::<32>().0.iter_mut().zip(halves) {
+        *digits = Bytes16::from(*half).hex_digits();
+    }
     out
 }
 

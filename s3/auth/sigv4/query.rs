@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::{
     ALGORITHM, Claim, ContentSha256, EXPIRES_SECONDS_MAX, SKEW_SECONDS_MAX, Verified, Verifier,
-    hex32, scope,
+    canonical, hex32, scope,
 };
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
@@ -56,7 +56,7 @@ impl Verifier {
         let claim = Claim {
             scope,
             timestamp: date.as_bytes(),
-            signed_headers: signed_headers.as_bytes(),
+            signed_headers: canonical::lower_case(signed_headers.as_bytes()),
             signature: hex32(signature.as_bytes()).ok_or(Code::SignatureDoesNotMatch)?,
             payload_text,
             presigned: true,

@@ -452,3 +452,19 @@ fn a_presigned_url_is_valid_only_for_the_host_it_was_signed_for() {
         Code::SignatureDoesNotMatch
     );
 }
+
+#[test]
+fn signed_headers_may_come_in_any_order_and_case_but_only_once() {
+    let head =
+        head("GET / HTTP/1.1\r\nHost: h\r\nX-Amz-Meta-A: 1\r\nX-Amz-Date: 2\r\nx-amz-date: 2");
+    let is_accepted = |list: &str| {
+        let list = canonical::lower_case(list.as_bytes());
+        canonical::check_signed_headers(&head, &list, false).is_ok()
+    };
+    assert!(is_accepted("host;x-amz-meta-a"));
+    assert!(is_accepted("X-Amz-Meta-A;z;a;HOST"));
+    assert!(!is_accepted("host"));
+    assert!(!is_accepted("x-amz-meta-a"));
+    assert!(!is_accepted("host;host;x-amz-meta-a"));
+    assert!(!is_accepted("host;x-amz-meta-a;Host"));
+}
