@@ -1,6 +1,11 @@
 //! Writes HTTP response heads (status line and headers) directly into a buffer that is reused for
 //! each response.
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use engine::hash::Checksum;
+use raft::state::record::{Bytes16, write_etag};
+
 use super::push_u64;
 
 /// The text of the `Date` header, formatted once a second.
@@ -43,7 +48,7 @@ pub struct ResponseHead<'a> {
 }
 
 impl<'a> ResponseHead<'a> {
-    /// Writes the status line and the headers that every response has.
+    /// Writes the status line and the headers that every response has. `request_id` must have no control characters.
     pub fn start(
         out: &'a mut Vec<u8>,
         status: u16,
@@ -58,7 +63,7 @@ impl<'a> ResponseHead<'a> {
         out.extend_from_slice(date);
         out.extend_from_slice(b"\r\n");
         let mut head = ResponseHead { out };
-        head.header("x-amz-request-id", request_id);
+        head.own_header("x-amz-request-id", request_id.as_bytes());
         head
     }
 
@@ -69,6 +74,7 @@ impl<'a> ResponseHead<'a> {
     }
 
     /// Inserts header lines that were written by [`ResponseHead::lines`].
+    #[inline]
     pub fn raw(&mut self, lines: &[u8]) -> &mut Self {
         self.out.extend_from_slice(lines);
         self
@@ -77,6 +83,19 @@ impl<'a> ResponseHead<'a> {
     /// Writes a header.
     pub fn header(&mut self, name: &str, value: impl AsRef<[u8]>) -> &mut Self {
         self.pieces(name, &[value.as_ref()])
+    }
+
+    /// Writes a header whose value is a constant.
+    #[inline]
+    pub fn constant(&mut self, name: &str, value: &'static str) -> &mut Self {
+        self.own_header(name, value.as_bytes())
+    }
+
+    /// Writes a header whose value this server has made, so that it has no control characters.
+    #[inline]
+    fn own_header(&mut self, name: &str, value: &[u8]) -> &mut Self {
+        debug_assert!(!value.iter().any(u8::is_ascii_control), "{name}");
+        self.raw(name.as_bytes()).raw(b": ").raw(value).raw(b"\r\n")
     }
 
     /// Writes a header whose value is a concatenation.
@@ -91,9 +110,9 @@ impl<'a> ResponseHead<'a> {
             let piece_start = self.out.len();
             self.out.extend_from_slice(piece);
             for byte in &mut self.out[piece_start..] {
-                if byte.is_ascii_control() && *byte != b'\t' {
-                    *byte = b' ';
-                }
+                // Storing every byte lets the compiler handle many at a time.
+                let is_control = byte.is_ascii_control() && *byte != b'\t';
+                *byte = if is_control { b' ' } else { *byte };
             }
         }
         self.out.extend_from_slice(b"\r\n");
@@ -101,6 +120,7 @@ impl<'a> ResponseHead<'a> {
     }
 
     /// Writes a header that contains a number.
+    #[inline]
     pub fn number(&mut self, name: &str, value: u64) -> &mut Self {
         self.out.extend_from_slice(name.as_bytes());
         self.out.extend_from_slice(b": ");
@@ -122,14 +142,26 @@ impl<'a> ResponseHead<'a> {
         self
     }
 
-    /// Writes an entity tag, given without quotes.
-    pub fn etag(&mut self, etag: &str) -> &mut Self {
-        self.pieces("ETag", &[b"\"", etag.as_bytes(), b"\""])
+    /// Writes the entity tag of an object with this MD5 and this number of parts.
+    pub fn etag(&mut self, md5: Bytes16, part_count: u32) -> &mut Self {
+        self.raw(b"ETag: \"");
+        write_etag(md5, part_count, self.out);
+        self.raw(b"\"\r\n")
+    }
+
+    /// Writes a header that contains a checksum, in base64.
+    pub fn checksum(&mut self, name: &str, checksum: &Checksum) -> &mut Self {
+        // SHA-512, the longest checksum, has 88 characters.
+        let mut text = [0; 88];
+        let length = STANDARD
+            .encode_slice(checksum.as_bytes(), &mut text)
+            .expect("every checksum fits");
+        self.own_header(name, &text[..length])
     }
 
     /// Writes `Last-Modified`.
     pub fn last_modified(&mut self, unix_ms: u64) -> &mut Self {
-        self.header("Last-Modified", super::time::http_date(unix_ms / 1000))
+        self.own_header("Last-Modified", &super::time::http_date(unix_ms / 1000))
     }
 
     /// Ends the head.
@@ -179,13 +211,13 @@ mod tests {
         let mut dates = DateCache::default();
         let mut head = ResponseHead::start(&mut out, 206, dates.at(784_111_777), "42");
         head.number("Content-Length", 5)
-            .etag("ab")
+            .etag([0xab; 16].into(), 2)
             .client_header("x-amz-meta-", "a b", b"x");
         head.client_header("x-amz-meta-", "k", b"v")
             .last_modified(0);
         head.finish();
         let want = "HTTP/1.1 206 Partial Content\r\nServer: Hamster\r\nDate: Sun, 06 Nov 1994 08:49:37 GMT\r\n\
-            x-amz-request-id: 42\r\nContent-Length: 5\r\nETag: \"ab\"\r\nx-amz-meta-k: v\r\n\
+            x-amz-request-id: 42\r\nContent-Length: 5\r\nETag: \"abababababababababababababababab-2\"\r\nx-amz-meta-k: v\r\n\
             Last-Modified: Thu, 01 Jan 1970 00:00:00 GMT\r\n\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), want);
     }
@@ -195,16 +227,26 @@ mod tests {
         let mut out = Vec::new();
         let mut head = ResponseHead::start(&mut out, 200, DateCache::default().at(0), "1");
         head.header("A", "b\r\nSet-Cookie: c\0\x0b\x1b\x7f\t")
-            .pieces("B", &[b"\r", b"\n"])
-            .etag("\n");
+            .pieces("B", &[b"\r", b"\n"]);
         head.client_header("x-amz-meta-", "a\r\nb", b"c")
             .client_header("x-amz-meta-", "a:b", b"c");
         head.finish();
         let text = String::from_utf8(out).unwrap();
         assert!(
-            text.ends_with("\r\nA: b  Set-Cookie: c    \t\r\nB:   \r\nETag: \" \"\r\n\r\n"),
+            text.ends_with("\r\nA: b  Set-Cookie: c    \t\r\nB:   \r\n\r\n"),
             "{text:?}"
         );
+    }
+
+    #[test]
+    fn a_checksum_of_every_algorithm_is_written_in_base64() {
+        for algorithm in engine::hash::ChecksumAlgorithm::ALL {
+            let checksum = Checksum::of(algorithm, b"content");
+            let mut out = Vec::new();
+            ResponseHead::lines(&mut out).checksum("a", &checksum);
+            let expected = format!("a: {}\r\n", STANDARD.encode(checksum.as_bytes()));
+            assert_eq!(out, expected.as_bytes());
+        }
     }
 
     #[test]

@@ -115,8 +115,5 @@ pub(crate) fn checksum_of(version: &VersionRecord) -> Option<xml::Checksum> {
 
 /// Writes the checksum header for an uploaded body.
 pub(crate) fn write_checksum(lines: &mut ResponseHead<'_>, value: &Checksum) {
-    lines.header(
-        checksum::header(value.algorithm()),
-        checksum::base64_encode(value.as_bytes()),
-    );
+    lines.checksum(checksum::header(value.algorithm()), value);
 }

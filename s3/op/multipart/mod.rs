@@ -148,7 +148,7 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let part = received.put_part(ex, id, number).await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
-    lines.etag(&part.md5.to_hex());
+    lines.etag(part.md5, 0);
     encryption::write_headers(part.blob.key.as_deref(), customer_key.as_ref(), &mut lines);
     if let Some(checksum) = &checksum {
         headers::write_checksum(&mut lines, checksum);

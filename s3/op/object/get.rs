@@ -348,9 +348,9 @@ impl<'h> ReadRequest<'h> {
         let mut reply = Reply::empty(if partial { 206 } else { 200 });
         let mut lines = reply.lines();
         lines
-            .etag(&version.etag())
+            .etag(version.md5, version.part_count)
             .last_modified(version.modified_ms)
-            .header("Accept-Ranges", "bytes");
+            .constant("Accept-Ranges", "bytes");
         if partial {
             let last = selection.offset + selection.length - 1;
             lines.header(

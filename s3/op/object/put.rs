@@ -100,13 +100,13 @@ pub(crate) async fn commit(
         .await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
-    lines.etag(&version.etag());
+    lines.etag(version.md5, version.part_count);
     headers::write_version_id(&mut lines, &version);
     expiry::write_expiration_header(ex, &version, &mut lines);
     encryption::write_version_headers(&version, customer_key, &mut lines);
     if let Some(checksum) = &checksum {
         headers::write_checksum(&mut lines, checksum);
-        lines.header("x-amz-checksum-type", "FULL_OBJECT");
+        lines.constant("x-amz-checksum-type", "FULL_OBJECT");
     }
     Ok((version, reply))
 }
