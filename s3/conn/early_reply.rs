@@ -58,11 +58,12 @@ impl EarlyReply {
         service: &Rc<Service>,
         head: &RequestHead,
         request_id: &RequestId,
+        started: Instant,
     ) -> EarlyReply {
         EarlyReply {
             service: service.clone(),
             request_id: *request_id,
-            since: io::now(),
+            since: started,
             state: Progress::Never,
             headers: Vec::new(),
             cors: Vec::new(),
@@ -185,38 +186,25 @@ impl EarlyReply {
         }
     }
 
-    /// Completes a reply that began early, or returns `result` unsent if the reply has not begun.
+    /// Completes a reply that [has begun](EarlyReply::has_begun).
     pub(crate) async fn finish(
         &self,
         result: S3Result<Reply>,
         resource: &[u8],
         wire: &mut Wire,
-    ) -> Completion {
+    ) -> Ended {
         let error = result.as_ref().err().map(|error| error.code());
-        if self.has_begun()
-            && let Err(error) = &result
-        {
+        if let Err(error) = &result {
             error.log_if_internal(self.request_id.as_str());
         }
-        match self.state {
-            Progress::Never | Progress::Waiting => return Completion::NotBegun(result),
-            // Every listener ends by leaving.
-            Progress::Lost(sent) if self.is_stream => {
-                return Completion::Ended {
-                    sent,
-                    error: None,
-                    close: true,
-                };
-            }
-            Progress::Lost(sent) => {
-                engine::reach!("client-of-a-deferred-reply-left");
-                return Completion::Ended {
-                    sent,
-                    error,
-                    close: true,
-                };
-            }
-            Progress::Begun => {}
+        if let Progress::Lost(sent) = self.state {
+            engine::reach!("client-of-a-deferred-reply-left", !self.is_stream);
+            return Ended {
+                sent,
+                // Every listener ends by leaving.
+                error: if self.is_stream { None } else { error },
+                close: true,
+            };
         }
         engine::reach!("deferred-reply-ended-in-an-error", error.is_some());
         let document = self.document(result, resource);
@@ -226,7 +214,7 @@ impl EarlyReply {
             out.extend_from_slice(b"0\r\n\r\n");
         }
         let sent = Sent::of(wire.write_all(&out).await);
-        Completion::Ended {
+        Ended {
             sent,
             error,
             close: self.close,
@@ -260,16 +248,12 @@ impl EarlyReply {
 }
 
 /// The result of [`EarlyReply::finish`].
-pub(crate) enum Completion {
-    /// The reply did not begin early: the caller must send the result.
-    NotBegun(S3Result<Reply>),
-    /// The reply began early and has ended. `error` is the error in its document; `close` means
-    /// that the connection must be closed.
-    Ended {
-        sent: Sent,
-        error: Option<Code>,
-        close: bool,
-    },
+pub(crate) struct Ended {
+    pub(crate) sent: Sent,
+    /// The error in the reply's document.
+    pub(crate) error: Option<Code>,
+    /// The connection must be closed.
+    pub(crate) close: bool,
 }
 
 #[cfg(test)]

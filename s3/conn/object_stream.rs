@@ -113,7 +113,7 @@ impl ObjectStream {
         version: Arc<VersionRecord>,
         located: Option<LocatedShard>,
         range: Range<u64>,
-    ) -> S3Result<Option<ObjectStream>> {
+    ) -> S3Result<Option<Box<ObjectStream>>> {
         let mut offset = range.start;
         let mut next_blob = 0;
         // Skip the blobs before the range.
@@ -123,7 +123,8 @@ impl ObjectStream {
             offset -= blob.size;
             next_blob += 1;
         }
-        let mut stream = ObjectStream {
+        // Boxed from the start, because it is too large to be moved cheaply.
+        let mut stream = Box::new(ObjectStream {
             shard_store: access.shard_store.clone(),
             cluster: access.cluster.clone(),
             holder: holder.clone(),
@@ -139,7 +140,7 @@ impl ObjectStream {
             reader: None,
             reader_end: 0,
             source: None,
-        };
+        });
         match stream.begin().await {
             Ok(()) => Ok(Some(stream)),
             Err(Unreadable::NotStored) => {
@@ -358,8 +359,9 @@ impl ObjectStream {
     }
 
     /// Frees the last buffer and returns its memory reservation.
-    pub(crate) fn into_held(self) -> Option<BudgetPermit> {
-        self.reader.and_then(|(reader, _)| reader.into_held())
+    pub(crate) fn into_held(self: Box<Self>) -> Option<BudgetPermit> {
+        let (reader, _) = self.reader?;
+        reader.into_held()
     }
 
     /// Opens the next blob of the range; returns false at the end.

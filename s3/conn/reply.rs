@@ -200,7 +200,7 @@ impl Reply {
                 }
                 wire.write_all(out).await
             }
-            ReplyBody::Object(_, stream) => return Box::pin(send_object(wire, out, stream)).await,
+            ReplyBody::Object(_, stream) => return send_object(wire, out, stream).await,
         };
         Ok(Sent::of(sent))
     }

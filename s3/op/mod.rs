@@ -18,14 +18,30 @@ use crate::error::S3Result;
 use crate::operation::{Operation, operations};
 use crate::pipeline::Exchange;
 
+/// Awaits a handler. The most frequent ones keep their state in the connection's, which saves allocating and copying several KiB.
+/// The others are boxed, so that they do not enlarge every connection.
+macro_rules! run {
+    (GetObject, $handler:expr) => {
+        $handler.await
+    };
+    (HeadObject, $handler:expr) => {
+        $handler.await
+    };
+    (PutObject, $handler:expr) => {
+        $handler.await
+    };
+    ($other:ident, $handler:expr) => {
+        Box::pin($handler).await
+    };
+}
+
 macro_rules! dispatch {
     ($($name:ident $target:ident $method:ident $selectors:tt $action:literal $class:ident $features:tt
        $handler:path;)+) => {
-        /// Calls the operation's handler. Its future is boxed: it is a few KiB, and every enclosing
-        /// future would copy it.
+        /// Calls the operation's handler.
         pub(crate) async fn dispatch(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             match ex.route.operation {
-                $(Operation::$name => Box::pin($handler(ex)).await,)+
+                $(Operation::$name => run!($name, $handler(ex)),)+
             }
         }
     };

@@ -33,20 +33,11 @@ impl Exchange<'_, '_> {
     /// Commits a write that the handler has authorised. Returns its outcome, or an error if it was
     /// refused.
     pub(crate) async fn commit(&mut self, write: CommandKind) -> S3Result<Outcome> {
-        self.commit_with_blob(write, None).await
+        outcome::to_result(self.try_commit(write, None).await?)
     }
 
-    /// Like [`Exchange::commit`], for a write that may refer to a new blob. The blob is deleted if
-    /// the write is not allowed.
-    pub(crate) async fn commit_with_blob(
-        &mut self,
-        write: CommandKind,
-        blob: Option<Finished>,
-    ) -> S3Result<Outcome> {
-        outcome::to_result(self.try_commit(write, blob).await?)
-    }
-
-    /// Like [`Exchange::commit_with_blob`], but leaves a refusal by apply to the caller.
+    /// Like [`Exchange::commit`], but leaves a refusal by apply to the caller. The write may refer to a new blob, which is deleted
+    /// if the write is not allowed.
     pub(crate) async fn try_commit(
         &mut self,
         mut write: CommandKind,
@@ -59,7 +50,9 @@ impl Exchange<'_, '_> {
         let mut attempts = 1;
         loop {
             let claim = blob.as_ref().and_then(Finished::claim);
-            let outcome = self.propose(write.under(self.authority()), blob).await?;
+            let outcome = self
+                .propose(write.under(self.authority()), &mut blob)
+                .await?;
             if let Outcome::Written { version } = &outcome {
                 self.access.audit.get_mut().version = audit::id_of(version);
             }
@@ -80,8 +73,12 @@ impl Exchange<'_, '_> {
         }
     }
 
-    /// Proposes a command once. The bytes of a small blob travel with it.
-    async fn propose(&mut self, command: CommandKind, blob: Option<Finished>) -> S3Result<Outcome> {
+    /// Proposes a command once, and takes its blob. The bytes of a small blob travel with it.
+    async fn propose(
+        &mut self,
+        command: CommandKind,
+        blob: &mut Option<Finished>,
+    ) -> S3Result<Outcome> {
         let metadata = &self.service.metadata;
         let admission = &self.service.admission;
         let share = self.share();
@@ -89,7 +86,7 @@ impl Exchange<'_, '_> {
         let cancellation = self.body.wire().cancellation();
         let work = pin!(async {
             let _in_flight = admission.admit_command_bytes(share, cost_bytes).await?;
-            let outcome = match blob {
+            let outcome = match blob.take() {
                 // An empty object has a record but no bytes.
                 Some(Finished::Small {
                     blob,

@@ -13,7 +13,7 @@ use raft::state::record::{
     VersionKind, VersionRecord, WrappedKey,
 };
 
-use super::Exchange;
+use super::{Exchange, outcome};
 use crate::auth::sigv4::PayloadMode;
 use crate::conn::BodyEvent;
 use crate::error::{Code, S3Error, S3Result};
@@ -24,7 +24,8 @@ use crate::request::encryption::{CustomerKey, new_data_key, rewrap};
 use crate::request::part_number::PartNumber;
 use crate::service::stages::Stage;
 
-/// A blob whose bytes have all arrived.
+/// A blob whose bytes have all arrived. It is passed in a box, like [`NewObject`], because each `async fn` copies its arguments
+/// and its result.
 pub(crate) struct Received {
     blob: BlobRecord,
     /// The digests of the body. The checksum uses the client's algorithm, the upload's, or the
@@ -54,7 +55,7 @@ pub(crate) async fn receive(
     partition: Partition,
     default_algorithm: ChecksumAlgorithm,
     customer_key: Option<&CustomerKey>,
-) -> S3Result<Received> {
+) -> S3Result<Box<Received>> {
     let declared = DeclaredDigests::from_head(ex.head)?;
     if !ex.head.is_chunked() && ex.head.content_length().is_none() {
         return Err(Code::MissingContentLength.into());
@@ -208,7 +209,7 @@ impl Received {
     pub(crate) async fn finish(
         writer: Box<BlobWriter>,
         key: Option<Box<WrappedKey>>,
-    ) -> S3Result<Received> {
+    ) -> S3Result<Box<Received>> {
         let size = writer.received();
         let (finished, digests) = writer.finish().await?;
         let blob_ref = finished.blob_ref();
@@ -229,19 +230,19 @@ impl Received {
             ..BlobRecord::default()
         };
         blob.set_drives(&finished.drives());
-        Ok(Received {
+        Ok(Box::new(Received {
             blob,
             digests,
             finished,
-        })
+        }))
     }
 
     /// Verifies the request's body, which this blob holds, and discards the blob if that fails.
     pub(crate) async fn verify(
-        self,
+        self: Box<Self>,
         ex: &mut Exchange<'_, '_>,
         declared: &DeclaredDigests,
-    ) -> S3Result<Received> {
+    ) -> S3Result<Box<Received>> {
         if let Err(error) = verify_body(ex, declared, &self.digests) {
             if let Finished::Stored(durable) = self.finished {
                 durable.discard().await;
@@ -283,9 +284,9 @@ impl Received {
 
     /// Commits the blob as a new version of the request's key. Returns the version as written.
     pub(crate) async fn put_version(
-        mut self,
+        mut self: Box<Self>,
         ex: &mut Exchange<'_, '_>,
-        new_object: NewObject,
+        new_object: Box<NewObject>,
     ) -> S3Result<Arc<VersionRecord>> {
         let NewObject {
             version_id,
@@ -295,7 +296,7 @@ impl Received {
             tags,
             grants,
             precondition,
-        } = new_object;
+        } = *new_object;
         self.rewrap_key(ex);
         // An empty object needs a blob only if it is encrypted, to hold its wrapped data key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
@@ -328,7 +329,10 @@ impl Received {
             version,
             precondition,
         }));
-        match commit(ex, self.finished, put).await? {
+        ex.access.stopwatch.lap(Stage::Receive);
+        let outcome = ex.try_commit(put, Some(self.finished)).await;
+        ex.access.stopwatch.lap(Stage::Commit);
+        match outcome::to_result(outcome?)? {
             Outcome::Written { version } => Ok(version),
             _ => Err(Code::InternalError.into()),
         }
@@ -336,7 +340,7 @@ impl Received {
 
     /// Commits the blob as a part of an upload. Returns the part as written.
     pub(crate) async fn put_part(
-        mut self,
+        mut self: Box<Self>,
         ex: &mut Exchange<'_, '_>,
         upload_id: Bytes16,
         number: PartNumber,
@@ -363,22 +367,13 @@ impl Received {
             upload_id,
             part: part.clone(),
         };
-        commit(ex, self.finished, CommandKind::PutPart(Box::new(put))).await?;
+        let put = CommandKind::PutPart(Box::new(put));
+        ex.access.stopwatch.lap(Stage::Receive);
+        let outcome = ex.try_commit(put, Some(self.finished)).await;
+        ex.access.stopwatch.lap(Stage::Commit);
+        outcome::to_result(outcome?)?;
         Ok(part)
     }
-}
-
-/// Commits a finished blob with the command that refers to it. Returns the outcome, or an error if
-/// the command was refused.
-async fn commit(
-    ex: &mut Exchange<'_, '_>,
-    finished: Finished,
-    kind: CommandKind,
-) -> S3Result<Outcome> {
-    ex.access.stopwatch.lap(Stage::Receive);
-    let outcome = Box::pin(ex.commit_with_blob(kind, Some(finished))).await;
-    ex.access.stopwatch.lap(Stage::Commit);
-    outcome
 }
 
 #[cfg(test)]

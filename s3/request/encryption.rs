@@ -47,7 +47,8 @@ pub const SOURCE_KEY_HEADERS: KeyHeaders = KeyHeaders {
 
 /// A customer-provided (SSE-C) key, sent with a request.
 pub struct CustomerKey {
-    key: WrappingKey,
+    /// Boxed, so that the requests without such a key do not carry its room around.
+    key: Box<WrappingKey>,
     /// The key's MD5 in base64, which responses echo.
     md5: String,
 }
@@ -90,7 +91,7 @@ impl CustomerKey {
             ));
         }
         Ok(Some(CustomerKey {
-            key: WrappingKey::new(&key),
+            key: Box::new(WrappingKey::new(&key)),
             md5: checksum::base64_encode(&md5),
         }))
     }
@@ -291,7 +292,7 @@ pub fn new_data_key(
     blob: DataId,
 ) -> S3Result<Option<(Encryptor, Box<WrappedKey>)>> {
     let wrapping_key = match (client, master) {
-        (Some(client), _) => &client.key,
+        (Some(client), _) => &*client.key,
         (None, Some(master)) => master_key(ring, master)?,
         (None, None) => return Ok(None),
     };
@@ -335,7 +336,7 @@ pub fn rewrap(ring: &KeyRing, master: u64, blob: &mut BlobRecord) {
 /// Unwraps the data keys of one object's blobs.
 pub struct KeyResolver {
     ring: Arc<KeyRing>,
-    client: Option<WrappingKey>,
+    client: Option<Box<WrappingKey>>,
 }
 
 impl KeyResolver {
@@ -353,7 +354,7 @@ impl KeyResolver {
             return Ok(None);
         };
         let wrapping_key = if key.by_client {
-            self.client.as_ref().ok_or(Code::AccessDenied)?
+            self.client.as_deref().ok_or(Code::AccessDenied)?
         } else {
             master_key(&self.ring, key.by)?
         };

@@ -20,7 +20,7 @@ use engine::io::{self, Stream};
 
 use crate::auth::sigv4::{PayloadMode, Verified};
 use crate::conn::body::{Body, UnreadBody, abort_code};
-use crate::conn::early_reply::{Completion, EarlyReply};
+use crate::conn::early_reply::EarlyReply;
 use crate::conn::reply::{Reply, ReplyBody, Sent};
 use crate::conn::wire::Wire;
 use crate::error::{Code, Fault, S3Error, S3Result};
@@ -263,7 +263,7 @@ async fn answer(
     let bytes_out = wire.bytes_out;
     let mut record = RequestRecord::begin(head, client, &request_id);
     let mut unread_body = UnreadBody::from_head(head);
-    let mut early_reply = EarlyReply::new(service, head, &request_id);
+    let mut early_reply = EarlyReply::new(service, head, &request_id, started);
     let result = handle(
         service,
         wire,
@@ -296,24 +296,22 @@ async fn answer(
     // Ignore an abort for memory pressure that arrived with the last bytes of the body: the work is
     // done, so its reply must be sent.
     wire.holder().reset_stall();
-    let (sent, close) = match early_reply.finish(result, head.path(), wire).await {
-        Completion::Ended { sent, error, close } => {
-            record.status = 200;
-            record.error = error;
-            (sent, close)
-        }
-        Completion::NotBegun(result) => {
-            let close = !head.keep_alive() || !unread_body.can_discard() || service.draining();
-            let sender = ReplySender {
-                service,
-                head,
-                request_id: &request_id,
-                port: peer.port,
-                close,
-                cors: &early_reply.cors,
-            };
-            (sender.send(result, wire, out, &mut record).await, close)
-        }
+    let (sent, close) = if early_reply.has_begun() {
+        let ended = Box::pin(early_reply.finish(result, head.path(), wire)).await;
+        record.status = 200;
+        record.error = ended.error;
+        (ended.sent, ended.close)
+    } else {
+        let close = !head.keep_alive() || !unread_body.can_discard() || service.draining();
+        let sender = ReplySender {
+            service,
+            head,
+            request_id: &request_id,
+            port: peer.port,
+            close,
+            cors: &early_reply.cors,
+        };
+        (sender.send(result, wire, out, &mut record).await, close)
     };
     // The buffer is no longer charged to the memory budget, so free it if it is large.
     if out.capacity() > KEEP_OUT_BYTES {

@@ -184,6 +184,24 @@ fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends
 }
 
 /// An idle connection frees its request future but stays open.
+/// Returns the size of the future that a function returns, without calling it.
+fn size_of_future<A, F: Future>(_: impl FnOnce(A) -> F) -> usize {
+    size_of::<F>()
+}
+
+#[test]
+fn an_idle_connection_does_not_keep_the_state_of_a_request() {
+    let idle_bytes = size_of_future(|(service, stream, deadline)| {
+        serve_connection(service, stream, PEER, deadline)
+    });
+    let busy_bytes =
+        size_of_future(|(service, wire, head, out)| serve_requests(service, wire, head, PEER, out));
+    assert!(
+        idle_bytes <= 2 << 10 && busy_bytes <= 14 << 10,
+        "{idle_bytes}, {busy_bytes}"
+    );
+}
+
 #[test]
 fn a_connection_is_reusable_after_a_pause() {
     on_a_node(async |_, address| {

@@ -106,7 +106,7 @@ async fn open(service: &Service, version: &Arc<VersionRecord>, range: Range<u64>
         None,
         range,
     );
-    opened.await.unwrap().unwrap()
+    *opened.await.unwrap().unwrap()
 }
 
 /// Reads at most `count` bytes. Returns what could be read, and the error that ended it.

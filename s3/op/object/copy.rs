@@ -251,7 +251,7 @@ impl CopyRequest {
             grants: metadata.grants,
             precondition,
         };
-        let version = new_blob.put_version(ex, new_object).await?;
+        let version = new_blob.put_version(ex, Box::new(new_object)).await?;
         Ok(self.reply(ex, &version, source_id.as_deref()))
     }
 
@@ -386,7 +386,7 @@ struct Source {
     version: Arc<VersionRecord>,
     /// The version id reported to the client.
     id: Option<String>,
-    stream: ObjectStream,
+    stream: Box<ObjectStream>,
     size: u64,
     /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too
     /// many could deadlock.
@@ -486,7 +486,7 @@ impl Source {
         partition: Partition,
         checksum: ChecksumAlgorithm,
         customer_key: Option<&CustomerKey>,
-    ) -> S3Result<Received> {
+    ) -> S3Result<Box<Received>> {
         let plan = Plan {
             md5: true,
             checksum: Some(checksum),

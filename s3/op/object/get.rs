@@ -176,7 +176,7 @@ async fn open_body(
         return Ok(None);
     };
     stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
-    Ok(Some(ReplyBody::Object(selection.length, Box::new(stream))))
+    Ok(Some(ReplyBody::Object(selection.length, stream)))
 }
 
 /// Divides a range of a version among its blobs.

@@ -39,7 +39,9 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 }
 
 /// Parses and authorises the headers of a new object. [`commit`] gives it its version id.
-pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Option<CustomerKey>)> {
+pub(crate) async fn describe(
+    ex: &Exchange<'_, '_>,
+) -> S3Result<(Box<NewObject>, Option<CustomerKey>)> {
     let headers = Some(object_headers::stored_headers(ex.head)?);
     let storage_class = object_headers::storage_class(ex.head)?;
     let tags = tags::from_head(ex.head)?;
@@ -48,7 +50,7 @@ pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
     ex.bucket_for_write().await?;
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
-    let new_object = NewObject {
+    let new_object = Box::new(NewObject {
         version_id: Bytes16::default(),
         headers,
         storage_class,
@@ -56,7 +58,7 @@ pub(crate) async fn describe(ex: &Exchange<'_, '_>) -> S3Result<(NewObject, Opti
         tags,
         grants,
         precondition,
-    };
+    });
     Ok((new_object, customer_key))
 }
 
@@ -83,21 +85,13 @@ async fn check_quota(ex: &Exchange<'_, '_>, size: u64) -> S3Result<()> {
 /// Commits a received body as the new object. Returns the version and the reply.
 pub(crate) async fn commit(
     ex: &mut Exchange<'_, '_>,
-    received: Received,
-    new_object: NewObject,
+    received: Box<Received>,
+    mut new_object: Box<NewObject>,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<(Arc<VersionRecord>, Reply)> {
     let checksum = received.checksum();
-    let version_id = ex.service.new_id(ex.now_ms).into();
-    let version = received
-        .put_version(
-            ex,
-            NewObject {
-                version_id,
-                ..new_object
-            },
-        )
-        .await?;
+    new_object.version_id = ex.service.new_id(ex.now_ms).into();
+    let version = received.put_version(ex, new_object).await?;
     let mut reply = Reply::empty(200);
     let mut lines = reply.lines();
     lines.etag(version.md5, version.part_count);

@@ -100,7 +100,7 @@ fn an_object_is_read_with_its_own_key_only() {
         .unwrap()
         .unwrap();
     let other = CustomerKey {
-        key: WrappingKey::new(&[1; KEY_BYTES]),
+        key: Box::new(WrappingKey::new(&[1; KEY_BYTES])),
         md5: String::new(),
     };
     let object = |key: Option<WrappedKey>| {
