@@ -9,7 +9,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
 use engine::shard::{Durable, Hold, LocatedShard, Placement, SmallBlob};
 
-use super::{CancellationToken, CoreReply, CoreRequest, Lifetime, Metadata};
+use super::{CacheKey, CancellationToken, CoreReply, CoreRequest, Lifetime, Metadata};
 use crate::state::command::{CommandKind, Outcome, Selector};
 use crate::state::record::{BlobRecord, VersionRecord};
 use crate::{Error, Result};
@@ -155,8 +155,7 @@ impl Metadata {
             return Ok(self.with_location(version));
         }
         let request = CoreRequest::ResolveLocated {
-            bucket: bucket.to_owned(),
-            key: key.to_owned(),
+            name: CacheKey::new(bucket, key),
             selector,
         };
         match self.call(home, request).await? {

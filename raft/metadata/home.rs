@@ -1,7 +1,6 @@
 //! The work of a key's home core (the core that owns the key's partition): proposing commands and awaiting their
 //! outcomes, resolving versions through the cache, and consuming the change feed.
 
-use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use engine::ids::Origin;
 use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_if_needed};
 
 use super::cache::PendingRead;
-use super::{CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
+use super::{CacheKey, CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
 use crate::consensus::feed::{Applied, Feed};
 use crate::consensus::proposal::EncodedCommand;
 use crate::state::apply::Change;
@@ -23,21 +22,9 @@ const QUEUE_FULL: Error = Error::Unavailable("too many commands are pending");
 const NOT_COMMITTED: Error =
     Error::Unavailable("no leader with a quorum accepted the write in time");
 
-thread_local! {
-    /// Cache keys are built here, so that a lookup allocates nothing.
-    static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
-}
-
 /// Calls `use_key` with the cache key of an object.
 fn with_cache_key<T>(bucket: &str, key: &str, use_key: impl FnOnce(&[u8]) -> T) -> T {
-    SCRATCH.with(|scratch| {
-        let mut bytes = scratch.borrow_mut();
-        bytes.clear();
-        bytes.extend_from_slice(bucket.as_bytes());
-        bytes.push(0);
-        bytes.extend_from_slice(key.as_bytes());
-        use_key(&bytes)
-    })
+    use_key(CacheKey::new(bucket, key).as_bytes())
 }
 
 impl Metadata {
@@ -136,11 +123,12 @@ impl Metadata {
     }
 
     /// Returns the selected version if it is cached.
-    pub(super) fn cached(&self, name: Name<'_>, selector: &Selector) -> Option<Arc<VersionRecord>> {
-        let entry = with_cache_key(name.bucket(), name.key(), |key| {
-            self.0.rows.borrow_mut().get(key)
-        });
-        let cached_version = entry.flatten()?;
+    pub(super) fn cached(
+        &self,
+        cache_key: &[u8],
+        selector: &Selector,
+    ) -> Option<Arc<VersionRecord>> {
+        let cached_version = self.0.rows.borrow_mut().get(cache_key).flatten()?;
         let is_selected = match selector {
             Selector::Current(_) => true,
             Selector::Null(_) => cached_version.null_version,
@@ -173,7 +161,9 @@ impl Metadata {
             if !keeps_versions {
                 return Ok(None);
             }
-        } else if let Some(cached_version) = self.cached(name, selector) {
+        } else if let Some(cached_version) =
+            with_cache_key(bucket, key, |key| self.cached(key, selector))
+        {
             return Ok(Some(cached_version));
         }
         let bucket = bucket.to_owned();

@@ -15,6 +15,7 @@
 mod blobs;
 mod buckets;
 pub mod cache;
+mod cache_key;
 mod changes;
 mod delete_bucket;
 mod home;
@@ -34,6 +35,7 @@ use std::time::Duration;
 pub use blobs::Resolved;
 pub use buckets::BucketState;
 use cache::{Cache, CacheStats};
+use cache_key::CacheKey;
 pub use changes::{ConsumerState, EventPage, LogState};
 use engine::FixedState;
 use engine::ids::{DataId, Origin};
@@ -77,17 +79,9 @@ const BUCKET_CACHE_BYTES: usize = 16 << 20;
 pub(crate) enum CoreRequest {
     Commit(Box<(CommandKind, Lifetime)>),
     ProposeUntilResolved(Box<(CommandKind, Lifetime)>),
-    Resolve {
-        bucket: String,
-        key: String,
-        selector: Selector,
-    },
+    Resolve { name: CacheKey, selector: Selector },
     StoreAndCommit(Box<(DriveId, SmallBlob, CommandKind, CancellationToken)>),
-    ResolveLocated {
-        bucket: String,
-        key: String,
-        selector: Selector,
-    },
+    ResolveLocated { name: CacheKey, selector: Selector },
     ReadIndex,
 }
 
@@ -289,39 +283,27 @@ impl Metadata {
                     responder.send(CoreReply::Index(metadata.read_index().await));
                 });
             }
-            CoreRequest::ResolveLocated {
-                bucket,
-                key,
-                selector,
-            } => {
-                if let Some(hit) = Name::new(&bucket, &key)
-                    .ok()
-                    .and_then(|name| metadata.cached(name, &selector))
-                {
+            CoreRequest::ResolveLocated { name, selector } => {
+                if let Some(hit) = metadata.cached(name.as_bytes(), &selector) {
                     return responder
                         .send(CoreReply::Resolved(Ok(metadata.with_location(Some(hit)))));
                 }
                 spawn(async move {
-                    let version = metadata.resolve_here(&bucket, &key, &selector).await;
+                    let (bucket, key) = name.split();
+                    let version = metadata.resolve_here(bucket, key, &selector).await;
                     responder.send(CoreReply::Resolved(
                         version.map(|version| metadata.with_location(version)),
                     ));
                 });
             }
-            CoreRequest::Resolve {
-                bucket,
-                key,
-                selector,
-            } => {
-                if let Some(hit) = Name::new(&bucket, &key)
-                    .ok()
-                    .and_then(|name| metadata.cached(name, &selector))
-                {
+            CoreRequest::Resolve { name, selector } => {
+                if let Some(hit) = metadata.cached(name.as_bytes(), &selector) {
                     return responder.send(CoreReply::Version(Ok(Some(hit))));
                 }
                 spawn(async move {
+                    let (bucket, key) = name.split();
                     responder.send(CoreReply::Version(
-                        metadata.resolve_here(&bucket, &key, &selector).await,
+                        metadata.resolve_here(bucket, key, &selector).await,
                     ));
                 });
             }
@@ -570,8 +552,7 @@ impl Metadata {
             return self.resolve_here(bucket, key, &selector).await;
         }
         let request = CoreRequest::Resolve {
-            bucket: bucket.to_owned(),
-            key: key.to_owned(),
+            name: CacheKey::new(bucket, key),
             selector,
         };
         match self.call(home, request).await? {

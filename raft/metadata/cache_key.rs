@@ -1,0 +1,32 @@
+//! The name of an object as the row cache knows it: the bucket, a NUL, and the key.
+
+use smallvec::SmallVec;
+
+/// A name of up to 128 bytes needs no allocation, so it is cheap to send to another core.
+pub(crate) struct CacheKey {
+    bytes: SmallVec<[u8; 128]>,
+    bucket_bytes: usize,
+}
+
+impl CacheKey {
+    pub(super) fn new(bucket: &str, key: &str) -> CacheKey {
+        let mut bytes = SmallVec::new();
+        bytes.extend_from_slice(bucket.as_bytes());
+        bytes.push(0);
+        bytes.extend_from_slice(key.as_bytes());
+        CacheKey {
+            bytes,
+            bucket_bytes: bucket.len(),
+        }
+    }
+
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    /// Returns the bucket and the key.
+    pub(super) fn split(&self) -> (&str, &str) {
+        let text = str::from_utf8(&self.bytes).expect("both parts are UTF-8");
+        (&text[..self.bucket_bytes], &text[self.bucket_bytes + 1..])
+    }
+}
