@@ -2,7 +2,7 @@
 
     perf/run pairs --before OTHER_BINARY     the dist build against another build
     perf/run pairs --encrypted               the dist build with encryption at rest against itself without
-    perf/run pairs --epoll                   the dist build on epoll against itself on io_uring
+    perf/run pairs --io MODE                 the dist build on epoll or glommio against itself with the default I/O
     perf/run pairs --policy                  an access key under a bucket policy of ten statements against the root credential
     perf/run pairs                           the dist build against itself, which shows the noise
 
@@ -99,7 +99,7 @@ def main():
     options.add_argument("--before")
     options.add_argument("--encrypted", action="store_true")
     options.add_argument("--policy", action="store_true")
-    options.add_argument("--epoll", action="store_true")
+    options.add_argument("--io", choices=("uring", "epoll", "glommio"))
     options.add_argument("--sizes", nargs="+", choices=LOADS, default=list(LOADS))
     options.add_argument("--rounds", type=int, default=10)
     options.add_argument("--seconds", type=float, default=2, help="of each measurement")
@@ -107,7 +107,7 @@ def main():
     use_dist_build()
     programs = [
         (args.before or binary(), False, False, []),
-        (binary(), args.encrypted, args.policy, ["--io", "epoll"] if args.epoll else []),
+        (binary(), args.encrypted, args.policy, ["--io", args.io] if args.io else []),
     ]
     for size in args.sizes:
         ratios = {"PUT": [], "GET": []}

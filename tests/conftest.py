@@ -68,6 +68,8 @@ def variant(request):
     variant = variants.VARIANTS[getattr(request, "param", "default")]
     with pytest.MonkeyPatch.context() as patch, cleanup_scope():
         patch.setenv("HAMSTER_TEST_DENIED", variant.denied)
+        if variant.io:
+            patch.setenv("HAMSTER_TEST_IO", variant.io)
         if variant.build:
             with request.config.pluginmanager.getplugin("capturemanager").global_and_fixture_disabled():
                 programs = builds.build(variant.build)

@@ -34,7 +34,7 @@ impl Memory {
     }
 
     /// Returns a pointer to the first byte.
-    #[cfg(not(any(sim, feature = "glommio")))]
+    #[cfg(not(sim))]
     pub fn pointer(&self) -> *mut u8 {
         self.start.as_ptr()
     }

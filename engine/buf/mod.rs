@@ -91,7 +91,7 @@ impl Buf {
     }
 
     /// Returns a pointer to the whole capacity, for the kernel. The memory does not move while the buffer lives.
-    #[cfg(not(any(sim, feature = "glommio")))]
+    #[cfg(not(sim))]
     pub(crate) fn as_raw_ptr(&self) -> *mut u8 {
         self.memory
             .as_ref()

@@ -4,9 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Whether this build can run without io_uring.
-pub const HAS_EPOLL: bool = cfg!(all(not(sim), not(feature = "glommio")));
-
 /// A substitute for a feature of the kernel or the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fallback {

@@ -1,5 +1,5 @@
 //! The I/O interface: tasks, time, randomness, files, sockets and mailboxes. One backend implements it, selected at
-//! build time: `native` (the default), `glommio`, or `sim` (the deterministic simulator).
+//! build time: `native`, or `sim` (the deterministic simulator).
 //!
 //! Guarantees: no code outside this directory names the executor library, and the simulator can implement every
 //! signature here. Invariants: a task stays on the core that spawned it; a detached task runs to completion; file
@@ -7,13 +7,12 @@
 //!
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
+mod executor_kind;
 mod fallback;
-#[cfg(all(not(sim), feature = "glommio"))]
-mod glommio;
 #[cfg(not(sim))]
 mod host;
 mod mailbox;
-#[cfg(all(not(sim), not(feature = "glommio")))]
+#[cfg(not(sim))]
 mod native;
 mod pacer;
 #[cfg(sim)]
@@ -22,9 +21,8 @@ mod sync;
 mod time;
 mod wait_queue;
 
-pub use fallback::{Fallback, HAS_EPOLL};
-#[cfg(all(not(sim), feature = "glommio"))]
-use glommio as machine;
+pub use executor_kind::ExecutorKind;
+pub use fallback::Fallback;
 #[cfg(fuzzing)]
 pub use host::tls;
 pub use machine::{
@@ -36,7 +34,7 @@ pub use machine::{
     sleep, spawn, spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
-#[cfg(all(not(sim), not(feature = "glommio")))]
+#[cfg(not(sim))]
 use native as machine;
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
@@ -49,14 +47,6 @@ pub use wait_queue::WaitQueue;
 
 /// Alignment of direct I/O, bytes: applies to the position, length and memory of every file access.
 pub const ALIGNMENT: usize = 4096;
-
-/// Locked memory that the rings of one core take, rounded up. Newer kernels count the rings' queues as well. glommio
-/// has three rings and registers 512 KiB with each.
-pub const LOCKED_BYTES_PER_CORE: u64 = if cfg!(feature = "glommio") {
-    2 << 20
-} else {
-    128 << 10
-};
 
 /// The result of measuring a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

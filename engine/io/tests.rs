@@ -579,10 +579,6 @@ fn sleeps_complete_in_deadline_order() {
             if order == [3, 6, 9] {
                 return;
             }
-            // If the thread wakes late and several timers are due, glommio fires them in any order.
-            if cfg!(feature = "glommio") {
-                continue;
-            }
             panic!("the sleeps completed in the order {order:?}");
         }
         panic!("the sleeps never started together and completed in order");
@@ -666,7 +662,6 @@ fn a_task_that_is_always_ready_lets_others_run() {
 
 /// A task that yielded was polled up to 15 more times before the core looked at its sockets and timers. So long steps of
 /// hashing added up, until peers took the node for down.
-#[cfg(not(feature = "glommio"))]
 #[test]
 fn a_task_that_exceeds_the_time_slice_ends_the_round() {
     let steps = std::rc::Rc::new(std::cell::Cell::new(0));
@@ -687,7 +682,6 @@ fn a_task_that_exceeds_the_time_slice_ends_the_round() {
     assert_eq!(seen.expect("the executor starts"), 1);
 }
 
-#[cfg(not(feature = "glommio"))]
 #[test]
 fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
     let finished = std::rc::Rc::new(std::cell::Cell::new(0));
@@ -706,5 +700,9 @@ fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
         });
         urgent.await
     });
-    assert_eq!(seen.unwrap(), Some(0));
+    let first = seen.expect("the executor starts").expect("the task ends");
+    // glommio changes queues only at the end of a time slice.
+    if ExecutorKind::selected() == ExecutorKind::Native {
+        assert_eq!(first, 0);
+    }
 }

@@ -132,6 +132,8 @@ pub enum IoMode {
     Uring,
     /// epoll, with a thread pool for file I/O.
     Epoll,
+    /// io_uring, with glommio as the executor; the node refuses to start without io_uring.
+    Glommio,
 }
 
 /// The PEM files of the S3 port.

@@ -9,7 +9,7 @@ use std::os::unix::net::{self as unix, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::io::{Fallback, HAS_EPOLL, LOCKED_BYTES_PER_CORE};
+use engine::io::{ExecutorKind, Fallback};
 use engine::limits::{EXTENT_GROWTH_BYTES, LOG_SEGMENT_BYTES, RESERVE_BYTES};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
@@ -31,24 +31,25 @@ const CONNECTIONS_MIN: usize = 16;
 const PORT_ATTEMPTS: u32 = 20;
 const PORT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Chooses between io_uring and epoll for this process.
+/// Chooses the executor of this process, and between io_uring and epoll.
 ///
 /// # Errors
-/// The machine does not allow the backend that `mode` requires, or this build lacks it.
+/// The machine does not allow the backend that `mode` requires.
 pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
-    let advice = match mode {
-        IoMode::Epoll if HAS_EPOLL => "--io epoll was given".to_owned(),
-        IoMode::Epoll => {
-            return Err(Error::usage(
-                "this build runs on glommio, which needs io_uring: omit --io",
-            ));
+    let check_rings = || probe_io_uring().and_then(|()| check_locked_memory(cores));
+    match mode {
+        IoMode::Auto => {
+            if let Err(refusal) = check_rings() {
+                Fallback::Epoll.enable(&refusal.to_string());
+            }
         }
-        _ => match probe_io_uring().and_then(|()| check_locked_memory(cores)) {
-            Err(refusal) if mode == IoMode::Auto && HAS_EPOLL => refusal.to_string(),
-            allowed => return allowed,
-        },
-    };
-    Fallback::Epoll.enable(&advice);
+        IoMode::Uring => check_rings()?,
+        IoMode::Epoll => Fallback::Epoll.enable("--io epoll was given"),
+        IoMode::Glommio => {
+            ExecutorKind::Glommio.select();
+            check_rings()?;
+        }
+    }
     Ok(())
 }
 
@@ -82,15 +83,19 @@ fn io_uring_error(error: &std::io::Error) -> Error {
 
 /// Checks that the cores' rings fit within the locked-memory limit (`RLIMIT_MEMLOCK`).
 fn check_locked_memory(cores: u16) -> Result<()> {
-    // The limit does not apply to root.
-    if geteuid().is_root() {
-        return Ok(());
+    let limit = getrlimit(Resource::Memlock).current;
+    if !geteuid().is_root() {
+        return locked_memory_fits(limit, cores);
     }
-    locked_memory_fits(getrlimit(Resource::Memlock).current, cores)
+    // The limit does not apply to root, but glommio refuses one that is below the need of one core.
+    match ExecutorKind::selected() {
+        ExecutorKind::Native => Ok(()),
+        ExecutorKind::Glommio => locked_memory_fits(limit, 1),
+    }
 }
 
 fn locked_memory_fits(limit: Option<u64>, cores: u16) -> Result<()> {
-    let needed = u64::from(cores) * LOCKED_BYTES_PER_CORE;
+    let needed = u64::from(cores) * ExecutorKind::selected().locked_bytes_per_core();
     match limit {
         Some(limit) if limit < needed => Err(locked_memory_error(Some((limit, needed)))),
         _ => Ok(()),
@@ -403,15 +408,14 @@ mod tests {
     #[test]
     fn locked_memory_is_counted_per_core() {
         assert!(locked_memory_fits(None, 256).is_ok());
-        assert!(locked_memory_fits(Some(64 * LOCKED_BYTES_PER_CORE), 64).is_ok());
+        let per_core = ExecutorKind::Native.locked_bytes_per_core();
+        assert!(locked_memory_fits(Some(64 * per_core), 64).is_ok());
         let message = locked_memory_fits(Some(64 << 10), 2)
             .unwrap_err()
             .to_string();
         assert!(
-            message.contains(&format!(
-                "64 KiB allowed, {} KiB needed",
-                LOCKED_BYTES_PER_CORE >> 9
-            )) && message.contains("ulimit -l"),
+            message.contains(&format!("64 KiB allowed, {} KiB needed", per_core >> 9))
+                && message.contains("ulimit -l"),
             "{message}"
         );
     }

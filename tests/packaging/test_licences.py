@@ -24,7 +24,8 @@ def check_licences(docs):
         assert "\n--- " in section or section.startswith("Licence: 0BSD\n"), f"{crate} has no licence text"
 
     names = {crate.split()[0] for crate in sections}
-    assert names.isdisjoint({"hamster-engine", "proptest", "serde_derive", "glommio"})
+    assert names.isdisjoint({"hamster-engine", "proptest", "serde_derive"})
+    assert "glommio-ng" in names and "Mozilla Public License" in text
     # The C sources that a crate bundles have their own licence.
     assert "Microsoft Corporation, Daan Leijen" in text
     assert "Permission is hereby granted, free of charge" in text

@@ -23,7 +23,7 @@ def test_the_sbom_names_the_crates_in_the_binary():
     sbom = json.loads(run(PACKAGING / "write-sbom", binary()))
     listed = {f"{component['name']} {component['version']}" for component in sbom["components"]}
     assert crates_in_the_binary() <= listed
-    assert not any(name.startswith(("proptest ", "glommio", "hamster")) for name in listed)
+    assert not any(name.startswith(("proptest ", "hamster")) for name in listed)
     assert sbom["metadata"]["component"]["hashes"][0]["content"] == hashlib.sha256(binary().read_bytes()).hexdigest()
 
 

@@ -30,10 +30,9 @@ const ENGINE_FOR_RAFT: [&str; 14] = [
     "reach",
 ];
 /// Where `unsafe` is allowed.
-const UNSAFE_ALLOWED: [&str; 6] = [
+const UNSAFE_ALLOWED: [&str; 5] = [
     "engine/io/native",
     "engine/io/host/os.rs",
-    "engine/io/glommio",
     "engine/buf",
     "engine/kernels",
     "engine/crypto",

@@ -45,10 +45,6 @@ def test_clippy_on_the_simulator(succeeds, linted_rust):
     succeeds("cargo", "clippy", "--package=hamster-sim", "--", "-Dwarnings", "--cfg=sim")
 
 
-def test_clippy_with_glommio(succeeds, linted_rust):
-    succeeds("cargo", "clippy", "--features=glommio", "--all-targets", "--", "-Dwarnings")
-
-
 def test_rustdoc(succeeds):
     succeeds("cargo", "doc", "--no-deps", "--document-private-items", RUSTDOCFLAGS="-Dwarnings")
 

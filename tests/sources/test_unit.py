@@ -50,10 +50,8 @@ def test_the_unit_tests_of_io_pass_without_io_uring(succeeds):
     )
 
 
-def test_the_unit_tests_pass_on_glommio(succeeds):
-    succeeds(
-        *CARGO_TEST, "--package=hamster-engine", "--package=hamster", "--features=glommio", "--lib", "--", "--quiet"
-    )
+def test_the_unit_tests_of_the_engine_pass_on_glommio(succeeds):
+    succeeds("env", "HAMSTER_TEST_IO=glommio", *CARGO_TEST, "--package=hamster-engine", "--lib", "--", "--quiet")
 
 
 @pytest.mark.long

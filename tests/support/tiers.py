@@ -13,7 +13,7 @@ def pytest_addoption(parser):
     group.addoption("--phase", choices=("serial", "parallel"), help="run only the serial tests, or only the others")
     group.addoption("--long", action="store_true", help="also run the tests that take hours or much disk")
     group.addoption(
-        "--build", choices=("dev", "checked", "release", "glommio"), help="default: dev in the quick tier, else checked"
+        "--build", choices=("dev", "checked", "release"), help="default: dev in the quick tier, else checked"
     )
     group.addoption("--binary", help="test this binary instead of a build")
 

@@ -1,8 +1,8 @@
 //! Waits on a timer for a socket whose polls complete at once although it is not ready.
 //!
 //! io_uring reports `POLLRDHUP` to every poll, whichever events were asked for. A poll for `POLLOUT`
-//! therefore completes at once if the peer has shut down its sending direction. glommio's poll for
-//! input does the same while there is urgent data. Polling again would let one client spin the core.
+//! therefore completes at once if the peer has shut down its sending direction. Polling again
+//! would let one client spin the core.
 
 use std::cell::RefCell;
 use std::pin::Pin;

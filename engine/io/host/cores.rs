@@ -1,5 +1,4 @@
-//! Starts one thread per core, pins it to a CPU and runs an executor on it. Shared by the io_uring and glommio
-//! backends.
+//! Starts one thread per core, pins it to a CPU and runs an executor on it.
 
 use std::future::Future;
 use std::io;

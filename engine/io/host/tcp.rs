@@ -1,4 +1,4 @@
-//! Creates and polls TCP sockets, in the same way for every backend.
+//! Creates and polls TCP sockets.
 
 use std::io;
 use std::net::SocketAddr;

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{Builder, JoinHandle, park_timeout};
 use std::time::Duration;
 
+/// Time between two checks of the cores.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A core is blocked if it is awake but starts no round of its event loop for this long.
 const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 /// The process aborts after this long.
@@ -22,9 +24,6 @@ pub fn is_core_blocked() -> bool {
 
 /// A core's liveness signal for the watchdog.
 pub trait Heartbeat: Send + Sync + 'static {
-    /// Time between two checks of the cores.
-    const INTERVAL: Duration;
-
     /// Returns the number of event loop rounds started, and whether the core is asleep.
     fn heartbeat(&self) -> (u64, bool);
 }
@@ -68,14 +67,14 @@ struct Progress {
 }
 
 impl Progress {
-    fn update(&mut self, (rounds, is_asleep): (u64, bool), interval: Duration) {
+    fn update(&mut self, (rounds, is_asleep): (u64, bool)) {
         if is_asleep || rounds != self.rounds {
             *self = Progress {
                 rounds,
                 stalled: Duration::ZERO,
             };
         } else {
-            self.stalled += interval;
+            self.stalled += CHECK_INTERVAL;
         }
     }
 }
@@ -84,9 +83,9 @@ fn watch<P: Heartbeat>(cores: &[Arc<P>], stop: &AtomicBool) {
     let mut progress: Vec<Progress> = cores.iter().map(|_| Progress::default()).collect();
     let mut reported = 0;
     while !stop.load(Ordering::Acquire) {
-        park_timeout(P::INTERVAL);
+        park_timeout(CHECK_INTERVAL);
         for (number, (core, progress)) in cores.iter().zip(&mut progress).enumerate() {
-            progress.update(core.heartbeat(), P::INTERVAL);
+            progress.update(core.heartbeat());
             if progress.stalled > STUCK_AFTER {
                 report_and_abort(number);
             }

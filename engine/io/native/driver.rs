@@ -8,11 +8,8 @@ use std::time::Duration;
 
 use super::epoll::Epoll;
 use super::readiness::Readiness;
-use super::ring::{Ring, is_unavailable};
+use super::ring::{Ring, Waiter, is_unavailable, retry_set_up};
 use crate::io::Fallback;
-
-/// Ring set-up may fail with ENOMEM just after another process ended: the kernel frees locked memory late.
-const SETUP_ATTEMPTS: u32 = 6;
 
 /// The kernel interface from which a core gets its I/O events.
 pub enum Driver {
@@ -30,23 +27,14 @@ impl Driver {
         if Fallback::Epoll.is_enabled() {
             return Epoll::new(doorbell).map(Driver::Epoll);
         }
-        let mut attempt = 0;
-        loop {
-            match Ring::new(doorbell.as_raw_fd()) {
-                Err(error)
-                    if error.kind() == io::ErrorKind::OutOfMemory && attempt < SETUP_ATTEMPTS =>
-                {
-                    attempt += 1;
-                    std::thread::sleep(Duration::from_millis(20 << attempt));
-                }
-                Err(error) if is_unavailable(&error) => {
-                    Fallback::Epoll.enable(&format!(
-                        "io_uring cannot be used ({error}): check the kernel and the sandbox"
-                    ));
-                    return Epoll::new(doorbell).map(Driver::Epoll);
-                }
-                made => return made.map(|ring| Driver::Ring(Box::new(ring))),
+        match retry_set_up(|| Ring::new(doorbell.as_raw_fd(), Waiter::Owner)) {
+            Err(error) if is_unavailable(&error) => {
+                Fallback::Epoll.enable(&format!(
+                    "io_uring cannot be used ({error}): check the kernel and the sandbox"
+                ));
+                Epoll::new(doorbell).map(Driver::Epoll)
             }
+            made => made.map(|ring| Driver::Ring(Box::new(ring))),
         }
     }
 

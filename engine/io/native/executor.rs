@@ -27,7 +27,7 @@ use super::batching::EventBatcher;
 use super::driver::Driver;
 use super::timer::Timers;
 use crate::io::Instant;
-use crate::io::host::cores::{self, Executor, Executors};
+use crate::io::host::cores::Executor;
 use crate::io::host::direct_file::FileOperations;
 use crate::io::host::now;
 use crate::io::host::watchdog::Heartbeat;
@@ -44,7 +44,7 @@ type Runnable = async_task::Runnable<Priority>;
 
 /// Which queue a task joins when it is ready.
 #[derive(Clone, Copy)]
-enum Priority {
+pub enum Priority {
     Ordinary,
     Urgent,
 }
@@ -71,20 +71,28 @@ pub struct Remote {
     /// Tasks of this core that other threads have woken.
     woken: SegQueue<Runnable>,
     asleep: AtomicBool,
-    doorbell: OwnedFd,
+    pub doorbell: OwnedFd,
     /// Number of rounds begun, which shows the watchdog that the core is alive.
     rounds: AtomicU64,
 }
 
 impl Remote {
     /// Wakes the core if it sleeps.
-    fn ring_doorbell(&self) {
-        // Pairs with the fence in `poll_io`: either we see that the core sleeps, or it sees the queued task.
+    pub fn ring_doorbell(&self) {
+        // Pairs with the fence in `may_sleep`: either we see that the core sleeps, or it sees the queued task.
         fence(Ordering::SeqCst);
         if self.asleep.swap(false, Ordering::SeqCst) {
             // The counter is never read. It can't overflow in the life of a process, and each write is an event.
             let _ = rustix::io::write(&self.doorbell, &1_u64.to_ne_bytes());
         }
+    }
+
+    /// Makes other threads ring the doorbell from now on, and then checks that they have left no work.
+    pub fn may_sleep(&self, has_work: impl FnOnce() -> bool) -> bool {
+        self.asleep.store(true, Ordering::SeqCst);
+        // Pairs with the fence in `ring_doorbell`.
+        fence(Ordering::SeqCst);
+        !has_work()
     }
 
     /// Queues a task that was woken by any thread.
@@ -106,8 +114,6 @@ impl Remote {
 }
 
 impl Heartbeat for Remote {
-    const INTERVAL: Duration = Duration::from_secs(1);
-
     fn heartbeat(&self) -> (u64, bool) {
         (
             self.rounds.load(Ordering::Relaxed),
@@ -132,24 +138,19 @@ impl Executor for Remote {
         future: impl Future<Output = T>,
         started: impl FnOnce(io::Result<()>),
     ) -> Option<T> {
-        let core = match Core::new(self) {
-            Ok(core) => Rc::new(core),
+        let guard = match Driver::new(&self.doorbell) {
+            Ok(driver) => Core::enter(self, driver),
             Err(error) => {
                 started(Err(error));
                 return None;
             }
         };
-        assert!(
-            CURRENT.replace(Some(core.clone())).is_none(),
-            "this thread already has an executor"
-        );
-        let _guard = ExitGuard(core.clone());
         started(Ok(()));
-        Some(core.run(future))
+        Some(guard.0.run(future))
     }
 }
 
-/// The executor of this thread.
+/// The state of this thread's core. If glommio runs the tasks, `ready` and `tasks` stay empty.
 pub struct Core {
     remote: Arc<Remote>,
     ready: RefCell<ReadyQueues>,
@@ -158,13 +159,16 @@ pub struct Core {
     pub timers: RefCell<Timers>,
     pub driver: RefCell<Driver>,
     pub files: FileOperations,
-    batcher: EventBatcher,
+    pub batcher: EventBatcher,
     round_began: Cell<Instant>,
-    /// Whether a task has found the time slice over, and yielded.
+    /// The number of polls of tasks in this time slice.
+    polls: Cell<u32>,
+    /// Whether the time slice was found to be over.
     was_preempted: Cell<bool>,
     /// The tasks that wait in [`bulk_turn`].
     bulk_waiters: RefCell<VecDeque<Waker>>,
-    bulk_slice_end: Cell<Instant>,
+    /// `None` outside the slice for bulk work.
+    bulk_slice_end: Cell<Option<Instant>>,
     wakers: Cell<Vec<Waker>>,
 }
 
@@ -203,9 +207,12 @@ impl Wake for MainWaker {
 }
 
 impl Core {
-    fn new(remote: Arc<Remote>) -> io::Result<Core> {
-        let driver = Driver::new(&remote.doorbell)?;
-        Ok(Core {
+    /// Gives this thread a core, until the guard is dropped.
+    ///
+    /// # Panics
+    /// If the thread has a core already.
+    pub fn enter(remote: Arc<Remote>, driver: Driver) -> ExitGuard {
+        let core = Rc::new(Core {
             remote,
             files: FileOperations::default(),
             ready: RefCell::default(),
@@ -214,11 +221,17 @@ impl Core {
             driver: RefCell::new(driver),
             batcher: EventBatcher::default(),
             round_began: Cell::new(now()),
+            polls: Cell::new(0),
             was_preempted: Cell::new(false),
             bulk_waiters: RefCell::default(),
             bulk_slice_end: Cell::default(),
             wakers: Cell::default(),
-        })
+        });
+        assert!(
+            CURRENT.replace(Some(core.clone())).is_none(),
+            "this thread already has an executor"
+        );
+        ExitGuard(core)
     }
 
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
@@ -229,8 +242,7 @@ impl Core {
         });
         let waker = Waker::from(main.clone());
         loop {
-            self.remote.rounds.fetch_add(1, Ordering::Relaxed);
-            self.round_began.set(now());
+            self.begin_round();
             if main.woken.swap(false, Ordering::Acquire)
                 && let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker))
             {
@@ -238,10 +250,25 @@ impl Core {
             }
             self.run_ready();
             self.run_bulk();
-            self.poll_io(|| {
-                main.woken.load(Ordering::Acquire) || !self.bulk_waiters.borrow().is_empty()
-            });
+            self.poll_io(|| main.woken.load(Ordering::Acquire) || self.has_bulk_work());
         }
+    }
+
+    /// Begins a round of the event loop, and its time slice.
+    pub fn begin_round(&self) {
+        self.remote.rounds.fetch_add(1, Ordering::Relaxed);
+        self.round_began.set(now());
+        self.polls.set(0);
+        self.was_preempted.set(false);
+    }
+
+    /// Counts a poll of a task, and returns whether the time slice is over.
+    pub fn count_poll(&self) -> bool {
+        self.polls.update(|polls| polls + 1);
+        if self.polls.get().is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over() {
+            self.was_preempted.set(true);
+        }
+        self.was_preempted.get()
     }
 
     /// Runs ready tasks until none is left or the time slice is over.
@@ -256,13 +283,9 @@ impl Core {
             runnable.run();
         }
         self.was_preempted.set(false);
-        let mut polls = 0_u32;
         while let Some(runnable) = self.next_ready() {
             runnable.run();
-            polls += 1;
-            if self.was_preempted.get()
-                || (polls.is_multiple_of(POLLS_PER_CLOCK_READ) && self.slice_is_over())
-            {
+            if self.count_poll() {
                 return;
             }
         }
@@ -270,14 +293,7 @@ impl Core {
 
     /// Runs the tasks that wait for a turn of bulk work, until its slice is over.
     fn run_bulk(&self) {
-        if self.bulk_waiters.borrow().is_empty() {
-            return;
-        }
-        self.bulk_slice_end.set(now() + BULK_SLICE);
-        while now() < self.bulk_slice_end.get() {
-            let Some(waker) = self.bulk_waiters.borrow_mut().pop_front() else {
-                break;
-            };
+        while let Some(waker) = self.next_bulk_turn() {
             let position = self.ready.borrow().ordinary.len();
             waker.wake();
             let woken = self.ready.borrow_mut().ordinary.remove(position);
@@ -285,7 +301,31 @@ impl Core {
                 runnable.run();
             }
         }
-        self.bulk_slice_end.take();
+        self.end_bulk_slice();
+    }
+
+    /// Whether a task waits in [`bulk_turn`].
+    pub fn has_bulk_work(&self) -> bool {
+        !self.bulk_waiters.borrow().is_empty()
+    }
+
+    /// Returns the next task that waits in [`bulk_turn`], unless the slice for bulk work is over. The first call begins
+    /// that slice.
+    pub fn next_bulk_turn(&self) -> Option<Waker> {
+        if !self.has_bulk_work() {
+            return None;
+        }
+        match self.bulk_slice_end.get() {
+            None => self.bulk_slice_end.set(Some(now() + BULK_SLICE)),
+            Some(end) if now() >= end => return None,
+            Some(_) => {}
+        }
+        self.bulk_waiters.borrow_mut().pop_front()
+    }
+
+    /// Makes all further bulk work wait for the next round.
+    pub fn end_bulk_slice(&self) {
+        self.bulk_slice_end.set(None);
     }
 
     fn next_ready(&self) -> Option<Runnable> {
@@ -310,28 +350,44 @@ impl Core {
 
     /// Ends a round: polls for I/O events, blocking if no task is ready, and queues the woken tasks.
     fn poll_io(&self, more_to_do: impl Fn() -> bool) {
-        let mut wakers = self.wakers.take();
-        let result = if !self.ready.borrow().is_empty() || more_to_do() {
-            self.driver.borrow_mut().poll_events(&mut wakers)
+        let is_idle = self.ready.borrow().is_empty() && !more_to_do();
+        let has_work = || !self.remote.woken.is_empty() || more_to_do();
+        if is_idle && self.remote.may_sleep(has_work) {
+            self.wait_for_events(self.time_to_next_timer(), self.batcher.next());
         } else {
-            self.remote.asleep.store(true, Ordering::SeqCst);
-            // Pairs with the fence in `ring_doorbell`.
-            fence(Ordering::SeqCst);
-            let result = if self.remote.woken.is_empty() && !more_to_do() {
-                let timeout = self.timers.borrow().next().map(|at| at - now());
-                let batch = self.batcher.next();
-                let result = self.driver.borrow_mut().wait(timeout, batch, &mut wakers);
-                if batch.is_some() {
-                    self.batcher.record(wakers.len());
-                }
-                result
-            } else {
-                self.driver.borrow_mut().poll_events(&mut wakers)
-            };
-            self.remote.asleep.store(false, Ordering::Relaxed);
-            result
-        };
-        if let Err(error) = result {
+            self.poll_events();
+        }
+        while let Some(runnable) = self.remote.woken.pop() {
+            self.enqueue(runnable);
+        }
+    }
+
+    /// Returns the time until the earliest timer is due.
+    pub fn time_to_next_timer(&self) -> Option<Duration> {
+        self.timers.borrow().next().map(|at| at - now())
+    }
+
+    /// Wakes the tasks whose events have come and whose timers are due.
+    pub fn poll_events(&self) {
+        self.wake_tasks(Driver::poll_events);
+    }
+
+    /// Like [`Core::poll_events`], but first waits as [`Driver::wait`] does.
+    pub fn wait_for_events(&self, timeout: Option<Duration>, batch: Option<(usize, Duration)>) {
+        self.wake_tasks(|driver, wakers| {
+            driver.wait(timeout, batch, wakers)?;
+            if batch.is_some() {
+                self.batcher.record(wakers.len());
+            }
+            Ok(())
+        });
+    }
+
+    fn wake_tasks(&self, fetch: impl FnOnce(&mut Driver, &mut Vec<Waker>) -> io::Result<()>) {
+        let mut wakers = self.wakers.take();
+        let fetched = fetch(&mut self.driver.borrow_mut(), &mut wakers);
+        self.remote.asleep.store(false, Ordering::Relaxed);
+        if let Err(error) = fetched {
             // Without events a core can do nothing, not even shut down in order.
             panic!("waiting for I/O events failed: {error}");
         }
@@ -340,9 +396,6 @@ impl Core {
             waker.wake();
         }
         self.wakers.set(wakers);
-        while let Some(runnable) = self.remote.woken.pop() {
-            self.enqueue(runnable);
-        }
     }
 
     /// Cancels every task, dropping its future on the thread that owns it.
@@ -363,11 +416,12 @@ impl Core {
         }
     }
 
-    fn spawn<T: 'static>(
+    /// Queues a new task.
+    pub fn spawn<T: 'static>(
         &self,
         future: impl Future<Output = T> + 'static,
         priority: Priority,
-    ) -> async_task::Task<T, Priority> {
+    ) -> JoinHandle<T> {
         let mut tasks = self.tasks.borrow_mut();
         let slot = tasks.vacant_entry();
         let entry = TaskEntry(slot.key());
@@ -386,7 +440,7 @@ impl Core {
         slot.insert(runnable.waker());
         drop(tasks);
         runnable.schedule();
-        task
+        JoinHandle(Some(task.fallible()))
     }
 }
 
@@ -402,7 +456,7 @@ impl Drop for TaskEntry {
 }
 
 /// Cancels the tasks and unregisters the executor from its thread, on return or on a panic.
-struct ExitGuard(Rc<Core>);
+pub struct ExitGuard(pub Rc<Core>);
 
 impl Drop for ExitGuard {
     fn drop(&mut self) {
@@ -410,28 +464,6 @@ impl Drop for ExitGuard {
         CURRENT.set(None);
         self.0.remote.asleep.store(true, Ordering::Relaxed);
     }
-}
-
-/// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may
-/// be more executors than the machine has CPUs.
-///
-/// # Errors
-/// The ring cannot be set up (io_uring is forbidden, the limit on locked memory is too low), or a thread cannot be
-/// started.
-pub fn run_executors<G, F>(cores: usize, main: G) -> io::Result<Executors>
-where
-    G: Fn(usize) -> F + Clone + Send + 'static,
-    F: Future<Output = ()> + 'static,
-{
-    Executors::start::<Remote, G, F>(cores, main)
-}
-
-/// Runs one future to completion on its own executor on this thread. For tests and tools.
-///
-/// # Errors
-/// The ring cannot be set up.
-pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    cores::block_on::<Remote, T>(future)
 }
 
 /// A future for a task's result. Dropping it detaches the task.
@@ -455,25 +487,6 @@ impl<T> Drop for JoinHandle<T> {
     }
 }
 
-/// Starts a task on this core, once the caller yields. It runs to completion whether or not the handle is kept.
-pub fn spawn<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(Box::pin(future), Priority::Ordinary)
-}
-
-/// Like [`spawn`], for a task that must not wait behind the requests of clients: consensus, liveness and administration.
-pub fn spawn_urgent<T: 'static>(future: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-    spawn_task(Box::pin(future), Priority::Urgent)
-}
-
-/// Takes a trait object, so that the code of a task is compiled once for each type of output, and not for each future.
-fn spawn_task<T: 'static>(
-    future: Pin<Box<dyn Future<Output = T>>>,
-    priority: Priority,
-) -> JoinHandle<T> {
-    let task = with(|core| core.spawn(future, priority));
-    JoinHandle(Some(task.fallible()))
-}
-
 /// Lets other tasks run if this round has used up its time slice. Call it in every loop over ready data.
 pub async fn yield_if_needed() {
     if with(Core::slice_is_over) {
@@ -487,7 +500,8 @@ pub async fn yield_if_needed() {
 pub async fn bulk_turn() {
     let mut has_waited = false;
     poll_fn(|cx| {
-        if has_waited || now() < with(|core| core.bulk_slice_end.get()) {
+        let slice_end = with(|core| core.bulk_slice_end.get());
+        if has_waited || slice_end.is_some_and(|end| now() < end) {
             return Poll::Ready(());
         }
         has_waited = true;

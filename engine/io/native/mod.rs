@@ -1,11 +1,11 @@
-//! The default I/O backend: one executor per core on io_uring, or on epoll where io_uring is
-//! unavailable.
+//! The I/O backend for Linux: one executor per core on io_uring, or on epoll where io_uring is unavailable.
 //!
 //! Each module imports only modules listed before it:
 //! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core.
 //! - [`readiness`]: the state of a socket; [`ring`]: io_uring operations in flight; [`epoll`]: the fallback for the
 //!   ring.
-//! - [`driver`]: selects the ring or epoll; [`executor`]: tasks and the event loop.
+//! - [`driver`]: selects the ring or epoll; [`executor`]: a core's state, and our own event loop.
+//! - [`mod@glommio`]: the same core with glommio as its executor; [`tasks`]: starts cores and tasks on either executor.
 //! - [`mod@file`]: file reads; [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
@@ -15,18 +15,19 @@ mod driver;
 mod epoll;
 mod executor;
 mod file;
+mod glommio;
 mod net;
 mod readiness;
 mod ring;
 mod sleep;
+mod tasks;
 mod timer;
 
-pub use executor::{
-    JoinHandle, block_on, bulk_turn, run_executors, spawn, spawn_urgent, yield_if_needed,
-};
+pub use executor::{bulk_turn, yield_if_needed};
 pub use file::File;
 pub use net::{Accepted, Listener, Stream};
 pub use sleep::{Sleep, sleep};
+pub use tasks::{JoinHandle, block_on, run_executors, spawn, spawn_urgent};
 
 pub use super::host::stream::Parked;
 pub use super::host::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::drives::{DriveStatus, Integrity, IoSource};
 use engine::ids::NodeId;
-use engine::io::{Fallback, spawn_urgent, timeout, unix_ms};
+use engine::io::{ExecutorKind, Fallback, spawn_urgent, timeout, unix_ms};
 use engine::placement::layout::{Layout, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
@@ -190,11 +190,6 @@ fn build(
             ..member(admin, stored_member, drives)
         });
     }
-    let io = if Fallback::Epoll.is_enabled() {
-        IoBackend::Epoll
-    } else {
-        IoBackend::IoUring
-    };
     let mut status = Status {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: record.cluster_id().to_string(),
@@ -205,7 +200,7 @@ fn build(
         lacks_metadata_space: admin.drives().system.lacks_metadata_space(),
         drive_notes: admin.drive_keeper.source.notes().shared_disks,
         suspect_shards: admin.drives().suspects_waiting() as u64,
-        io: io.into(),
+        io: io_backend().into(),
         data: Data {
             is_current,
             ..data(admin, topology, redundancy, &members)
@@ -255,6 +250,14 @@ fn build(
     status.data.tolerates = tolerance::with_metadata(&status, status.data.tolerates);
     status.health = verdict(&status);
     status
+}
+
+fn io_backend() -> IoBackend {
+    match ExecutorKind::selected() {
+        ExecutorKind::Glommio => IoBackend::Glommio,
+        ExecutorKind::Native if Fallback::Epoll.is_enabled() => IoBackend::Epoll,
+        ExecutorKind::Native => IoBackend::IoUring,
+    }
 }
 
 /// Prepares a peer's report for its place in the cluster's status. It keeps only the peer's own

@@ -76,6 +76,8 @@ pub enum IoBackend {
     IoUring = 0,
     /// epoll, and a thread pool for files.
     Epoll = 1,
+    /// io_uring, with glommio as the executor.
+    Glommio = 2,
 }
 
 /// Serialises a protobuf enum field by name; a number that this version does not know becomes

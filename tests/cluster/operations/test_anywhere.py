@@ -118,6 +118,19 @@ def test_io_can_be_forced_and_flags_override_variables(lab):
 
 
 @pytest.mark.ci
+def test_glommio_is_chosen_at_run_time_and_needs_io_uring(lab):
+    node = lab.add(serve_args=["--io", "glommio"])
+    assert "on glommio" in node.verb("status")[1] and node.status()["io"] == "glommio"
+    objects = {**node.fill("small", 5, 1000), **node.fill("large", 2, 3 << 20)}
+    node.check(objects)
+    assert node.stop() == 0
+    node.serve_args = []
+    node.start()
+    node.check(objects)
+    assert "io_uring is forbidden" in sandboxed(lab.node(serve_args=["--io", "glommio"]), "io_uring").refusal()
+
+
+@pytest.mark.ci
 def test_a_cluster_runs_without_any_optional_feature_and_warns(lab):
     a = lab.add()
     b, c = (sandboxed(lab.node(), EVERYTHING) for _ in range(2))

@@ -8,15 +8,15 @@ from support.nodes.server import ROOT, target_dir
 
 
 @functools.cache
-def build(name):
-    """Builds a profile of Cargo.toml, or `glommio`. Returns the environment variables that select the programs."""
-    profile = "checked" if name == "glommio" else name
+def build(profile):
+    """Builds a profile of Cargo.toml. Returns the environment variables that select the programs."""
     command = ["cargo", "build", "--profile", profile, "--bin", "hamster", "--example", "load"]
-    if name == "glommio":
-        command += ["--features", "glommio"]
     subprocess.run(command, cwd=ROOT, check=True)
     output = target_dir() / ("debug" if profile == "dev" else profile)
-    return {"HAMSTER_BINARY": keep(output / "hamster", name), "HAMSTER_LOAD": keep(output / "examples/load", name)}
+    return {
+        "HAMSTER_BINARY": keep(output / "hamster", profile),
+        "HAMSTER_LOAD": keep(output / "examples/load", profile),
+    }
 
 
 def keep(program, name):

@@ -199,7 +199,10 @@ class Server:
                 command = [sys.executable, sandbox.__file__, denied, *command]
             if self.open_files:
                 command = ["prlimit", f"--nofile={self.open_files}:{self.open_files}", *command]
-            self.process = subprocess.Popen(command, env=self.env(), stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+            env = self.env()
+            if mode := os.environ.get("HAMSTER_TEST_IO"):
+                env.setdefault("HAMSTER_IO", mode)
+            self.process = subprocess.Popen(command, env=env, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
     def start(self, timeout=60):
         self.init()

@@ -7,10 +7,11 @@ import pytest
 
 @dataclasses.dataclass(frozen=True)
 class Variant:
-    """`build` replaces the binary under test, and `denied` has features of faults/sandbox.py. Both apply to every node.
-    The other fields describe the cluster of the S3 tests."""
+    """`build` replaces the binary under test, `io` is the default of `--io`, and `denied` has features of faults/sandbox.py.
+    They apply to every node. The other fields describe the cluster of the S3 tests."""
 
     build: str | None = None
+    io: str | None = None
     denied: str = ""
     nodes: int = 3
     cores: int = 2
@@ -23,7 +24,7 @@ VARIANTS = {
     "four_cores": Variant(nodes=1, cores=4),
     "encrypted": Variant(encrypts=True),
     "sandbox": Variant(denied="io_uring,direct_io"),
-    "glommio": Variant(build="glommio"),
+    "glommio": Variant(io="glommio"),
     "release": Variant(build="release"),
 }
 

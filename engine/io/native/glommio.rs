@@ -1,0 +1,448 @@
+//! Runs a core on glommio. glommio runs the tasks, divides the time among their queues, and parks the idle thread.
+//!
+//! Sockets, files and timers stay on the core's own ring, whose descriptor glommio polls. glommio's rings could neither
+//! batch events nor keep a hung drive from blocking the thread. One task, the *reactor*, fetches the ring's events whenever
+//! the other tasks have all run or have used up their time slice.
+//!
+//! This module works around three bugs of glommio-ng 0.12:
+//! - A core parks with tasks ready if it is preempted before it has run any. So the preemption timer is off, and the
+//!   core's own time slices make a queue yield.
+//! - A stopping executor drops its tasks in the wrong order, so they are cancelled first.
+//! - A thread that drops the last waker of another thread's task can use the task after it was freed. So futures get a
+//!   [`ProxyWaker`], and glommio's wakers stay on their core.
+
+use std::cell::{Cell, RefCell};
+use std::future::{Future, poll_fn};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use ::glommio::io::PollableFd;
+use ::glommio::{Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle};
+use crossbeam::queue::SegQueue;
+use slab::Slab;
+
+use super::driver::Driver;
+use super::executor::{self, Core, Priority};
+use super::ring::{Ring, Waiter, retry_set_up};
+use crate::io::host::cores::Executor;
+use crate::io::host::watchdog::Heartbeat;
+
+/// glommio cannot run without a preemption timer, so it gets one that never fires.
+const PREEMPT_TIMER: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// The least that glommio accepts. Nothing uses it, but glommio locks it three times if the limit allows. The kernel
+/// counts a whole huge page each time if the memory lies in one.
+const IO_MEMORY_BYTES: usize = 64 << 10;
+/// Submission entries of each of glommio's three rings, which carry only its own timers and one poll.
+const RING_DEPTH: usize = 32;
+
+thread_local! {
+    static CURRENT: RefCell<Option<Rc<Scheduler>>> = const { RefCell::new(None) };
+}
+
+/// A future for a task's result, which is `None` if the core has stopped first. Dropping it detaches the task.
+pub type JoinHandle<T> = ::glommio::task::JoinHandle<Option<T>>;
+
+/// Returns this thread's scheduler, if glommio runs its tasks.
+pub fn current() -> Option<Rc<Scheduler>> {
+    CURRENT
+        .try_with(|current| current.borrow().clone())
+        .unwrap_or_default()
+}
+
+/// The part of a core that other threads may touch.
+pub struct Remote {
+    core: Arc<executor::Remote>,
+    /// The keys of the tasks that other threads have woken.
+    woken: SegQueue<usize>,
+}
+
+impl Heartbeat for Remote {
+    fn heartbeat(&self) -> (u64, bool) {
+        self.core.heartbeat()
+    }
+}
+
+impl Executor for Remote {
+    fn new() -> io::Result<Remote> {
+        Ok(Remote {
+            core: Arc::new(executor::Remote::new()?),
+            woken: SegQueue::new(),
+        })
+    }
+
+    fn run<T>(
+        self: Arc<Self>,
+        future: impl Future<Output = T>,
+        started: impl FnOnce(io::Result<()>),
+    ) -> Option<T> {
+        let (ring, executor) = match retry_set_up(|| self.set_up()) {
+            Ok(parts) => parts,
+            Err(error) => {
+                started(Err(error));
+                return None;
+            }
+        };
+        let entered = Core::enter(self.core.clone(), Driver::Ring(Box::new(ring)));
+        started(Ok(()));
+        executor.run(Scheduler::run(self, entered.0.clone(), future))
+    }
+}
+
+impl Remote {
+    fn set_up(&self) -> io::Result<(Ring, LocalExecutor)> {
+        let ring = Ring::new(self.core.doorbell.as_raw_fd(), Waiter::OtherLoop)?;
+        let executor = LocalExecutorBuilder::new(Placement::Unbound)
+            .io_memory(IO_MEMORY_BYTES)
+            .ring_depth(RING_DEPTH)
+            .preempt_timer(PREEMPT_TIMER)
+            .make()?;
+        Ok((ring, executor))
+    }
+}
+
+/// Keeps track of the tasks that glommio runs on this thread.
+pub struct Scheduler {
+    remote: Arc<Remote>,
+    core: Rc<Core>,
+    ordinary_queue: TaskQueueHandle,
+    urgent_queue: TaskQueueHandle,
+    /// The unfinished tasks.
+    tasks: RefCell<Slab<TaskState>>,
+    /// The number of those that are ready.
+    ready_count: Cell<usize>,
+    /// The reactor's waker, while it waits for the other tasks.
+    reactor: Cell<Option<Waker>>,
+    is_stopping: Cell<bool>,
+}
+
+struct TaskState {
+    /// glommio's waker, once the task has run.
+    waker: Option<Waker>,
+    is_ready: bool,
+}
+
+impl Scheduler {
+    /// Runs `future` as an ordinary task beside the reactor, and then cancels all other tasks.
+    async fn run<T>(
+        remote: Arc<Remote>,
+        core: Rc<Core>,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let scheduler = Rc::new(Scheduler {
+            remote,
+            core,
+            ordinary_queue: ::glommio::executor().current_task_queue(),
+            urgent_queue: new_queue("urgent"),
+            tasks: RefCell::default(),
+            ready_count: Cell::new(0),
+            reactor: Cell::new(None),
+            is_stopping: Cell::new(false),
+        });
+        CURRENT.set(Some(scheduler.clone()));
+        let _guard = ExitGuard;
+        let reactor = spawn_into(scheduler.clone().react(), new_queue("reactor"));
+        let value = TaskEntry::new(scheduler.clone()).run(pin!(future)).await;
+        scheduler.is_stopping.set(true);
+        reactor.cancel().await;
+        scheduler.cancel_tasks().await;
+        value
+    }
+
+    /// Queues a new task.
+    pub fn spawn<T: 'static>(
+        self: Rc<Self>,
+        mut future: Pin<Box<dyn Future<Output = T>>>,
+        priority: Priority,
+    ) -> JoinHandle<T> {
+        let queue = match priority {
+            Priority::Ordinary => self.ordinary_queue,
+            Priority::Urgent => self.urgent_queue,
+        };
+        let entry = TaskEntry::new(self);
+        spawn_into(async move { entry.run(future.as_mut()).await }, queue).detach()
+    }
+
+    /// Makes a task ready. If its key was reused, another task is polled once too often.
+    fn wake(&self, key: usize) {
+        if let Some(task) = self.tasks.borrow_mut().get_mut(key)
+            && let Some(waker) = &task.waker
+            && !task.is_ready
+        {
+            waker.wake_by_ref();
+            task.is_ready = true;
+            self.ready_count.update(|count| count + 1);
+        }
+    }
+
+    fn has_ready_tasks(&self) -> bool {
+        self.ready_count.get() > 0
+    }
+
+    fn wake_reactor(&self) {
+        if let Some(reactor) = self.reactor.take() {
+            reactor.wake();
+        }
+    }
+
+    /// The reactor. Each iteration is one round of the core.
+    async fn react(self: Rc<Self>) {
+        loop {
+            self.core.begin_round();
+            self.let_tasks_run().await;
+            while let Some(waker) = self.core.next_bulk_turn() {
+                waker.wake();
+                self.let_tasks_run().await;
+                // Further turns would queue behind these tasks, and so escape the limit on their time.
+                if self.has_ready_tasks() {
+                    break;
+                }
+            }
+            self.core.end_bulk_slice();
+            self.poll_io().await;
+            while let Some(key) = self.remote.woken.pop() {
+                self.wake(key);
+            }
+        }
+    }
+
+    /// Waits until no task is ready or the time slice is over.
+    async fn let_tasks_run(&self) {
+        let mut has_waited = false;
+        poll_fn(|cx| {
+            if has_waited || !self.has_ready_tasks() {
+                return Poll::Ready(());
+            }
+            has_waited = true;
+            self.reactor.set(Some(cx.waker().clone()));
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Fetches the ring's events. An idle core first waits for one, or briefly for a batch.
+    async fn poll_io(&self) {
+        let core = &self.core;
+        let is_idle = !self.has_ready_tasks() && !core.has_bulk_work();
+        if !is_idle || !self.remote.core.may_sleep(|| !self.remote.woken.is_empty()) {
+            core.poll_events();
+        } else if let Some((count, duration)) = core.batcher.next() {
+            let timeout = core.time_to_next_timer().unwrap_or(duration).min(duration);
+            core.wait_for_events(Some(timeout), Some((count, duration)));
+        } else {
+            if let Err(error) = self.park().await {
+                // Without events a core can do nothing, not even shut down in order.
+                panic!("waiting for I/O events failed: {error}");
+            }
+            core.poll_events();
+        }
+    }
+
+    /// Lets glommio park the thread until the ring has an event or a timer is due.
+    async fn park(&self) -> io::Result<()> {
+        let deadline = self.core.timers.borrow().next();
+        let descriptor = match self.core.driver.borrow_mut().ring() {
+            Some(ring) => ring.prepare_for_poll(deadline),
+            None => unreachable!("glommio does not run on epoll"),
+        };
+        if let Some(descriptor) = descriptor {
+            PollableFd::new(descriptor)?.readable().await?;
+        }
+        Ok(())
+    }
+
+    /// Wakes the tasks until none is left. A task that is polled while the core stops drops its future.
+    async fn cancel_tasks(&self) {
+        while !self.tasks.borrow().is_empty() {
+            let keys: Vec<usize> = self.tasks.borrow().iter().map(|(key, _)| key).collect();
+            for key in keys {
+                self.wake(key);
+            }
+            ::glommio::executor().yield_task_queue_now().await;
+        }
+    }
+}
+
+/// Creates a queue that gets as much time as that of the ordinary tasks, however many those are.
+fn new_queue(name: &str) -> TaskQueueHandle {
+    ::glommio::executor().create_task_queue(Shares::default(), Latency::NotImportant, name)
+}
+
+/// Unlike `spawn_local`, this does not run the task inside its caller, which may hold a borrow that the task needs.
+fn spawn_into<T: 'static>(
+    future: impl Future<Output = T> + 'static,
+    queue: TaskQueueHandle,
+) -> ::glommio::Task<T> {
+    ::glommio::spawn_local_into(future, queue)
+        .unwrap_or_else(|error| unreachable!("no task queue is ever removed: {error}"))
+}
+
+/// Makes glommio choose a queue anew once the running task returns.
+fn yield_queue() {
+    // The first poll marks the queue.
+    let executor = ::glommio::executor();
+    let _ = pin!(executor.yield_task_queue_now()).poll(&mut Context::from_waker(Waker::noop()));
+}
+
+/// A task's entry in the list of unfinished tasks.
+struct TaskEntry {
+    scheduler: Rc<Scheduler>,
+    key: usize,
+}
+
+impl TaskEntry {
+    fn new(scheduler: Rc<Scheduler>) -> TaskEntry {
+        let key = scheduler.tasks.borrow_mut().insert(TaskState {
+            waker: None,
+            is_ready: true,
+        });
+        scheduler.ready_count.update(|count| count + 1);
+        TaskEntry { scheduler, key }
+    }
+
+    /// Runs `future` as the body of this task. Returns `None` if the core stops first.
+    async fn run<F: Future + ?Sized>(self, mut future: Pin<&mut F>) -> Option<F::Output> {
+        let proxy = Waker::from(Arc::new(ProxyWaker {
+            remote: self.scheduler.remote.clone(),
+            key: self.key,
+        }));
+        poll_fn(|cx| {
+            if self.scheduler.is_stopping.get() {
+                return Poll::Ready(None);
+            }
+            self.before_poll(cx);
+            let polled = future.as_mut().poll(&mut Context::from_waker(&proxy));
+            self.after_poll();
+            polled.map(Some)
+        })
+        .await
+    }
+
+    fn before_poll(&self, cx: &Context<'_>) {
+        let task = &mut self.scheduler.tasks.borrow_mut()[self.key];
+        task.waker.get_or_insert_with(|| cx.waker().clone());
+        if std::mem::take(&mut task.is_ready) {
+            self.scheduler.ready_count.update(|count| count - 1);
+        }
+    }
+
+    fn after_poll(&self) {
+        let is_slice_over = self.scheduler.core.count_poll();
+        if is_slice_over {
+            yield_queue();
+        }
+        if is_slice_over || !self.scheduler.has_ready_tasks() {
+            self.scheduler.wake_reactor();
+        }
+    }
+}
+
+impl Drop for TaskEntry {
+    fn drop(&mut self) {
+        let task = self.scheduler.tasks.borrow_mut().remove(self.key);
+        if task.is_ready {
+            self.scheduler.ready_count.update(|count| count - 1);
+            self.scheduler.wake_reactor();
+        }
+    }
+}
+
+/// Wakes a task from any thread.
+struct ProxyWaker {
+    remote: Arc<Remote>,
+    key: usize,
+}
+
+impl Wake for ProxyWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        match current() {
+            Some(scheduler) if Arc::ptr_eq(&scheduler.remote, &self.remote) => {
+                scheduler.wake(self.key);
+            }
+            _ => {
+                self.remote.woken.push(self.key);
+                self.remote.core.ring_doorbell();
+            }
+        }
+    }
+}
+
+/// Unregisters the scheduler from its thread, on return or on a panic.
+struct ExitGuard;
+
+impl Drop for ExitGuard {
+    fn drop(&mut self) {
+        CURRENT.set(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::ring::is_unavailable;
+    use super::*;
+    use crate::io::host::cores;
+    use crate::io::{mailbox, now, sleep, spawn, spawn_thread, spawn_urgent, yield_if_needed};
+
+    fn run_on_glommio(test: impl Future<Output = ()>) {
+        match cores::block_on::<Remote, ()>(test) {
+            // Such a machine refuses `--io glommio`.
+            Err(error) if is_unavailable(&error) => {}
+            result => result.expect("executor"),
+        }
+    }
+
+    #[test]
+    fn an_urgent_task_overtakes_a_backlog_of_many_time_slices() {
+        run_on_glommio(async {
+            let finished = Rc::new(Cell::new(0));
+            for _ in 0..100 {
+                let finished = finished.clone();
+                spawn(async move {
+                    finished.update(|count| count + 1);
+                    let began = now();
+                    while began.elapsed() < Duration::from_millis(1) {}
+                    yield_if_needed().await;
+                });
+            }
+            let overtaken = spawn_urgent(async move { 100 - finished.get() }).await;
+            assert!(overtaken >= Some(95), "it overtook {overtaken:?} tasks");
+        });
+    }
+
+    /// Regression: each core was woken 200 times a second, and its timers were polled until their deadline.
+    #[test]
+    fn an_idle_core_stays_parked_until_its_timer_is_due() {
+        run_on_glommio(async {
+            let remote = current().expect("a scheduler").remote.clone();
+            sleep(Duration::from_millis(500)).await;
+            let (rounds, _) = remote.heartbeat();
+            assert!(rounds < 10, "the core ran {rounds} rounds");
+        });
+    }
+
+    #[test]
+    fn a_parked_core_misses_no_wake_up_from_another_thread() {
+        run_on_glommio(async {
+            let (sender, mut receiver) = mailbox::<u32>(1);
+            let (reply, replies) = std::sync::mpsc::channel();
+            let thread = spawn_thread("sender", move || {
+                for number in 0..2_000 {
+                    assert!(sender.try_send(number).is_ok());
+                    assert_eq!(replies.recv(), Ok(number));
+                }
+            });
+            while let Some(number) = receiver.recv().await {
+                reply.send(number).expect("the thread listens");
+            }
+            thread.expect("started").join().expect("the thread ends");
+        });
+    }
+}
