@@ -1,8 +1,8 @@
-//! The parts of the native backend that need no particular executor: threads, clocks, files, and TLS over a socket.
+//! The parts of the native backend that need no particular executor: threads, clocks, directories, and TLS over a socket.
 //!
 //! - [`cores`]: one thread per core; [`watchdog`]: aborts the process when a core is stuck.
 //! - [`thread_pool`]: threads for blocking calls; [`isolation`]: a set of them for each drive.
-//! - [`direct_file`]: files with direct I/O; [`descriptor`]: shared file descriptors.
+//! - [`descriptor`]: shared file descriptors.
 //! - [`directory`]: directory operations; [`spool`]: temporary files.
 //! - [`tcp`]: new sockets and their options.
 //! - [`stream`]: a connection over a backend's socket; [`tls`]: TLS between nodes; [`resolver`]: DNS lookups.
@@ -13,7 +13,6 @@
 pub mod backoff;
 pub mod cores;
 pub mod descriptor;
-pub mod direct_file;
 mod directory;
 pub mod isolation;
 mod load;

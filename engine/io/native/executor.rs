@@ -25,10 +25,10 @@ use slab::Slab;
 
 use super::batching::EventBatcher;
 use super::driver::Driver;
+use super::file::FileOperations;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::Executor;
-use crate::io::host::direct_file::FileOperations;
 use crate::io::host::now;
 use crate::io::host::watchdog::Heartbeat;
 

@@ -6,7 +6,8 @@
 //!   ring.
 //! - [`driver`]: selects the ring or epoll; [`executor`]: a core's state, and our own event loop.
 //! - [`mod@glommio`]: the same core with glommio as its executor; [`tasks`]: starts cores and tasks on either executor.
-//! - [`mod@file`]: file reads; [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
+//! - [`operation`]: file operations on the ring; [`mod@file`]: files with direct I/O.
+//! - [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
 
@@ -17,6 +18,7 @@ mod executor;
 mod file;
 mod glommio;
 mod net;
+mod operation;
 mod readiness;
 mod ring;
 mod sleep;
