@@ -71,6 +71,15 @@ pub enum SpaceReuse {
     PunchOnly,
 }
 
+/// How the writes and syncs of a file reach the kernel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritePath {
+    /// Through the ring of the core that makes them.
+    Ring,
+    /// On the threads of the file's drive.
+    Threads,
+}
+
 /// Rounds `bytes` up to the next multiple of [`ALIGNMENT`].
 pub const fn align_up(bytes: u64) -> u64 {
     bytes.next_multiple_of(ALIGNMENT as u64)

@@ -449,7 +449,7 @@ fn connecting_to_a_closed_port_is_refused() {
 }
 
 #[test]
-fn abandoned_operations_run_to_completion() {
+fn abandoned_operations_run_to_completion_or_never_start() {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let path = directory.path().join("f");
     let page = |byte: u8| {
@@ -460,7 +460,7 @@ fn abandoned_operations_run_to_completion() {
     run(async {
         let file = File::create(&path).await.expect("create");
         file.allocate(0, 4 << 20).await.expect("allocate");
-        // Each operation begins with its first poll and is dropped at once.
+        // Each operation is polled once and dropped. It begins unless its drive has too many in flight.
         for at in 0..600_u64 {
             let mut write = Box::pin(file.write_at(page(at as u8), at * ALIGNMENT as u64));
             let mut read = Box::pin(file.read_at(0, 16 * ALIGNMENT));
@@ -474,13 +474,11 @@ fn abandoned_operations_run_to_completion() {
         }
     });
     let bytes = std::fs::read(&path).expect("the file");
-    for at in 0..600 {
-        assert!(
-            bytes[at * ALIGNMENT..][..ALIGNMENT]
-                .iter()
-                .all(|byte| *byte == at as u8),
-            "page {at}"
-        );
+    let (pages, _) = bytes.as_chunks::<ALIGNMENT>();
+    for (at, page) in pages[..600].iter().enumerate() {
+        let is_written = *page == [at as u8; ALIGNMENT];
+        let has_not_started = at >= 8 && *page == [0; ALIGNMENT];
+        assert!(is_written || has_not_started, "page {at}");
     }
 }
 

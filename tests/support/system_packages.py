@@ -32,6 +32,7 @@ FULL = {
     "jq": "jq",
     "lintian": "lintian",
     "mkfs.btrfs": "btrfs-progs",
+    "mkfs.xfs": "xfsprogs",
     "mvn": "maven",
     "nginx": "nginx",
     "node": "nodejs",

@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use rustix::fs::{Mode, OFlags};
 
 use super::isolation::Workers;
+use crate::io::WritePath;
 
 /// An open file's descriptor. Closing the last descriptor of a removed file frees its space, which takes time, so it
 /// happens on another thread.
@@ -15,24 +16,28 @@ pub struct Descriptor {
     reopened: Option<OnceLock<OwnedFd>>,
     /// The threads of the file's drive.
     pub workers: Arc<Workers>,
+    /// How the file is written.
+    pub write_path: WritePath,
 }
 
 impl Descriptor {
     /// Takes ownership of a descriptor.
-    pub fn new(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
+    pub fn new(fd: OwnedFd, workers: Arc<Workers>, write_path: WritePath) -> Descriptor {
         Descriptor {
             fd: Some(fd),
             reopened: None,
             workers,
+            write_path,
         }
     }
 
-    /// Takes ownership of a descriptor that is open only for reading.
+    /// Takes ownership of a descriptor that is open only for reading. Its writes use threads, because they have to reopen it.
     pub fn read_only(fd: OwnedFd, workers: Arc<Workers>) -> Descriptor {
         Descriptor {
             fd: Some(fd),
             reopened: Some(OnceLock::new()),
             workers,
+            write_path: WritePath::Threads,
         }
     }
 

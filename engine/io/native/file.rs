@@ -1,8 +1,9 @@
 //! Files with direct I/O. Falls back where the file system lacks direct I/O, preallocation or hole punching.
 //!
-//! A core never waits for a drive in the kernel. Changes run on the drive's own threads, because
-//! io_uring's workers queue the writes of all drives by a hash of the inode, and a write that hangs
-//! would hold up others. Reads use the ring, if the core has one.
+//! A core never waits for a drive in the kernel. Reads go to the workers of the core's ring, and so do writes and syncs where
+//! [`write_path`] allows it. All else runs on the drive's own threads.
+//!
+//! If a future is dropped, its operation either never starts or runs to completion.
 
 use std::cell::RefCell;
 use std::io;
@@ -15,12 +16,13 @@ use rustix::fs::{FallocateFlags, IFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::executor;
-use super::operation::{has_ring, length_of, read_on_ring};
+use super::operation::{Operation, has_ring, length_of, run_on_ring};
+use super::write_path;
 use crate::buf::Buf;
 use crate::io::host::descriptor::Descriptor;
 use crate::io::host::isolation::{Workers, workers_of};
 use crate::io::host::thread_pool::ThreadPool;
-use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore, SpaceReuse, spawn};
+use crate::io::{ALIGNMENT, Fallback, Permit, Semaphore, SpaceReuse, WritePath, spawn};
 
 /// A file open for direct I/O. All cores may share it.
 pub struct File {
@@ -34,6 +36,8 @@ const USE_A_LOCAL_DISK: &str = "put the data directory on ext4 or XFS";
 const ZERO_FILL_BYTES: usize = 1 << 20;
 /// The most reads that one core has in flight on one drive.
 const READS_PER_DRIVE: usize = 32;
+/// The same for each kind of write on the ring. Each operation that hangs can hold a worker of the kernel.
+const WRITES_PER_DRIVE: usize = 8;
 /// A larger write is a bulk write, bytes.
 const SMALL_WRITE_BYTES: usize = 256 << 10;
 
@@ -42,23 +46,53 @@ const SMALL_WRITE_BYTES: usize = 256 << 10;
 pub struct FileOperations {
     /// Each call of this core holds a clone until its thread has finished it.
     on_threads: Arc<()>,
-    read_slots: RefCell<Vec<(Weak<Workers>, Semaphore)>>,
+    slots: RefCell<Vec<(Weak<Workers>, DriveSlots)>>,
+}
+
+/// The bounds on one core's operations on one drive. Each kind has its own, so that it does not queue behind the others.
+struct DriveSlots {
+    reads: Semaphore,
+    /// For commits and syncs.
+    syncs: Semaphore,
+    small_writes: Semaphore,
+    bulk_writes: Semaphore,
+}
+
+impl DriveSlots {
+    fn new() -> DriveSlots {
+        DriveSlots {
+            reads: Semaphore::new(READS_PER_DRIVE),
+            syncs: Semaphore::new(WRITES_PER_DRIVE),
+            small_writes: Semaphore::new(WRITES_PER_DRIVE),
+            bulk_writes: Semaphore::new(WRITES_PER_DRIVE),
+        }
+    }
+
+    fn of(&self, operation: Operation, len: usize) -> &Semaphore {
+        match operation {
+            Operation::Read { .. } => &self.reads,
+            Operation::Commit { .. } | Operation::Sync => &self.syncs,
+            Operation::Write { .. } if len <= SMALL_WRITE_BYTES => &self.small_writes,
+            Operation::Write { .. } => &self.bulk_writes,
+        }
+    }
 }
 
 impl FileOperations {
-    /// Returns the bound on this core's reads of a drive. A read keeps its slot until the kernel has finished it.
-    fn read_slots_of(&self, workers: &Arc<Workers>) -> Semaphore {
-        let mut all = self.read_slots.borrow_mut();
+    /// Returns the bound for an operation of `len` bytes on a drive. It keeps its slot until the kernel has finished it.
+    fn slots_for(&self, workers: &Arc<Workers>, operation: Operation, len: usize) -> Semaphore {
+        let mut all = self.slots.borrow_mut();
         if let Some((_, slots)) = all
             .iter()
             .find(|(known, _)| known.as_ptr() == Arc::as_ptr(workers))
         {
-            return slots.clone();
+            return slots.of(operation, len).clone();
         }
         all.retain(|(workers, _)| workers.strong_count() > 0);
-        let slots = Semaphore::new(READS_PER_DRIVE);
-        all.push((Arc::downgrade(workers), slots.clone()));
-        slots
+        let slots = DriveSlots::new();
+        let found = slots.of(operation, len).clone();
+        all.push((Arc::downgrade(workers), slots));
+        found
     }
 }
 
@@ -84,6 +118,23 @@ fn open(path: &Path, flags: OFlags) -> rustix::io::Result<OwnedFd> {
             Ok(buffered)
         }
         opened => opened,
+    }
+}
+
+/// Opens a file for reading and writing, or an existing one only for reading if writing is refused. Blocking.
+fn open_descriptor(path: &Path, flags: OFlags, workers: Arc<Workers>) -> io::Result<Descriptor> {
+    match open(path, flags | OFlags::RDWR) {
+        Err(Errno::ROFS | Errno::PERM) if !flags.contains(OFlags::CREATE) => {
+            let fd = open(path, OFlags::RDONLY)?;
+            write_path::wait_for_earlier_writes(&fd, path)?;
+            Ok(Descriptor::read_only(fd, workers))
+        }
+        opened => {
+            let fd = opened?;
+            write_path::wait_for_earlier_writes(&fd, path)?;
+            let write_path = write_path::choose(&fd)?;
+            Ok(Descriptor::new(fd, workers, write_path))
+        }
     }
 }
 
@@ -120,7 +171,9 @@ async fn read_on_thread(
     // The task keeps the slot, even if the caller stops waiting.
     let task = spawn(async move {
         let _slot = slot;
-        let read = move |file: &Descriptor, buf: &mut [u8]| rustix::io::pread(file.get(), buf, pos);
+        let read = move |file: &Descriptor, buf: &mut [u8]| {
+            Operation::Read { pos }.run_blocking(file, buf)
+        };
         call_on(&descriptor.workers.reads, &descriptor, buf, read).await
     });
     task.await
@@ -133,12 +186,7 @@ impl File {
         let path = path.to_owned();
         let creates = flags.contains(OFlags::CREATE);
         let owner = workers.clone();
-        let call = move || match open(&path, flags | OFlags::RDWR) {
-            Err(Errno::ROFS | Errno::PERM) if !creates => {
-                Ok(Descriptor::read_only(open(&path, OFlags::RDONLY)?, owner))
-            }
-            opened => Ok(Descriptor::new(opened?, owner)),
-        };
+        let call = move || open_descriptor(&path, flags, owner);
         let pool = if creates {
             &workers.changes
         } else {
@@ -177,17 +225,45 @@ impl File {
         Ok(result)
     }
 
+    fn slots_for(&self, operation: Operation, len: usize) -> Semaphore {
+        executor::with(|core| {
+            core.files
+                .slots_for(&self.descriptor.workers, operation, len)
+        })
+    }
+
+    /// Makes a write or a sync, and returns its buffer. A short write is an error.
+    async fn change(&self, operation: Operation, buf: Buf) -> io::Result<Buf> {
+        let file = &self.descriptor;
+        let (count, buf) = if file.write_path == WritePath::Ring && has_ring() {
+            let slot = self.slots_for(operation, buf.len()).acquire(1).await;
+            run_on_ring(operation, file, buf, slot).await?
+        } else {
+            let pool = match operation {
+                Operation::Write { .. } if buf.len() > SMALL_WRITE_BYTES => {
+                    &file.workers.bulk_writes
+                }
+                _ => &file.workers.commits,
+            };
+            let call = move |file: &Descriptor, buf: &mut [u8]| operation.run_blocking(file, buf);
+            call_on(pool, file, buf, call).await?
+        };
+        if count != buf.len() {
+            return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
+        }
+        Ok(buf)
+    }
+
     /// Reads up to `len` bytes at `pos`, both multiples of the alignment. Returns fewer at the file's end.
     pub async fn read_at(&self, pos: u64, len: usize) -> io::Result<Buf> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && len.is_multiple_of(ALIGNMENT));
         length_of(len)?;
-        let workers = &self.descriptor.workers;
-        let slots = executor::with(|core| core.files.read_slots_of(workers));
-        let slot = slots.acquire(1).await;
+        let read = Operation::Read { pos };
+        let slot = self.slots_for(read, len).acquire(1).await;
         let mut buf = Buf::with_capacity(len);
         buf.set_len(len);
         let (count, mut buf) = if has_ring() {
-            read_on_ring(&self.descriptor, pos, buf, slot).await?
+            run_on_ring(read, &self.descriptor, buf, slot).await?
         } else {
             read_on_thread(&self.descriptor, pos, buf, slot).await?
         };
@@ -196,43 +272,20 @@ impl File {
     }
 
     /// Writes the whole of `buf`, whose length is a multiple of the alignment, at `pos`, and returns it.
-    pub async fn write_at(&self, buf: Buf, pos: u64) -> io::Result<Buf> {
+    pub fn write_at(&self, buf: Buf, pos: u64) -> impl Future<Output = io::Result<Buf>> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let Workers {
-            commits,
-            bulk_writes,
-            ..
-        } = self.workers();
-        let pool = if buf.len() <= SMALL_WRITE_BYTES {
-            commits
-        } else {
-            bulk_writes
-        };
-        let write =
-            move |file: &Descriptor, buf: &mut [u8]| rustix::io::pwrite(file.writable()?, buf, pos);
-        let (count, buf) = call_on(pool, &self.descriptor, buf, write).await?;
-        check_complete(count, &buf)?;
-        Ok(buf)
+        self.change(Operation::Write { pos }, buf)
     }
 
-    /// Like [`File::write_at`] followed by [`File::sync_data`], but wakes a thread and the core only once.
+    /// Like [`File::write_at`], and makes these bytes durable. Earlier writes need [`File::sync_data`].
     pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
         debug_assert!(pos.is_multiple_of(ALIGNMENT as u64) && buf.len().is_multiple_of(ALIGNMENT));
-        let commit = move |file: &Descriptor, buf: &mut [u8]| {
-            let count = rustix::io::pwrite(file.writable()?, buf, pos)?;
-            rustix::fs::fdatasync(file.writable()?)?;
-            Ok(count)
-        };
-        let (count, buf) = call_on(&self.workers().commits, &self.descriptor, buf, commit).await?;
-        check_complete(count, &buf)
+        self.change(Operation::Commit { pos }, buf).await.map(drop)
     }
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
-        self.call(&self.workers().commits, |file| {
-            rustix::fs::fdatasync(file.writable()?)
-        })
-        .await
+        self.change(Operation::Sync, Buf::empty()).await.map(drop)
     }
 
     /// Calls `fallocate`. Returns false, and enables `fallback`, if the file system lacks this mode.
@@ -362,10 +415,47 @@ impl File {
     }
 }
 
-/// Fails unless a write of `count` bytes has written all of `buf`.
-fn check_complete(count: usize, buf: &Buf) -> io::Result<()> {
-    if count != buf.len() {
-        return Err(io::Error::new(io::ErrorKind::WriteZero, "short write"));
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::poll_once;
+
+    use super::*;
+    use crate::io::{block_on, isolate};
+
+    fn zeros(len: usize) -> Buf {
+        let mut buf = Buf::with_capacity(len);
+        buf.set_len(len);
+        buf.fill(0);
+        buf
     }
-    Ok(())
+
+    #[test]
+    fn abandoned_writes_keep_their_slots_and_leave_those_of_other_kinds_and_drives_free() {
+        let drives = [(); 2]
+            .map(|()| tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("a directory"));
+        let _isolated = drives.each_ref().map(|drive| isolate(drive.path()));
+        let test = async {
+            let busy = File::create(&drives[0].path().join("f")).await?;
+            let other = File::create(&drives[1].path().join("f")).await?;
+            if busy.descriptor.write_path == WritePath::Threads {
+                return Ok(());
+            }
+            // The core fetches no completions meanwhile, as if the drive hung.
+            for _ in 0..3 * WRITES_PER_DRIVE {
+                assert!(
+                    poll_once(busy.write_at(zeros(ALIGNMENT), 0))
+                        .await
+                        .is_none()
+                );
+            }
+            let free = |file: &File, operation, len| file.slots_for(operation, len).available();
+            let write = Operation::Write { pos: 0 };
+            assert_eq!(free(&busy, write, ALIGNMENT), 0);
+            assert_eq!(free(&busy, write, 1 << 20), WRITES_PER_DRIVE);
+            assert_eq!(free(&busy, Operation::Sync, 0), WRITES_PER_DRIVE);
+            assert_eq!(free(&other, write, ALIGNMENT), WRITES_PER_DRIVE);
+            busy.write_at(zeros(ALIGNMENT), 0).await.map(drop)
+        };
+        block_on(test).expect("executor").expect("written");
+    }
 }

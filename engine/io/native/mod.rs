@@ -6,7 +6,8 @@
 //!   ring.
 //! - [`driver`]: selects the ring or epoll; [`executor`]: a core's state, and our own event loop.
 //! - [`mod@glommio`]: the same core with glommio as its executor; [`tasks`]: starts cores and tasks on either executor.
-//! - [`operation`]: file operations on the ring; [`mod@file`]: files with direct I/O.
+//! - [`write_path`]: which files may be written through the ring; [`operation`]: a read, write or sync.
+//! - [`mod@file`]: files with direct I/O.
 //! - [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
 
 #![allow(unsafe_code, clippy::disallowed_methods)]
@@ -24,6 +25,7 @@ mod ring;
 mod sleep;
 mod tasks;
 mod timer;
+mod write_path;
 
 pub use executor::{bulk_turn, yield_if_needed};
 pub use file::File;

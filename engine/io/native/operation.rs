@@ -1,7 +1,7 @@
-//! Reads files through the core's ring.
+//! The reads, writes and syncs of files, as entries of the core's ring and as blocking calls.
 //!
 //! io_uring first tries an operation in the submitting thread, where ext4 can wait for its journal.
-//! Reads therefore go straight to the ring's workers.
+//! Operations therefore go straight to the ring's workers.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -16,6 +16,57 @@ use super::ring::{Resources, Ring};
 use crate::buf::Buf;
 use crate::io::Permit;
 use crate::io::host::descriptor::Descriptor;
+
+/// What to do with a file and a buffer. Positions are in bytes.
+#[derive(Clone, Copy)]
+pub enum Operation {
+    Read {
+        pos: u64,
+    },
+    Write {
+        pos: u64,
+    },
+    /// A write that is durable when it completes.
+    Commit {
+        pos: u64,
+    },
+    /// Makes all completed writes durable. It ignores the buffer.
+    Sync,
+}
+
+impl Operation {
+    /// Makes this operation on the calling thread. Returns the number of bytes transferred.
+    pub fn run_blocking(self, file: &Descriptor, buf: &mut [u8]) -> rustix::io::Result<usize> {
+        match self {
+            Operation::Read { pos } => rustix::io::pread(file.get(), buf, pos),
+            Operation::Write { pos } => rustix::io::pwrite(file.writable()?, buf, pos),
+            Operation::Commit { pos } => {
+                let count = rustix::io::pwrite(file.writable()?, buf, pos)?;
+                rustix::fs::fdatasync(file.writable()?)?;
+                Ok(count)
+            }
+            Operation::Sync => rustix::fs::fdatasync(file.writable()?).map(|()| 0),
+        }
+    }
+
+    fn entry(self, file: &Descriptor, buf: &Buf) -> io::Result<squeue::Entry> {
+        let fd = types::Fd(file.get().as_raw_fd());
+        let start = buf.as_raw_ptr();
+        let len = length_of(buf.len())?;
+        let entry = match self {
+            Operation::Read { pos } => opcode::Read::new(fd, start, len).offset(pos).build(),
+            Operation::Write { pos } => opcode::Write::new(fd, start, len).offset(pos).build(),
+            Operation::Commit { pos } => opcode::Write::new(fd, start, len)
+                .offset(pos)
+                .rw_flags(libc::RWF_DSYNC)
+                .build(),
+            Operation::Sync => opcode::Fsync::new(fd)
+                .flags(types::FsyncFlags::DATASYNC)
+                .build(),
+        };
+        Ok(entry.flags(squeue::Flags::ASYNC))
+    }
+}
 
 /// Whether this core has a ring.
 pub fn has_ring() -> bool {
@@ -32,24 +83,22 @@ pub fn length_of(len: usize) -> io::Result<u32> {
     })
 }
 
-/// Fills `buf` through the ring, retrying if that was interrupted. Returns the number of bytes read, and the buffer.
-pub async fn read_on_ring(
+/// Makes an operation through this core's ring, and repeats it if it was interrupted. The ring keeps `slot` until the kernel
+/// has finished, even if the future is dropped. Returns the number of bytes transferred, and the buffer.
+pub async fn run_on_ring(
+    operation: Operation,
     file: &Arc<Descriptor>,
-    pos: u64,
     buf: Buf,
     slot: Permit,
 ) -> io::Result<(usize, Buf)> {
-    let len = length_of(buf.len())?;
     let mut resources = Resources {
         file: file.clone(),
         buf,
         slot,
     };
-    let fd = types::Fd(file.get().as_raw_fd());
     loop {
-        let read = opcode::Read::new(fd, resources.buf.as_raw_ptr(), len).offset(pos);
-        let entry = read.build().flags(squeue::Flags::ASYNC);
-        let (result, back) = Operation(with_ring(|ring| ring.begin(entry, resources))).await;
+        let entry = operation.entry(file, &resources.buf)?;
+        let (result, back) = Submitted(with_ring(|ring| ring.begin(entry, resources))).await;
         if let Ok(count) = usize::try_from(result) {
             return Ok((count, back.buf));
         }
@@ -66,9 +115,9 @@ fn with_ring<R>(body: impl FnOnce(&mut Ring) -> R) -> Option<R> {
 }
 
 /// An operation in flight. Dropping this lets the operation run to completion.
-struct Operation(Option<usize>);
+struct Submitted(Option<usize>);
 
-impl Future for Operation {
+impl Future for Submitted {
     type Output = (i32, Resources);
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<(i32, Resources)> {
         let Some(key) = self.0 else {
@@ -82,7 +131,7 @@ impl Future for Operation {
     }
 }
 
-impl Drop for Operation {
+impl Drop for Submitted {
     fn drop(&mut self) {
         if let Some(key) = self.0 {
             executor::try_with(|core| {

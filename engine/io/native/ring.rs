@@ -4,7 +4,7 @@
 //! if the task stops waiting; a completion wakes the task that waits for it.
 //!
 //! Each socket is watched by a multishot poll (one submission for the life of a connection). The kernel's workers
-//! read files. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
+//! read and write files. Kernel task work runs only inside `enter` (DEFER_TASKRUN), so events do not interrupt
 //! the thread and many events cost one wake-up.
 
 use std::io;
@@ -24,8 +24,8 @@ use crate::io::{Instant, Permit};
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
 const ENTRIES: u32 = 512;
-/// The limit on the ring's kernel workers, which start on demand. Each drive's reads are bounded instead, because one drive
-/// could use up any limit that all share.
+/// The limit on the ring's kernel workers, which start on demand. Each drive's operations are bounded instead, because one
+/// drive could use up any limit that all share.
 const KERNEL_WORKERS_MAX: u32 = 1 << 14;
 /// Tags a completion that has no waiter.
 const IGNORED: u64 = u64::MAX;
@@ -454,8 +454,8 @@ mod tests {
     use rustix::event::{EventfdFlags, eventfd};
 
     use super::*;
-    use crate::io::Semaphore;
     use crate::io::host::isolation::workers_of;
+    use crate::io::{Semaphore, WritePath};
 
     #[derive(Default)]
     struct Woken(AtomicBool);
@@ -484,6 +484,7 @@ mod tests {
             file: Arc::new(Descriptor::new(
                 doorbell.try_clone().expect("clone"),
                 workers_of("".as_ref()),
+                WritePath::Ring,
             )),
             buf: Buf::empty(),
             slot: Semaphore::new(1).try_acquire(1).expect("free"),

@@ -15,13 +15,24 @@ from support.nodes.lab import MIB, Lab
 # The tracepoints that add up to each count.
 TRACEPOINTS = {
     "system calls": ["raw_syscalls:sys_enter"],
-    "syncs": ["syscalls:sys_enter_fdatasync", "syscalls:sys_enter_fsync"],
+    "syncs": [
+        "syscalls:sys_enter_fdatasync",
+        "syscalls:sys_enter_fsync",
+        "io_uring:io_uring_submit_req",
+        "iomap:iomap_dio_rw_begin",
+    ],
     "thread sleeps": ["sched:sched_switch"],
     "file opens": ["syscalls:sys_enter_open*"],
     "sends": ["syscalls:sys_enter_sendto", "syscalls:sys_enter_sendmsg"],
 }
-# A thread that is only preempted does not sleep.
-FILTERS = {"sched:sched_switch": "prev_state & 3"}
+FILTERS = {
+    # A thread that is only preempted does not sleep.
+    "sched:sched_switch": "prev_state & 3",
+    # IORING_OP_FSYNC
+    "io_uring:io_uring_submit_req": "opcode == 3",
+    # A direct write with RWF_DSYNC
+    "iomap:iomap_dio_rw_begin": "ki_flags & 2",
+}
 ATTACH_ATTEMPTS = 5
 
 

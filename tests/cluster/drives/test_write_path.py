@@ -1,0 +1,77 @@
+"""Which way writes take to a drive, and that a write on the ring cannot race with the next process."""
+
+import concurrent.futures
+import platform
+import re
+import subprocess
+
+import pytest
+
+from support.cleanup import add_cleanup
+from support.clients.generator import load
+from support.faults import disk
+from support.nodes.counters import kernel_counts
+from support.nodes.lab import BUCKET, MIB, until
+from support.nodes.server import temp_dir
+from support.tools import require
+from torture.resources import thread_names
+
+KERNEL = tuple(int(number) for number in re.findall(r"\d+", platform.release())[:2])
+
+pytestmark = [pytest.mark.root, pytest.mark.skipif(KERNEL < (6, 4), reason="writes use the ring only since Linux 6.4")]
+
+
+def write_threads(node):
+    names = thread_names(node)
+    return names["file-commit"] + names["file-write"]
+
+
+def fill(node):
+    return {**node.fill("small", 10, 5000), **node.fill("large", 2, 3 * MIB)}
+
+
+@pytest.mark.parametrize("kind, io", [("ext4", "uring"), ("xfs", "uring"), ("ext4", "glommio")])
+def test_commits_are_durable_writes_on_the_ring(lab, kind, io):
+    require("perf", root=True)
+    node = lab.add(data_dir=disk.mounted(1400, kind=kind) / "data", drives=0, serve_args=["--io", io])
+    node.check(fill(node))
+    load(node.user, "put", requests=1)
+    # One for the shard, and one for the Raft log.
+    assert kernel_counts([node], node.user, "put", requests=50, connections=1)["syncs"] >= 2
+    assert write_threads(node) == 0
+
+
+def test_epoll_writes_on_threads(lab):
+    node = lab.add(data_dir=disk.mounted(1400) / "data", drives=0, serve_args=["--io", "epoll"])
+    node.check(fill(node))
+    assert write_threads(node) > 0
+
+
+def test_only_the_drive_with_another_file_system_writes_on_threads(lab):
+    point = temp_dir("tmpfs")
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1400m", "none", point], check=True)
+    add_cleanup(subprocess.run, ["umount", "-l", point])
+    node = lab.node(data_dir=disk.mounted(1400) / "data", drives=0, serve_args=["--io", "uring"])
+    node.drives += [disk.mounted(1400), point]
+    node.start()
+    node.set_up()
+    node.check(fill(node))
+    assert write_threads(node) > 0
+
+
+def test_a_restart_waits_for_the_writes_that_a_killed_process_has_left_in_flight(lab):
+    hardware = disk.mounted(1600)
+    point = disk.mounted(1400, on=hardware)
+    node = lab.node(data_dir=disk.mounted(1400) / "data", cores=1, drives=0, serve_args=["--io", "uring"])
+    node.drives.append(point)
+    node.start()
+    node.set_up()
+    objects = fill(node)
+    with concurrent.futures.ThreadPoolExecutor() as pool, disk.frozen(hardware):
+        pool.submit(node.s3().put_object, Bucket=BUCKET, Key="in flight", Body=bytes(5000))
+        node.wait_logged("the drive is down for writes")
+        node.kill()
+        node.spawn()
+        until(lambda: "waiting for the writes of an earlier process" in node.log(), 60)
+    node.wait_ready()
+    node.check(objects)
