@@ -5,9 +5,10 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, LazyLock, Mutex, PoisonError, RwLock, Weak};
 
 use super::thread_pool::ThreadPool;
+use crate::io::WritePath;
 
 static ISOLATED: RwLock<Vec<(PathBuf, Weak<Workers>)>> = RwLock::new(Vec::new());
 static SHARED: LazyLock<Arc<Workers>> = LazyLock::new(Workers::new);
@@ -23,6 +24,8 @@ pub struct Workers {
     pub bulk_writes: ThreadPool,
     /// For changes of directories and of the lengths of files.
     pub changes: ThreadPool,
+    /// The write path of the file that was last opened for writing.
+    write_path: Mutex<Option<WritePath>>,
 }
 
 impl Workers {
@@ -32,7 +35,16 @@ impl Workers {
             commits: ThreadPool::new("file-commit", 32),
             bulk_writes: ThreadPool::new("file-write", 16),
             changes: ThreadPool::new("file-change", 4),
+            write_path: Mutex::default(),
         })
+    }
+
+    /// Notes the write path of a file that was just opened.
+    pub fn note_write_path(&self, path: WritePath) {
+        *self
+            .write_path
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(path);
     }
 }
 
@@ -68,6 +80,15 @@ pub fn workers_of(path: &Path) -> Arc<Workers> {
         Some((_, workers)) => workers,
         None => SHARED.clone(),
     }
+}
+
+/// Returns how the files of an [`isolate`]d directory are written; `None` until one has been opened for writing.
+pub fn write_path_of(directory: &Path) -> Option<WritePath> {
+    let workers = workers_of(directory);
+    *workers
+        .write_path
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Runs a call that changes the file system of `path` on one of its threads, and waits for the result.

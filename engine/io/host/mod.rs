@@ -30,7 +30,7 @@ pub use directory::{
     create_dir_all, file_exists, file_identity, free_bytes, list_inodes, list_or_create_dir,
     measure_file_system, read_dir, read_small_file, remove_file, rename, sync_dir,
 };
-pub use isolation::{Isolation, isolate};
+pub use isolation::{Isolation, isolate, write_path_of};
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
 pub use os::{
     busy_share, close_sockets, end_process, fill_random, log_line, now, preemption_point,

@@ -133,6 +133,7 @@ fn open_descriptor(path: &Path, flags: OFlags, workers: Arc<Workers>) -> io::Res
             let fd = opened?;
             write_path::wait_for_earlier_writes(&fd, path)?;
             let write_path = write_path::choose(&fd)?;
+            workers.note_write_path(write_path);
             Ok(Descriptor::new(fd, workers, write_path))
         }
     }

@@ -11,7 +11,7 @@ use super::disk::{Completion, Disk, FileId, OpenMode};
 use super::faults::{Fault, FaultRates};
 use super::world::{Event, NodeId, ProcessId, SLOW, World, current_process, try_with, with};
 use crate::buf::Buf;
-use crate::io::{ALIGNMENT, FileSystemSize, SpaceReuse, oneshot};
+use crate::io::{ALIGNMENT, FileSystemSize, SpaceReuse, WritePath, oneshot};
 
 /// Latency range of a normal operation.
 const LATENCY: [Duration; 2] = [Duration::from_micros(10), Duration::from_micros(200)];
@@ -527,6 +527,11 @@ pub async fn measure_file_system(path: &Path) -> io::Result<FileSystemSize> {
 #[derive(Debug)]
 #[must_use]
 pub struct Isolation;
+
+/// Returns `None`, because simulated writes take neither path.
+pub fn write_path_of(_directory: &Path) -> Option<WritePath> {
+    None
+}
 
 /// See [`Isolation`].
 pub fn isolate(_directory: &Path) -> Isolation {

@@ -30,7 +30,7 @@ pub use faults::{Fault, FaultRates};
 pub use file::{
     File, Isolation, create_dir_all, file_exists, file_identity, free_bytes, isolate, list_inodes,
     list_or_create_dir, measure_file_system, read_dir, read_small_file, remove_file, rename,
-    sync_dir,
+    sync_dir, write_path_of,
 };
 pub use net::{Accepted, Listener, NetworkRates, Parked, Stream, resolve};
 pub use random::Random;

@@ -23,7 +23,8 @@ use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
     Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
-    MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status, TargetLoad, eta_seconds,
+    MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status, TargetLoad, WritePath,
+    eta_seconds,
 };
 use crate::health::verdict;
 use crate::telemetry::metrics::JobStats;
@@ -357,6 +358,13 @@ fn fault_number(fault: engine::drives::DiskFault) -> i32 {
     })
 }
 
+fn write_path_number(path: engine::io::WritePath) -> i32 {
+    i32::from(match path {
+        engine::io::WritePath::Ring => WritePath::IoUring,
+        engine::io::WritePath::Threads => WritePath::Threads,
+    })
+}
+
 fn link_fault_number(fault: peer_health::LinkFault) -> i32 {
     i32::from(match fault {
         peer_health::LinkFault::Unstable => LinkFault::Unstable,
@@ -444,6 +452,11 @@ fn own_drive(disk: &engine::drives::DiskSpace, status: DriveStatus) -> Drive {
         },
         free_bytes,
         room_bytes: free_bytes.and(status.room_bytes),
+        // No file of a missing drive is open.
+        write_path: match disk.missing_cause() {
+            None => engine::io::write_path_of(disk.path()).map(write_path_number),
+            Some(_) => None,
+        },
         device: device.name,
         serial: device.serial,
         file_system_id: device.file_system_id,

@@ -8,7 +8,7 @@ use crate::health::Check;
 use crate::health::RECENT_ERROR;
 use crate::health::Severity;
 use crate::health::report::{
-    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, json_name,
+    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, WritePath, json_name,
 };
 use crate::jobs::Job as _;
 use crate::jobs::repair::Repair;
@@ -51,6 +51,7 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     page.text.push('\n');
     write_data(page, status);
     write_cluster(page, status);
+    write_write_paths(page, status);
     write_keys(page, status);
     let members = &status.members;
     let member_rows = members.iter().map(|member| {
@@ -299,6 +300,37 @@ fn write_cluster(page: &mut Page, status: &Status) {
             &format!("{role} in term {term}, {log}, snapshot {}", raft.snapshot),
         );
     }
+}
+
+/// The most drives that are named as using threads.
+const NAMED_DRIVES_MAX: usize = 3;
+
+/// Says how the drives are written. If they differ, it names those that use threads.
+fn write_write_paths(page: &mut Page, status: &Status) {
+    let mut on_ring = 0_u64;
+    let mut on_threads = Vec::new();
+    for member in &status.members {
+        for drive in &member.drives {
+            match drive.write_path.map(WritePath::try_from) {
+                Some(Ok(WritePath::IoUring)) => on_ring += 1,
+                Some(Ok(WritePath::Threads)) => {
+                    on_threads.push(format!("drive {} of {}", drive.number, member.name));
+                }
+                Some(Err(_)) | None => {}
+            }
+        }
+    }
+    let ring = format!("through io_uring on {}", counted(on_ring, "drive"));
+    let text = match (on_ring, on_threads.len()) {
+        (0, 0) => return,
+        (_, 0) => ring,
+        (0, count) => format!("through threads on {}", counted(count as u64, "drive")),
+        (_, count) if count <= NAMED_DRIVES_MAX => {
+            format!("{ring}, through threads on {}", on_threads.join(", "))
+        }
+        (_, count) => format!("{ring}, through threads on {count}, which --json names"),
+    };
+    page.paragraph("writes", &text);
 }
 
 /// Writes the encryption state, and the nodes that lack a required master key.

@@ -340,6 +340,22 @@ pub struct Drive {
     #[prost(uint32, tag = "20")]
     #[serde(skip)]
     pub disk_group: u32,
+    /// How writes and syncs reach the drive; absent unless its node has reported it.
+    #[prost(enumeration = "WritePath", optional, tag = "21")]
+    #[serde(serialize_with = "by_name::<WritePath, _, _>")]
+    #[schemars(with = "Option<WritePath>")]
+    pub write_path: Option<i32>,
+}
+
+/// How writes and syncs reach a drive. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[repr(i32)]
+pub enum WritePath {
+    /// Through the ring of each core.
+    IoUring = 0,
+    /// On threads of the drive.
+    Threads = 1,
 }
 
 /// The faults of a drive over its whole life, and its recent latency.
