@@ -30,9 +30,9 @@ pub use machine::{
     Spool, Stream, begin_request, block_on, bulk_turn, busy_share, close_sockets, create_dir_all,
     end_process, file_exists, file_identity, fill_random, free_bytes, is_core_blocked, isolate,
     list_inodes, list_or_create_dir, log_line, measure_file_system, now, preemption_point,
-    read_dir, read_small_file, remove_file, rename, requests_in_flight, resolve, run_executors,
-    sleep, spawn, spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms, write_path_of,
-    yield_if_needed,
+    read_dir, read_small_file, recent_time, remove_file, rename, requests_in_flight, resolve,
+    run_executors, sleep, spawn, spawn_thread, spawn_urgent, spawn_worker, sync_dir, unix_ms,
+    write_path_of, yield_if_needed,
 };
 pub use mailbox::{Receiver, SendError, Sender, mailbox, mailboxes};
 #[cfg(not(sim))]

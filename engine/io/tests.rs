@@ -52,6 +52,27 @@ fn a_timeout_ends_a_wait_and_passes_a_value_through() {
 }
 
 #[test]
+fn a_timeout_that_need_not_wait_does_not_read_the_clock() {
+    run(async {
+        let before = recent_time();
+        assert_eq!(timeout(Duration::from_secs(5), async { 3 }).await, Ok(3));
+        assert_eq!(recent_time(), before);
+    });
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "the whole core must pause")]
+fn a_sleep_does_not_end_early_after_its_core_was_held_up() {
+    run(async {
+        let duration = Duration::from_millis(20);
+        let began = now();
+        std::thread::sleep(duration);
+        sleep(duration).await;
+        assert!(began.elapsed() >= 2 * duration);
+    });
+}
+
+#[test]
 fn a_semaphore_serves_in_order_and_survives_an_abandoned_wait() {
     run(async {
         let semaphore = Semaphore::new(2);

@@ -2,7 +2,7 @@
 
 use std::future::Future;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -71,15 +71,17 @@ impl std::fmt::Display for Elapsed {
     }
 }
 
-/// Waits for `future`, for at most `duration`. The future is dropped when the time is up.
+/// Waits for `future`, for at most `duration` after its first poll. The future is dropped when the time is up.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {
     let mut future = pin!(future);
-    let mut sleep = pin!(super::sleep(duration));
+    // Most futures are ready at once, and need neither the clock nor a timer.
+    let mut sleep = None;
     std::future::poll_fn(|cx| {
         if let Poll::Ready(value) = future.as_mut().poll(cx) {
             return Poll::Ready(Ok(value));
         }
-        sleep.as_mut().poll(cx).map(|()| Err(Elapsed))
+        let sleep = sleep.get_or_insert_with(|| super::sleep(duration));
+        Pin::new(sleep).poll(cx).map(|()| Err(Elapsed))
     })
     .await
 }

@@ -48,7 +48,7 @@ pub(crate) struct Deadline {
 impl Deadline {
     /// Moves the deadline to `timeout` from now.
     pub(crate) fn extend(&self, timeout: Duration) {
-        self.expires_at.set(eio::now() + timeout);
+        self.expires_at.set(eio::recent_time() + timeout);
         if self.expiry.get() == Expiry::TimedOut {
             self.expiry.set(Expiry::Pending);
         }

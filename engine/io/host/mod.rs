@@ -34,7 +34,7 @@ pub use isolation::{Isolation, isolate, write_path_of};
 pub use load::{RequestInFlight, begin_request, requests_in_flight};
 pub use os::{
     busy_share, close_sockets, end_process, fill_random, log_line, now, preemption_point,
-    spawn_thread, spawn_worker, unix_ms,
+    recent_time, spawn_thread, spawn_worker, unix_ms,
 };
 pub use resolver::resolve;
 pub use spool::Spool;

@@ -1,39 +1,64 @@
 //! Operating system services: clocks, randomness, threads and process exit.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::sync::OnceLock;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::io::Instant;
 
-fn epoch() -> std::time::Instant {
-    static EPOCH: OnceLock<std::time::Instant> = OnceLock::new();
-    *EPOCH.get_or_init(std::time::Instant::now)
+thread_local! {
+    /// This thread's latest result of [`now`].
+    static RECENT: Cell<Instant> = const { Cell::new(Instant(0)) };
+}
+
+/// Reads a clock in nanoseconds. The standard library takes several times as many instructions, and rustix
+/// bypasses the libraries with which tests change the time.
+#[allow(unsafe_code)]
+fn read_clock_ns(clock: libc::clockid_t) -> u64 {
+    let mut time = libc::timespec {
+        tv_sec: 0,
+        tv_nsec: 0,
+    };
+    // SAFETY: the call writes one `timespec`.
+    let result = unsafe { libc::clock_gettime(clock, &raw mut time) };
+    assert_eq!(result, 0, "cannot read clock {clock}");
+    let seconds = u64::try_from(time.tv_sec).unwrap_or(0);
+    seconds
+        .saturating_mul(1_000_000_000)
+        .saturating_add(time.tv_nsec as u64)
 }
 
 /// Returns the monotonic time.
 pub fn now() -> Instant {
-    Instant(u64::try_from(epoch().elapsed().as_nanos()).unwrap_or(u64::MAX))
+    static EPOCH_NS: LazyLock<u64> = LazyLock::new(|| read_clock_ns(libc::CLOCK_MONOTONIC));
+    let epoch_ns = *EPOCH_NS;
+    let time = Instant(read_clock_ns(libc::CLOCK_MONOTONIC).saturating_sub(epoch_ns));
+    RECENT.set(time);
+    time
+}
+
+/// Returns the time at which this core last read the clock, which it does in every round. That is usually less than a
+/// millisecond ago, but can be much longer if the thread was held up. Use [`now`] where an early deadline would do harm.
+#[inline]
+pub fn recent_time() -> Instant {
+    RECENT.get()
 }
 
 /// Returns the Unix time in milliseconds by the wall clock.
 pub fn unix_ms() -> u64 {
-    std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .map_or(0, |since| {
-            u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-        })
+    read_clock_ns(libc::CLOCK_REALTIME) / 1_000_000
 }
 
 /// Returns the CPU time that this core's thread has used, and the time since the process began.
 pub fn busy_share() -> (Duration, Duration) {
     let spent = clock_gettime(ClockId::ThreadCPUTime);
     let busy = Duration::try_from(spent).unwrap_or_default();
-    (busy, epoch().elapsed())
+    (busy, now() - Instant(0))
 }
 
 /// Fills `bytes` from this thread's cryptographic generator, which the system's generator seeds.

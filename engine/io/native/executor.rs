@@ -29,8 +29,8 @@ use super::file::FileOperations;
 use super::timer::Timers;
 use crate::io::Instant;
 use crate::io::host::cores::Executor;
-use crate::io::host::now;
 use crate::io::host::watchdog::Heartbeat;
+use crate::io::host::{now, recent_time};
 
 /// How long tasks run before the core polls for I/O events again, and before [`yield_if_needed`] yields.
 const SLICE: Duration = Duration::from_micros(500);
@@ -257,7 +257,8 @@ impl Core {
     /// Begins a round of the event loop, and its time slice.
     pub fn begin_round(&self) {
         self.remote.rounds.fetch_add(1, Ordering::Relaxed);
-        self.round_began.set(now());
+        // The previous round has just read the clock for its timers.
+        self.round_began.set(recent_time());
         self.polls.set(0);
         self.was_preempted.set(false);
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::executor;
 use crate::io::Instant;
-use crate::io::host::now;
+use crate::io::host::{now, recent_time};
 
 /// A future that completes at its deadline.
 pub struct Sleep {
@@ -26,7 +26,8 @@ pub fn sleep(duration: Duration) -> Sleep {
 impl Future for Sleep {
     type Output = ();
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if now() >= self.at {
+        // The core reads the clock before it wakes a timer.
+        if recent_time() >= self.at {
             return Poll::Ready(());
         }
         executor::with(|core| {

@@ -18,7 +18,9 @@ mod spool;
 mod stream;
 mod world;
 
-pub use clock::{Sleep, busy_share, fill_random, is_planted, now, sleep, unix_ms};
+pub use clock::{
+    Sleep, busy_share, fill_random, is_planted, now, now as recent_time, sleep, unix_ms,
+};
 // Tasks run in random order, so an urgent one is like any other.
 pub use executor::spawn as spawn_urgent;
 pub use executor::{
