@@ -2,7 +2,10 @@
 //!
 //! A commit that starts as soon as the previous one ends finds few records, because most writers have not yet submitted
 //! their next record. With many writers, a short wait makes batches several times as large, and each batch costs one
-//! write, one sync and one round of wake-ups. A single writer never waits, nor does the first of many after a pause.
+//! write, one sync and one round of wake-ups. The first of many writers after a pause does not wait.
+//!
+//! With few clients, nothing waits. The writers that a batch would wait for are then in another stage, and the core would
+//! be idle meanwhile.
 //!
 //! A request counts as a writer from the moment when its record is certain to come (its body has arrived) until it has
 //! its reply; its client is expected to send the next record soon. Requests that only read, or whose bodies have not
@@ -13,8 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use super::{Event, Instant};
+use super::{Event, Instant, requests_in_flight};
 
+/// Batches wait only if the log has this many writers, or its core this many requests. Waiting halved the rate of 8
+/// connections, and saved a quarter of the CPU time of 32.
+const BUSY_MIN: usize = 16;
 /// Longest time between the starts of two batches while records are waiting.
 const INTERVAL_MAX: Duration = Duration::from_millis(6);
 /// On a faster drive, that time is as long as this many commits.
@@ -72,9 +78,13 @@ impl Pacer {
         }
     }
 
-    /// Returns the target batch size in records: three quarters of the writers.
+    /// Returns the target batch size in records: three quarters of the writers, or 0 unless the log or its core is busy.
     pub fn target_records(&self) -> usize {
-        self.writers.count().max(self.last_writers.get()) * 3 / 4
+        let writers = self.writers.count().max(self.last_writers.get());
+        if writers < BUSY_MIN && requests_in_flight() < BUSY_MIN {
+            return 0;
+        }
+        writers * 3 / 4
     }
 
     /// Returns how long a batch may still wait for more records: until at most 6 ms after the previous batch started.
@@ -92,8 +102,11 @@ impl Pacer {
     /// queued so far. Call it when there is something to write.
     pub async fn wait(&self, queued: usize) {
         let awaited_records = self.target_records();
+        if queued >= awaited_records {
+            return;
+        }
         let time_left = self.time_left();
-        if queued >= awaited_records || time_left.is_zero() {
+        if time_left.is_zero() {
             return;
         }
         self.awaited_records.set(awaited_records);
@@ -142,6 +155,19 @@ mod tests {
             }
             assert!(pacer.interval.get().as_micros().abs_diff(interval_us) <= 1);
         }
+    }
+
+    #[test]
+    fn a_batch_waits_only_if_its_log_or_its_core_is_busy() {
+        let writers = Writers::default();
+        let pacer = Pacer::new(writers.clone());
+        let _first: Vec<_> = (0..8).map(|_| writers.enter()).collect();
+        assert_eq!(pacer.target_records(), 0);
+        let requests: Vec<_> = (0..BUSY_MIN).map(|_| begin_request()).collect();
+        assert_eq!(pacer.target_records(), 6);
+        drop(requests);
+        let _more: Vec<_> = (0..8).map(|_| writers.enter()).collect();
+        assert_eq!(pacer.target_records(), 12);
     }
 
     /// Regression: the pacer waited for every request in flight, so next to sixteen stalled downloads a single small

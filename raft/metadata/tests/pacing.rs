@@ -39,9 +39,9 @@ fn a_writer_counts_before_its_command_reaches_the_home_core() {
             blocking_barrier(&arrivals, 4);
             let mut commits = Vec::new();
             if core == 0 {
-                for number in 1..=8 {
+                for number in 1..=16 {
                     let command = put(&key_of(1), number);
-                    let mut commit = if number <= 4 {
+                    let mut commit = if number <= 8 {
                         metadata.commit(command).boxed_local()
                     } else {
                         let lifetime = Lifetime::begin(CancellationToken::NEVER);
@@ -64,5 +64,9 @@ fn a_writer_counts_before_its_command_reaches_the_home_core() {
         }
     };
     on_a_node(directory.path(), Arc::new(MemoryKv::new()), test);
-    assert_eq!(target.load(Ordering::SeqCst), 6, "three quarters of eight");
+    assert_eq!(
+        target.load(Ordering::SeqCst),
+        12,
+        "three quarters of sixteen"
+    );
 }
