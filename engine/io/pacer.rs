@@ -12,9 +12,11 @@
 //! arrived, don't count: they may never produce a record.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use crossbeam::utils::CachePadded;
 
 use super::{Event, Instant, requests_in_flight};
 
@@ -26,23 +28,52 @@ const INTERVAL_MAX: Duration = Duration::from_millis(6);
 /// On a faster drive, that time is as long as this many commits.
 const COMMITS_PER_INTERVAL: u32 = 12;
 
-/// Counts the writers of one log across all cores.
-#[derive(Clone, Debug, Default)]
-pub struct Writers(Arc<AtomicUsize>);
+/// One core's number of writers, in a cache line of its own.
+type Counter = Arc<CachePadded<AtomicUsize>>;
+
+/// Counts the writers of one log across all cores. Clones share a counter, so each core should have its own
+/// [`Writers::for_another_core`].
+#[derive(Clone, Debug)]
+pub struct Writers {
+    own: Counter,
+    all: Arc<Mutex<Vec<Counter>>>,
+}
 
 /// A guard that counts as a writer until dropped: its record is about to be queued, or it waits for its reply.
 #[derive(Debug)]
-pub struct Writer(Arc<AtomicUsize>);
+pub struct Writer(Counter);
+
+impl Default for Writers {
+    fn default() -> Writers {
+        Writers::add_to(Arc::default())
+    }
+}
 
 impl Writers {
+    /// Returns a handle of the same log with a counter of its own.
+    pub fn for_another_core(&self) -> Writers {
+        Writers::add_to(self.all.clone())
+    }
+
+    fn add_to(all: Arc<Mutex<Vec<Counter>>>) -> Writers {
+        let own = Counter::default();
+        all.lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(own.clone());
+        Writers { own, all }
+    }
+
     /// Counts a new writer.
     pub fn enter(&self) -> Writer {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Writer(self.0.clone())
+        self.own.fetch_add(1, Ordering::Relaxed);
+        Writer(self.own.clone())
     }
 
     fn count(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.iter()
+            .map(|counter| counter.load(Ordering::Relaxed))
+            .sum()
     }
 }
 
@@ -166,7 +197,8 @@ mod tests {
         let requests: Vec<_> = (0..BUSY_MIN).map(|_| begin_request()).collect();
         assert_eq!(pacer.target_records(), 6);
         drop(requests);
-        let _more: Vec<_> = (0..8).map(|_| writers.enter()).collect();
+        let other_core = writers.for_another_core();
+        let _more: Vec<_> = (0..8).map(|_| other_core.enter()).collect();
         assert_eq!(pacer.target_records(), 12);
     }
 

@@ -213,7 +213,7 @@ pub(crate) fn start_threads<K: Kv>(
             progress: progress.clone(),
             incarnation: process.clone(),
             alone: alone.clone(),
-            writers: writers.clone(),
+            writers: writers.for_another_core(),
             cache_bytes: config.row_cache_bytes / config.cores,
         })
         .collect();
