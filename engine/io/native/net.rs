@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
 use futures_lite::{AsyncRead, AsyncWrite};
@@ -27,33 +26,18 @@ use crate::io::host::backoff::Backoff;
 use crate::io::host::os::limit_unsent;
 use crate::io::host::stream;
 use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
+use crate::io::{Permit, Semaphore};
 
 /// Replaces [`UNSENT_BYTES`] for a bulk client, which has accepted [`BULK_AFTER_BYTES`] of one response: as much as the kernel allows.
 /// The core is woken less often, which saves a tenth of the CPU.
 const UNSENT_BYTES_BULK: libc::c_int = 4 << 20;
 const BULK_AFTER_BYTES: u64 = 2 << 20;
-/// Maximum number of bulk clients in the process, since any of them may stop reading.
-const BULK_SOCKETS_MAX: usize = 32;
+/// Maximum number of bulk clients of one core, since any of them may stop reading.
+const BULK_SOCKETS_MAX: usize = 16;
 
-/// A permit for one of the [`BULK_SOCKETS_MAX`] sockets with the higher limit.
-struct BulkPermit;
-
-static BULK_SOCKETS: AtomicUsize = AtomicUsize::new(0);
-
-impl BulkPermit {
-    fn new() -> Option<BulkPermit> {
-        let taken = BULK_SOCKETS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |count| {
-            (count < BULK_SOCKETS_MAX).then_some(count + 1)
-        });
-        // A permit must not even be created on failure: dropping it would lower the count.
-        taken.ok().map(|_| BulkPermit)
-    }
-}
-
-impl Drop for BulkPermit {
-    fn drop(&mut self) {
-        BULK_SOCKETS.fetch_sub(1, Ordering::Relaxed);
-    }
+thread_local! {
+    /// One permit for each socket of this core with the higher limit.
+    static BULK_SOCKETS: Semaphore = Semaphore::new(BULK_SOCKETS_MAX);
 }
 
 /// A non-blocking socket and its readiness.
@@ -62,7 +46,7 @@ pub struct Socket {
     readiness: Rc<Readiness>,
     /// Bytes sent since the last receive.
     sent: Cell<u64>,
-    bulk: Cell<Option<BulkPermit>>,
+    bulk: Cell<Option<Permit>>,
     backoff: Backoff,
 }
 
@@ -171,7 +155,7 @@ impl Socket {
         self.sent.set(after);
         if before <= BULK_AFTER_BYTES
             && after > BULK_AFTER_BYTES
-            && let Some(permit) = BulkPermit::new()
+            && let Some(permit) = BULK_SOCKETS.with(|sockets| sockets.try_acquire(1))
             && limit_unsent(&self.fd, UNSENT_BYTES_BULK).is_ok()
         {
             self.bulk.set(Some(permit));
@@ -351,6 +335,30 @@ mod tests {
 
     use super::*;
     use crate::io::block_on;
+
+    /// Returns sockets that have each sent enough to be a bulk client.
+    fn fast_downloads(count: usize) -> Vec<Socket> {
+        let address = "127.0.0.1:0".parse().expect("address");
+        let download = |_| {
+            let socket = Socket::new(tcp::open(address).expect("socket"));
+            socket.count_sent(BULK_AFTER_BYTES + 1);
+            socket
+        };
+        (0..count).map(download).collect()
+    }
+
+    #[test]
+    fn each_core_has_its_own_bulk_clients() {
+        let bulk_clients = || {
+            let sockets = fast_downloads(2 * BULK_SOCKETS_MAX);
+            let permits = sockets.iter().filter_map(|socket| socket.bulk.take());
+            permits.collect::<Vec<_>>()
+        };
+        let held = bulk_clients();
+        let on_other_core = std::thread::spawn(move || bulk_clients().len());
+        assert_eq!(held.len(), BULK_SOCKETS_MAX);
+        assert_eq!(on_other_core.join().expect("no panic"), BULK_SOCKETS_MAX);
+    }
 
     #[test]
     fn a_client_that_reads_nothing_leaves_little_in_the_kernel() {
