@@ -104,7 +104,7 @@ pub async fn rebuild_shard(
             .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
             .await?;
         let framed = sources.build_blocks(blocks).await?;
-        drive.store(SmallBlob { header, framed }).await?;
+        drive.store(SmallBlob { header, framed }.into()).await?;
     } else {
         let writer = write_extents(&sources, &drive, limiter).await?;
         writer.finish(header).await?;

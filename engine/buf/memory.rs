@@ -15,6 +15,8 @@ pub struct Memory {
 
 // SAFETY: `Memory` owns its allocation, and any thread may use and free it.
 unsafe impl Send for Memory {}
+// SAFETY: `Memory` has no interior mutability: its bytes change only through an exclusive borrow, or while the kernel holds its owner.
+unsafe impl Sync for Memory {}
 
 impl Memory {
     /// Allocates `length` zeroed bytes. `length` must not be 0.

@@ -17,7 +17,7 @@ use super::pin::ShardName;
 use super::server::{
     BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
 };
-use super::{SmallBlob, deadline};
+use super::{SmallShard, deadline};
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
@@ -26,7 +26,7 @@ use crate::format::BlobHeader;
 use crate::ids::DataId;
 use crate::limits::{IDS_PER_REQUEST, PEER_TIMEOUT, SMALL_BLOB_BYTES};
 use crate::placement::{DriveId, Partition};
-use crate::transport::link::{Channel, End, Link, Message};
+use crate::transport::link::{Bulk, Channel, End, Link, Message};
 use crate::transport::link_pool::Links;
 
 /// A client for the shards on a drive of another node.
@@ -138,17 +138,17 @@ impl RemoteDrive {
         )))
     }
 
-    async fn call(&self, request: Message, expected: ShardOp) -> Result<Message> {
+    async fn call(&self, request: Message<impl Into<Bulk>>, expected: ShardOp) -> Result<Message> {
         let response = self.link()?.call(request).await.map_err(link_error)?;
         expect(response, expected)
     }
 
-    /// Stores a small blob. It is durable on return.
-    pub(super) async fn store(&self, blob: SmallBlob) -> Result<()> {
+    /// Stores a small shard. It is durable on return.
+    pub(super) async fn store(&self, shard: SmallShard) -> Result<()> {
         let store = message(
             ShardOp::Store,
-            &blob_message(self.id, &blob.header),
-            blob.framed,
+            &blob_message(self.id, &shard.header),
+            shard.framed,
         );
         self.wait_for_write(pin!(self.call(store, ShardOp::Done)))
             .await?;

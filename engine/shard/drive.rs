@@ -8,7 +8,7 @@ use super::client::{RemoteDrive, RemoteReader, RemoteWriter};
 use super::pin::ShardName;
 use super::reader::LocalReader;
 use super::writer::LocalWriter;
-use super::{BlobRef, Blocks, Hold, LocalDrive, LocatedShard, SmallBlob};
+use super::{BlobRef, Blocks, Hold, LocalDrive, LocatedShard, SmallShard};
 use crate::budget::BudgetHolder;
 use crate::buf::Buf;
 use crate::error::{Error, Result};
@@ -92,11 +92,11 @@ impl Drive {
         }
     }
 
-    /// Stores a small blob. It is durable on return.
-    pub(crate) async fn store(&self, blob: SmallBlob) -> Result<()> {
+    /// Stores a small shard. It is durable on return.
+    pub(crate) async fn store(&self, shard: SmallShard) -> Result<()> {
         match self {
-            Drive::Local(drive) => drive.store(blob).await.map(drop),
-            Drive::Remote(drive) => drive.store(blob).await,
+            Drive::Local(drive) => drive.store(shard).await.map(drop),
+            Drive::Remote(drive) => drive.store(shard).await,
         }
     }
 

@@ -2,16 +2,16 @@
 //! that deletes the blob if it is never committed.
 
 use std::future::poll_fn;
-use std::iter::repeat_n;
 use std::pin::Pin;
 use std::task::Poll;
 
+use futures_lite::future::BoxedLocal;
 use smallvec::SmallVec;
 
 use super::stragglers::grace_period;
-use super::{BlobRef, ClusterView, Drive, InFlightGuard, Placement, SmallBlob};
+use super::{BlobRef, ClusterView, Drive, InFlightGuard, Placement, SmallBlob, SmallShard};
 use crate::error::{Error, Result, busy};
-use crate::io::{self, Instant, JoinHandle, Permit, oneshot};
+use crate::io::{self, Instant, Permit, oneshot};
 use crate::placement::ack::{Decision, ShardState, decide, survives_node_loss, write_quorum};
 use crate::placement::{DriveId, DriveIds, Profile};
 
@@ -183,21 +183,23 @@ impl Placement {
 impl Durable {
     async fn store_copies(&mut self, blob: SmallBlob) -> Result<()> {
         let profile = self.blob.profile;
-        let spare = self.placement.allows_substitutes().then(|| blob.clone());
-        let drives = self.placement.drives().iter().cloned();
-        let copies = drives
-            .zip(repeat_n(blob, profile.shards()))
-            .map(|(drive, copy)| io::spawn(async move { drive.store(copy).await }));
-        let mut results = match join_shards(&self.placement, self.blob, copies.collect()).await {
+        let copy = SmallShard::from(blob);
+        let drives = &self.placement.drives()[..profile.shards()];
+        let writes = ShardWrites::new(drives.iter().cloned().map(|drive| {
+            let copy = copy.clone();
+            async move { drive.store(copy).await }
+        }));
+        let mut results = match join_shards(&self.placement, self.blob, writes).await {
             Joined::All(results) => results,
             Joined::Early { missing } => {
                 self.set_missing(missing);
                 return Ok(());
             }
         };
-        if let Some(blob) = spare {
+        if results.iter().any(Result::is_err) {
             for _ in 0..SUBSTITUTES_MAX {
-                self.store_elsewhere(&blob, &mut results).await;
+                // Boxed, so that the state of this rare path does not enlarge every write.
+                Box::pin(self.store_elsewhere(&copy, &mut results)).await;
             }
         }
         self.set_missing(acknowledge(profile, &self.drives, results)?);
@@ -205,7 +207,7 @@ impl Durable {
     }
 
     /// Stores each copy that has failed on another drive, if there is one.
-    async fn store_elsewhere(&mut self, blob: &SmallBlob, results: &mut ShardResults) {
+    async fn store_elsewhere(&mut self, blob: &SmallShard, results: &mut ShardResults) {
         for copy in 0..results.len() {
             if results[copy].is_ok() {
                 continue;
@@ -250,7 +252,7 @@ pub(crate) fn log_failed_shard(error: &Error) {
     }
 }
 
-/// Waits for the tasks that store a blob's shards, and checks that enough shards are durable. Returns the missing
+/// Runs the writes of a blob's shards, and checks that enough shards are durable. Returns the missing
 /// shards: bit i is shard i.
 ///
 /// # Errors
@@ -258,9 +260,9 @@ pub(crate) fn log_failed_shard(error: &Error) {
 pub(crate) async fn enough_durable(
     placement: &Placement,
     blob: BlobRef,
-    shards: SmallVec<[JoinHandle<Result<()>>; 1]>,
+    writes: ShardWrites,
 ) -> Result<u64> {
-    match join_shards(placement, blob, shards).await {
+    match join_shards(placement, blob, writes).await {
         Joined::All(results) => {
             acknowledge(blob.profile, &placement.drive_ids(blob.profile), results)
         }
@@ -344,11 +346,12 @@ fn log_straggler(drive: DriveId) {
     tracing::warn!(%drive, "a write did not wait for a slow drive or its node; repair adds the missing shard");
 }
 
-/// The writes of a blob's shards, in order.
-struct ShardWrites {
-    tasks: SmallVec<[JoinHandle<Result<()>>; 1]>,
-    /// `None` while the shard is being written.
-    results: SmallVec<[Option<Result<()>>; 4]>,
+/// The writes of a blob's shards, in order. They make progress in the task that waits for them, which must not be cancelled.
+pub(crate) struct ShardWrites(SmallVec<[ShardWrite; 4]>);
+
+enum ShardWrite {
+    Running(BoxedLocal<Result<()>>),
+    Ended(Result<()>),
 }
 
 /// How the wait for a blob's shards has ended.
@@ -360,23 +363,32 @@ enum Joined {
 }
 
 impl ShardWrites {
+    pub(crate) fn new<F>(writes: impl Iterator<Item = F>) -> ShardWrites
+    where
+        F: Future<Output = Result<()>> + 'static,
+    {
+        ShardWrites(
+            writes
+                .map(|write| ShardWrite::Running(Box::pin(write)))
+                .collect(),
+        )
+    }
+
     fn is_pending(&self) -> bool {
-        self.results.iter().any(Option::is_none)
+        self.0
+            .iter()
+            .any(|write| matches!(write, ShardWrite::Running(_)))
     }
 
     /// Waits until at least one more write has ended.
     async fn wait_for_next(&mut self) {
         poll_fn(|cx| {
             let mut progress = Poll::Pending;
-            for (task, result) in self.tasks.iter_mut().zip(&mut self.results) {
-                if result.is_none()
-                    && let Poll::Ready(output) = Pin::new(task).poll(cx)
+            for write in &mut self.0 {
+                if let ShardWrite::Running(running) = write
+                    && let Poll::Ready(result) = running.as_mut().poll(cx)
                 {
-                    *result = Some(
-                        output
-                            .unwrap_or(Err(Error::Closed))
-                            .inspect_err(log_failed_shard),
-                    );
+                    *write = ShardWrite::Ended(result.inspect_err(log_failed_shard));
                     progress = Poll::Ready(());
                 }
             }
@@ -394,8 +406,8 @@ impl ShardWrites {
     /// Returns the shards that are not known to be durable: bit i is shard i.
     fn missing(&self) -> u64 {
         let mut missing = 0;
-        for (shard, result) in self.results.iter().enumerate() {
-            if *result != Some(Ok(())) {
+        for (shard, write) in self.0.iter().enumerate() {
+            if !matches!(write, ShardWrite::Ended(Ok(()))) {
                 missing |= 1 << shard;
             }
         }
@@ -405,7 +417,10 @@ impl ShardWrites {
     /// Whether the blob may be committed with the shards that are durable now. After a failure it may not, because the
     /// caller has to handle that.
     fn suffice(&self, cluster: &ClusterView, profile: Profile, drives: &[DriveId]) -> bool {
-        let has_failure = self.results.iter().flatten().any(Result::is_err);
+        let has_failure = self
+            .0
+            .iter()
+            .any(|write| matches!(write, ShardWrite::Ended(Err(_))));
         !has_failure && can_do_without(cluster, profile, drives, self.missing())
     }
 
@@ -417,6 +432,9 @@ impl ShardWrites {
         let began = io::now();
         while self.is_pending() && !self.suffice(cluster, blob.profile, &drives) {
             self.wait_for_next().await;
+        }
+        if !self.is_pending() {
+            return None;
         }
         let grace = grace_period(began.elapsed(), blob.size);
         let have_all_ended = io::timeout(grace, self.wait_for_all()).await.is_ok();
@@ -443,18 +461,16 @@ impl ShardWrites {
 
     /// Returns the results, once all writes have ended.
     fn into_results(self) -> ShardResults {
-        self.results.into_iter().flatten().collect()
+        let result_of = |write| match write {
+            ShardWrite::Ended(result) => result,
+            ShardWrite::Running(_) => unreachable!("all writes have ended"),
+        };
+        self.0.into_iter().map(result_of).collect()
     }
 }
 
-/// Waits for the tasks that store a blob's shards, except for [stragglers](super::stragglers).
-async fn join_shards(
-    placement: &Placement,
-    blob: BlobRef,
-    tasks: SmallVec<[JoinHandle<Result<()>>; 1]>,
-) -> Joined {
-    let results = repeat_n(None, tasks.len()).collect();
-    let mut writes = ShardWrites { tasks, results };
+/// Waits for the writes of a blob's shards, except for [stragglers](super::stragglers).
+async fn join_shards(placement: &Placement, blob: BlobRef, mut writes: ShardWrites) -> Joined {
     if let Some(permit) = writes.wait_for_quorum(placement, blob).await {
         crate::reach!("committed-without-a-straggler");
         let missing = writes.missing();

@@ -9,8 +9,8 @@ use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
 use super::{
-    Hold, LocatedShard, MeshResponse, ReservedSpace, SmallBlob, StoreReply, StoreRequest,
-    WrittenExtent, deadline,
+    Hold, LocatedShard, MeshResponse, ReservedSpace, SmallBlob, SmallShard, StoreReply,
+    StoreRequest, WrittenExtent, deadline,
 };
 use crate::error::{Error, Result};
 use crate::ids::DataId;
@@ -154,12 +154,15 @@ impl Home {
     async fn execute(&self, request: StoreRequest) -> Result<StoreReply> {
         let store = &self.0.store;
         match request {
-            StoreRequest::StoreNew(blob) if store.locate(blob.header.data_id, 0).is_ok() => {
+            StoreRequest::StoreNew(SmallShard { header, .. })
+                if store.locate(header.data_id, header.shard).is_ok() =>
+            {
                 Err(ALREADY_STORED)
             }
-            StoreRequest::Store(blob) | StoreRequest::StoreNew(blob) => {
+            StoreRequest::Store(shard) | StoreRequest::StoreNew(shard) => {
                 let _writer = self.writer();
-                self.store(&blob).await.map(StoreReply::Stored)
+                let location = store.append_blob(shard.header, &[&shard.framed]).await?;
+                Ok(StoreReply::Stored(location))
             }
             StoreRequest::Reserve { bytes } => self.reserve(bytes).await.map(StoreReply::Reserved),
             StoreRequest::Publish(extents) => {

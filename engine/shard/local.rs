@@ -8,8 +8,8 @@ use std::time::Duration;
 use super::deadline;
 use super::slots::DriveResources;
 use super::{
-    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, SmallBlob,
-    StoreId, StoreReply, StoreRequest, WrittenExtent,
+    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace,
+    SmallShard, StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
 use crate::drives::{DiskSpace, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
@@ -126,10 +126,10 @@ impl LocalDrive {
         usize::try_from(share).unwrap_or(usize::MAX)
     }
 
-    /// Stores a small blob. It is durable on return.
-    pub async fn store(&self, blob: SmallBlob) -> Result<Location> {
+    /// Stores a small shard. It is durable on return.
+    pub async fn store(&self, shard: SmallShard) -> Result<Location> {
         match self
-            .call(blob.header.partition, StoreRequest::Store(blob))
+            .call(shard.header.partition, StoreRequest::Store(shard))
             .await?
         {
             StoreReply::Stored(location) => Ok(location),

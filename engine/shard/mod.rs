@@ -39,7 +39,9 @@ pub use cluster_view::ClusterView;
 pub use drive::{Drive, Holder};
 pub(crate) use drive::{ShardReader, ShardWriter};
 pub use durable::{Claim, Durable};
-pub(crate) use durable::{UploadProgress, enough_durable, failure_of_shard, log_failed_shard};
+pub(crate) use durable::{
+    ShardWrites, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
+};
 pub use home::Home;
 pub use in_flight::InFlightGuard;
 pub(crate) use in_flight::InFlightWrites;
@@ -155,7 +157,7 @@ pub struct ShardAddress {
 }
 
 /// A small blob that is framed but not yet stored: it travels with the command that commits it.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct SmallBlob {
     /// The header of the blob's record.
     pub header: BlobHeader,
@@ -180,6 +182,25 @@ impl SmallBlob {
     }
 }
 
+/// A shard that is stored as one record of a log. Its clones share the blocks.
+#[derive(Clone, Debug)]
+pub struct SmallShard {
+    /// The header of the record.
+    pub header: BlobHeader,
+    /// The shard's framed blocks.
+    pub framed: Arc<Buf>,
+}
+
+impl From<SmallBlob> for SmallShard {
+    /// Returns a copy of the blob.
+    fn from(blob: SmallBlob) -> SmallShard {
+        SmallShard {
+            header: blob.header,
+            framed: Arc::new(blob.framed),
+        }
+    }
+}
+
 /// An extent that is written, ready to be synced and published.
 #[derive(Debug)]
 pub struct WrittenExtent {
@@ -194,10 +215,10 @@ pub struct WrittenExtent {
 /// An operation at a home core.
 #[derive(Debug)]
 pub enum StoreRequest {
-    /// Stores a small blob, durably.
-    Store(SmallBlob),
-    /// Like `Store`, but refused if the blob is stored already.
-    StoreNew(SmallBlob),
+    /// Stores a small shard, durably.
+    Store(SmallShard),
+    /// Like `Store`, but refused if the shard is stored already.
+    StoreNew(SmallShard),
     /// Reserves space for an extent of this many framed bytes.
     Reserve {
         /// Framed bytes.
@@ -248,7 +269,7 @@ pub struct StoreId {
 /// The reply to the [`StoreRequest`] of the same kind.
 #[derive(Debug)]
 pub enum StoreReply {
-    /// The location of the small blob.
+    /// The location of the small shard.
     Stored(Location),
     /// The reserved space.
     Reserved(ReservedSpace),

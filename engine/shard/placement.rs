@@ -109,11 +109,6 @@ impl Placement {
         Some(&self.alternatives.as_ref()?.cluster)
     }
 
-    /// Whether a copy of a small blob may go to another drive if its own fails.
-    pub(super) fn allows_substitutes(&self) -> bool {
-        self.alternatives.is_some()
-    }
-
     /// Chooses a drive that was not tried yet, for one more copy. The existing copies are on the
     /// drives `others`.
     pub(super) fn substitute(&self, partition: Partition, others: &[DriveId]) -> Option<Drive> {

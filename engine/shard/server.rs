@@ -14,12 +14,14 @@
 //! Guarantees: field numbers and message kinds never change; every field and length is validated before use; a stored
 //! shard is not overwritten. Block checksums are not verified here.
 
+use std::sync::Arc;
+
 use super::home::ALREADY_STORED;
 use super::local::DRIVE_MISSING;
 use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, LocalDrive, SmallBlob, StoreRequest};
+use super::{Blocks, ByteStore, Hold, LocalDrive, SmallShard, StoreRequest};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
@@ -250,7 +252,7 @@ pub(super) fn blob_message(drive: DriveId, header: &BlobHeader) -> Blob {
 }
 
 /// Encodes a message of this kind.
-pub(super) fn message(kind: ShardOp, body: &impl prost::Message, bulk: Buf) -> Message {
+pub(super) fn message<B>(kind: ShardOp, body: &impl prost::Message, bulk: B) -> Message<B> {
     Message {
         kind: kind as u16,
         body: body.encode_to_vec(),
@@ -452,7 +454,8 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
     }
     drive.check_disk()?;
     let store = async {
-        let request = StoreRequest::StoreNew(SmallBlob { header, framed });
+        let framed = Arc::new(framed);
+        let request = StoreRequest::StoreNew(SmallShard { header, framed });
         drive.call(header.partition, request).await?;
         Ok(())
     };

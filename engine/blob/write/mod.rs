@@ -47,8 +47,8 @@ use crate::limits::{
 use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, SmallBlob,
-    UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
+    BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, ShardWrites,
+    SmallBlob, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
 };
 
 /// Writes one blob as its bytes arrive.
@@ -763,18 +763,17 @@ impl BlobWriter {
         let published = async {
             // Finish the shards concurrently, because each needs a sync.
             let blob = self.blob;
-            let mut tasks = SmallVec::new();
-            for (index, mut shard) in shards.into_iter().enumerate() {
+            let writes = shards.into_iter().enumerate().map(|(index, mut shard)| {
                 let has_failed = self.has_failed(index);
-                tasks.push(io::spawn(async move {
+                async move {
                     if has_failed {
                         return Err(Error::Unreachable);
                     }
                     shard.flush().await?;
                     shard.finish(blob).await
-                }));
-            }
-            let durable = enough_durable(&self.placement, blob_ref, tasks).await;
+                }
+            });
+            let durable = enough_durable(&self.placement, blob_ref, ShardWrites::new(writes)).await;
             // The sync is over, so the last blocks must not wait for other streams any longer.
             if let Some(flush_handle) = flush_handle {
                 flush_handle.flush();

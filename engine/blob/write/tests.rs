@@ -54,7 +54,11 @@ fn small_blobs_are_returned_framed_and_are_stored_with_their_commit() {
                     (7, len as u64)
                 );
                 let memory = small.framed.capacity();
-                bytes.first_drive().store(small).await.expect("stored");
+                bytes
+                    .first_drive()
+                    .store(small.into())
+                    .await
+                    .expect("stored");
                 // Regression: the memory left the budget before the blob was stored, so a slow disk made it unbounded.
                 assert_eq!(BODY_BUDGET_BYTES - bytes.budget_free(), memory);
                 drop(held);

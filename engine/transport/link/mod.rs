@@ -23,7 +23,7 @@ mod task;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::poll_fn;
-use std::ops::AddAssign;
+use std::ops::{AddAssign, Deref};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,13 +43,54 @@ use crate::limits::{
 
 /// A message of a channel.
 #[derive(Debug)]
-pub struct Message {
+pub struct Message<B = Buf> {
     /// The message kind, defined by the higher layer.
     pub kind: u16,
     /// At most [`LINK_BODY_BYTES`].
     pub body: Vec<u8>,
     /// Blocks, at most [`LINK_BULK_BYTES`]; [`Buf::empty`] if there are none.
-    pub bulk: Buf,
+    pub bulk: B,
+}
+
+impl<B: Into<Bulk>> Message<B> {
+    fn into_outgoing(self) -> Message<Bulk> {
+        Message {
+            kind: self.kind,
+            body: self.body,
+            bulk: self.bulk.into(),
+        }
+    }
+}
+
+/// The bulk of a message that is being sent.
+pub enum Bulk {
+    /// Blocks that only this message needs.
+    Owned(Buf),
+    /// Blocks that also go elsewhere.
+    Shared(Arc<Buf>),
+}
+
+impl From<Buf> for Bulk {
+    fn from(blocks: Buf) -> Bulk {
+        Bulk::Owned(blocks)
+    }
+}
+
+impl From<Arc<Buf>> for Bulk {
+    fn from(blocks: Arc<Buf>) -> Bulk {
+        Bulk::Shared(blocks)
+    }
+}
+
+impl Deref for Bulk {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Bulk::Owned(blocks) => blocks,
+            Bulk::Shared(blocks) => blocks,
+        }
+    }
 }
 
 /// Why nothing more can be sent to a channel, or received from it.
@@ -196,7 +237,7 @@ impl Link {
     ///
     /// # Errors
     /// [`End::Dropped`] if there is no reply, [`End::Busy`] after [`QUEUE_TIMEOUT`] without a slot, [`End::Broken`].
-    pub async fn call(&self, request: Message) -> Result<Message, End> {
+    pub async fn call(&self, request: Message<impl Into<Bulk>>) -> Result<Message, End> {
         self.begin_call(request).await?.receive().await
     }
 
@@ -212,7 +253,7 @@ impl Link {
         Ok(channel)
     }
 
-    async fn begin_call(&self, request: Message) -> Result<Channel, End> {
+    async fn begin_call(&self, request: Message<impl Into<Bulk>>) -> Result<Channel, End> {
         let slot = self
             .0
             .calls
@@ -222,7 +263,12 @@ impl Link {
         self.begin(slot, request, ChannelKind::Call).await
     }
 
-    async fn begin(&self, slot: Permit, first: Message, kind: ChannelKind) -> Result<Channel, End> {
+    async fn begin(
+        &self,
+        slot: Permit,
+        first: Message<impl Into<Bulk>>,
+        kind: ChannelKind,
+    ) -> Result<Channel, End> {
         if self.is_broken() {
             return Err(End::Broken);
         }
@@ -378,7 +424,8 @@ impl Channel {
         poll_fn(|cx| self.link.0.table.borrow_mut().poll_receive(self.id, cx)).await
     }
 
-    async fn push(&self, message: Message, position: Position) -> Result<(), End> {
+    async fn push(&self, message: Message<impl Into<Bulk>>, position: Position) -> Result<(), End> {
+        let message = message.into_outgoing();
         let body = message.body.len();
         let bulk = message.bulk.len();
         assert!(

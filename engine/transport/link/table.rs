@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use hashbrown::HashMap;
 
 use super::frame::{self, Fault, FrameType, Head};
-use super::{ChannelKind, End, Message};
+use super::{Bulk, ChannelKind, End, Message};
 use crate::FixedState;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, Permit, Semaphore};
@@ -54,7 +54,7 @@ pub struct Outgoing {
     /// The message's channel.
     pub channel: u64,
     /// The message.
-    pub message: Message,
+    pub message: Message<Bulk>,
     /// Whether the message opens the channel.
     pub opens: bool,
     /// Whether this end sends no further message on the channel.

@@ -584,7 +584,7 @@ fn small_messages_go_first_and_long_ones_round_robin() {
         let channel = table.open(slots.try_acquire(1).expect("a slot"), ChannelKind::Call);
         table.send(Outgoing {
             channel,
-            message: message(KEEP, length),
+            message: message(KEEP, length).into_outgoing(),
             opens: true,
             last: false,
             sent: 0,
@@ -673,7 +673,7 @@ fn the_window_grows_with_the_delay_but_not_beyond_the_peers_limit() {
         {
             table.send(Outgoing {
                 channel,
-                message: message(COUNT, LINK_BULK_BYTES),
+                message: message(COUNT, LINK_BULK_BYTES).into_outgoing(),
                 opens: sent == 0,
                 last: false,
                 sent: 0,
