@@ -20,6 +20,9 @@ pub const SLICE_PAYLOAD_BYTES: usize = SLICE_BLOCKS * BLOCK_PAYLOAD_BYTES;
 
 /// Largest payload that is stored as one record in a log segment, bytes.
 pub const SMALL_BLOB_BYTES: usize = 128 << 10;
+/// Largest framed size of a shard of an erasure-coded blob that is stored as one record in a log segment, bytes. It exceeds
+/// [`SMALL_BLOB_BYTES`] because blocks do not divide evenly: 256 KiB on 2+1 have a shard of two blocks and 128 bytes.
+pub const SMALL_SHARD_BYTES: usize = if cfg!(sim) { 72 << 10 } else { 144 << 10 };
 /// From this many cores on, core 0 is left to Raft, whose work grows with the writes of all cores.
 pub const CORES_TO_RESERVE_ONE: usize = if cfg!(sim) { 3 } else { 8 };
 /// Maximum number of blocks in an extent.
@@ -119,7 +122,7 @@ pub const LINK_BYTES_PER_SECOND: u64 = if cfg!(test) { 0 } else { 1_250_000_000 
 pub const READ_AHEAD_BYTES: usize = 16 << 20;
 /// Maximum number of blocks that a read verifies at a time, and that one write sends to the client.
 pub const SEND_BLOCKS: usize = 8;
-/// The part of the window that each call owns, bytes: enough for a small blob. The rest comes from [`LINK_POOL_BYTES`].
+/// The part of the window that each call owns, bytes: enough for a small shard. The rest comes from [`LINK_POOL_BYTES`].
 pub const LINK_SHARE_BYTES: usize = 160 << 10;
 /// The part of the window that each stream owns, bytes: enough for messages without blocks.
 pub const LINK_STREAM_SHARE_BYTES: usize = 1 << 10;
@@ -253,5 +256,7 @@ const _: () = assert!(EXTENT_BYTES <= EXTENT_SEGMENT_BYTES);
 const _: () = assert!(RESERVE_BYTES >= EXTENT_GROWTH_BYTES && RESERVE_BYTES >= LOG_SEGMENT_BYTES);
 // Offsets are stored as u32 in units of 8 bytes.
 const _: () = assert!(EXTENT_SEGMENT_BYTES <= 8 << 32 && LOG_SEGMENT_BYTES <= 8 << 32);
-// A small blob travels in one message.
+// A small shard travels in one message.
+const _: () =
+    assert!(SMALL_SHARD_BYTES < LINK_SHARE_BYTES && SMALL_SHARD_BYTES <= MAX_RECORD_BODY_BYTES);
 const _: () = assert!(MAX_RECORD_BODY_BYTES <= LINK_BULK_BYTES);

@@ -28,7 +28,7 @@ use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_
 use crate::placement::Profile;
 use crate::shard::{
     BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardWriter,
-    SmallBlob,
+    SmallShard,
 };
 
 /// The shard to write, and where.
@@ -96,15 +96,22 @@ pub async fn rebuild_shard(
         created_ms: io::unix_ms(),
         ..BlobHeader::default()
     };
-    if blob.size <= SMALL_BLOB_BYTES as u64 {
-        let blocks = 0..block_count(blob.size);
+    let shard = blob.shard_at(index);
+    let payload = blob.layout().shard_payload(shard);
+    let is_small_blob = blob.size <= SMALL_BLOB_BYTES as u64;
+    if is_small_blob || (payload > 0 && bytes.has_small_shards(&blob)) {
+        let len = framed_len(payload) as usize;
+        if !is_small_blob {
+            limiter.acquire(len).await;
+        }
+        let source_bytes = framed_len(blob.size) as usize;
         let _held = bytes
             .budget()
             .background_holder()
-            .acquire(Class::Large, 3 * framed_len(blob.size) as usize)
+            .acquire(Class::Large, source_bytes + 2 * len)
             .await?;
-        let framed = sources.build_blocks(blocks).await?;
-        drive.store(SmallBlob { header, framed }.into()).await?;
+        let framed = sources.build_blocks(0..block_count(payload)).await?;
+        drive.store(SmallShard::of(header, shard, framed)).await?;
     } else {
         let writer = write_extents(&sources, &drive, limiter).await?;
         writer.finish(header).await?;

@@ -31,7 +31,7 @@ const FLAGS_KNOWN: u16 = FLAG_LAST;
 /// The kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RecordKind {
-    /// A small blob's shard; the body is its framed blocks.
+    /// A small shard; the body is its framed blocks.
     Blob,
     /// Deleted blobs; the body is a list of [`super::Tombstone`].
     Delete,

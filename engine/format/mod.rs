@@ -36,7 +36,7 @@ pub const UNIT_BYTES: u64 = 8;
 /// The type of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// Records of small blobs, deletes and publishes.
+    /// Records of small shards, deletes and publishes.
     Log,
     /// Extents of large blobs.
     Extent,

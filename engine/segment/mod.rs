@@ -1,7 +1,7 @@
 //! One core's on-disk shard store: segment files, and an in-memory index of their contents.
 //!
-//! A blob is the bytes of one PUT or one part. Shards of small blobs, deletes and publish records are appended to *log
-//! segments* by group commit. Shards of large blobs are written to *extents*, contiguous ranges of *extent segments*; a
+//! A blob is the bytes of one PUT or one part. Small shards, deletes and publish records are appended to *log
+//! segments* by group commit. Large shards are written to *extents*, contiguous ranges of *extent segments*; a
 //! *publish record* in the log then assigns each extent to its blob.
 //!
 //! Guarantees: once [`Store::append_blob`], [`Store::publish`] or [`Store::delete`] has succeeded, its effect is

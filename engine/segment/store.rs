@@ -78,7 +78,7 @@ impl Store {
         self.shared.writers.enter()
     }
 
-    /// Stores one shard of a small blob. `parts`, concatenated, are its framed blocks. Returns when it is durable and
+    /// Stores a small shard. `parts`, concatenated, are its framed blocks. Returns when it is durable and
     /// indexed. Once it is in a batch, it is written even if the caller is cancelled.
     ///
     /// # Errors

@@ -62,7 +62,7 @@ impl Drop for ReservedSpace {
 pub enum Hold {
     /// Extents only. A small blob's record may move; its reader then sees a checksum mismatch and locates it again.
     Extents,
-    /// Extents and a small blob's record, even if the blob is deleted: for readers that read later.
+    /// Extents and the record of a small shard, even if the blob is deleted: for readers that read later.
     All,
 }
 
@@ -71,7 +71,7 @@ pub enum Hold {
 pub struct LocatedShard {
     /// The number of the store that holds the shard.
     pub store: usize,
-    /// The record of a small blob, or the extents of a large one in order.
+    /// The record of a small shard, or the extents of a large one in order.
     pub locations: SmallVec<[Location; 1]>,
     /// The slot that the drive had when the shard was located, if known. A drive that is reopened
     /// gets a new slot, forgets its pins, and may reuse the space.

@@ -64,13 +64,13 @@ use crate::erasure::{Layout, Position, REED_SOLOMON};
 pub use crate::error::Error;
 use crate::error::Result;
 use crate::format::BlobHeader;
-use crate::frame::{BlockId, block_len};
+use crate::frame::{BlockId, block_count, block_len, framed_len};
 use crate::hash::HashService;
 use crate::ids::{DataId, Origin};
 use crate::io::{Permit, Semaphore};
 use crate::limits::{
     BLOCK_BYTES, COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
-    SMALL_COPY_CONCURRENCY,
+    SMALL_COPY_CONCURRENCY, SMALL_SHARD_BYTES,
 };
 use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition, Profile};
@@ -189,6 +189,32 @@ pub struct SmallShard {
     pub header: BlobHeader,
     /// The shard's framed blocks.
     pub framed: Arc<Buf>,
+}
+
+impl SmallShard {
+    /// Describes the `framed` blocks of one shard of the blob with this header.
+    pub(crate) fn of(blob: BlobHeader, shard: u8, framed: Buf) -> SmallShard {
+        let layout = Layout {
+            profile: Profile {
+                k: blob.k,
+                m: blob.m,
+            },
+            size: blob.payload_bytes,
+        };
+        let payload_bytes = layout.shard_payload(shard);
+        debug_assert_eq!(framed_len(payload_bytes), framed.len() as u64);
+        let header = BlobHeader {
+            shard,
+            last: true,
+            blocks: block_count(payload_bytes) as u32,
+            payload_bytes,
+            ..blob
+        };
+        SmallShard {
+            header,
+            framed: Arc::new(framed),
+        }
+    }
 }
 
 impl From<SmallBlob> for SmallShard {
@@ -385,6 +411,8 @@ struct ByteStoreInner {
     pins: PinTable,
     /// This node's incarnation (the number of its current start), once it is known.
     incarnation: Cell<Option<u32>>,
+    /// Whether all nodes accept the shards of erasure-coded blobs as records.
+    allows_small_shards: Cell<bool>,
     copies: Semaphore,
     small_copies: Semaphore,
     hashes: HashService,
@@ -431,6 +459,7 @@ impl ByteStore {
             in_flight,
             pins: PinTable::default(),
             incarnation: Cell::default(),
+            allows_small_shards: Cell::new(false),
             copies: Semaphore::new(memory.scale(COPY_CONCURRENCY)),
             small_copies: Semaphore::new(memory.scale(SMALL_COPY_CONCURRENCY)),
             hashes: HashService::new(),
@@ -538,6 +567,20 @@ impl ByteStore {
     /// Sets this node's incarnation, which is part of the data id of each blob that it creates.
     pub fn set_incarnation(&self, incarnation: u32) {
         self.0.incarnation.set(Some(incarnation));
+    }
+
+    /// Lets this core store the small shards of erasure-coded blobs in logs. Call it once no node can run version 0.3 any more.
+    pub fn allow_small_shards(&self) {
+        self.0.allows_small_shards.set(true);
+    }
+
+    /// Whether a blob is erasure-coded, and its new shards may be stored as [`SmallShard`]s. Readers do not need to know: they pin
+    /// a shard, and read it wherever its drive's index says it is.
+    pub(crate) fn has_small_shards(&self, blob: &BlobRef) -> bool {
+        let longest_bytes = framed_len(blob.layout().shard_payload(0));
+        self.0.allows_small_shards.get()
+            && blob.profile.k > 1
+            && longest_bytes <= SMALL_SHARD_BYTES as u64
     }
 
     /// Returns the subset of `blobs` that is in flight on any core, and that a command may therefore still commit.

@@ -3,7 +3,7 @@
 //!
 //! | request | response |
 //! |---|---|
-//! | store a small blob | done, once durable |
+//! | store a small shard | done, once durable |
 //! | write a shard: runs of blocks, then finish | done, once durable |
 //! | pin shards | done; the pins last until the channel is dropped |
 //! | read some blocks of a shard | the blocks |
@@ -32,8 +32,8 @@ use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::ids::DataId;
 use crate::limits::{
-    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, PIECE_BLOCKS,
-    SMALL_BLOB_BYTES,
+    BLOCK_BYTES, EXTENT_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_EXTENTS, MAX_RECORD_BODY_BYTES,
+    PIECE_BLOCKS, SMALL_BLOB_BYTES,
 };
 use crate::placement::{DriveId, PARTITIONS, Partition, Profile};
 use crate::transport::link::{Channel, Message};
@@ -45,7 +45,7 @@ const MESSAGE_CHARS: usize = 300;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub(super) enum ShardOp {
-    /// [`Blob`] and its blocks.
+    /// [`Blob`], with the size of one small shard, and the blocks of that shard.
     Store = 128,
     /// [`Write`]. [`ShardOp::Blocks`] and [`ShardOp::Finish`] follow.
     Write = 129,
@@ -91,6 +91,9 @@ pub(super) struct Blob {
     created_ms: u64,
     #[prost(uint32, tag = "9")]
     drive: u32,
+    /// The index of a small shard; 0 for a copy of a small blob.
+    #[prost(uint32, tag = "10")]
+    shard: u32,
 }
 
 /// A shard to be written.
@@ -236,7 +239,7 @@ impl From<Failed> for Error {
     }
 }
 
-/// Converts a blob header to its message. The receiver derives the shard and extent numbers from the request.
+/// Converts a blob header to its message. The receiver numbers the extents itself.
 pub(super) fn blob_message(drive: DriveId, header: &BlobHeader) -> Blob {
     Blob {
         drive: drive.0,
@@ -248,6 +251,7 @@ pub(super) fn blob_message(drive: DriveId, header: &BlobHeader) -> Blob {
         blocks: header.blocks,
         payload_bytes: header.payload_bytes,
         created_ms: header.created_ms,
+        shard: header.shard.into(),
     }
 }
 
@@ -300,6 +304,7 @@ impl Blob {
         }
         Ok(BlobHeader {
             data_id: data_id_of(&self.data_id)?,
+            shard: shard_of(self.shard)?,
             k: profile.k,
             m: profile.m,
             codec,
@@ -429,28 +434,35 @@ async fn read(bytes: &ByteStore, request: ReadBlocks) -> Result<Buf> {
     }
     let len = request.bytes as usize;
     let name = request.shard.ok_or(MALFORMED)?.shard_name()?;
-    let located = bytes.locate_pinned(name, Hold::Extents).await?;
+    // The reader of an erasure-coded blob would take a record that moves during the read for a corrupt one.
+    let located = bytes.locate_pinned(name, Hold::All).await?;
     let offset = request
         .start
         .checked_mul(BLOCK_BYTES as u64)
         .ok_or(MALFORMED)?;
     let drive = drive_of(bytes, name.drive.0)?;
     let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len).await?;
-    // The record of a small blob may begin anywhere in a page.
-    blocks.copy_within(start_in_buffer..start_in_buffer + len, 0);
+    // The record of a small shard may begin anywhere in a page.
+    if start_in_buffer > 0 {
+        blocks.copy_within(start_in_buffer..start_in_buffer + len, 0);
+    }
     blocks.set_len(len);
     Ok(blocks)
 }
 
-/// Stores one copy of a small blob.
+/// Stores a copy of a small blob, or a small shard of an erasure-coded one.
 async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()> {
     let size = header.payload_bytes;
-    if header.k != 1
-        || size > SMALL_BLOB_BYTES as u64
+    let is_possible = if header.k == 1 {
+        header.shard == 0 && size <= SMALL_BLOB_BYTES as u64
+    } else {
+        header.shard < header.k + header.m && (1..=MAX_RECORD_BODY_BYTES).contains(&framed.len())
+    };
+    if !is_possible
         || framed.len() as u64 != framed_len(size)
         || u64::from(header.blocks) != block_count(size)
     {
-        return Err(Error::Invalid("the small blob does not match its header"));
+        return Err(Error::Invalid("the small shard does not match its header"));
     }
     drive.check_disk()?;
     let store = async {

@@ -31,6 +31,8 @@ pub const ESTIMATE_GENERATION: u32 = 9;
 pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
 /// The generation that added the filters of notifications that are URL-encoded, or have a wildcard.
 pub const FILTER_READINGS_GENERATION: u32 = 9;
+/// The generation from which the small shards of erasure-coded blobs are sent in one message, and stored in log segments.
+pub const SMALL_SHARDS_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

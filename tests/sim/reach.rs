@@ -29,6 +29,7 @@ pub const REACHED: &[&str] = &[
     "drive-passed-its-trial",
     "drive-taken-back",
     "upload-leaves-a-straggler",
+    "small-shards-stored",
     "metadata-replaced-in-place",
     "gap-split",
     "scan-skips-a-gap",

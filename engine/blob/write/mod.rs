@@ -2,7 +2,8 @@
 //!
 //! Bytes are received directly into a block ([`BlobWriter::space`]), which gets its trailer when full. Blocks are
 //! hashed in batches, the last ones while the disk syncs. A full buffer goes to the shard writers, which keep several
-//! writes in flight. A small blob is instead returned framed, to be stored together with the command that commits it.
+//! writes in flight. A small blob is instead returned framed, to be stored together with the command that commits it,
+//! and small shards go to their logs in one message each.
 //! Digests cover the plaintext, so blocks are encrypted, and then get their trailers, just before they leave the
 //! buffer.
 //!
@@ -18,6 +19,7 @@ mod encrypted_tests;
 mod park;
 #[cfg(test)]
 mod sharded_tests;
+mod small_shards;
 mod stripes;
 
 use std::mem::take;
@@ -729,6 +731,9 @@ impl BlobWriter {
 
     /// Flushes and publishes the shards. Returns the missing shards (bit i is shard i) and the digests.
     async fn store(mut self: Box<Self>) -> Result<(u64, Digests)> {
+        if self.has_small_shards() {
+            return self.store_small_shards().await;
+        }
         // Only the writer of a single local shard hands its last blocks back, to be hashed during the sync.
         if !matches!(self.shards[..], [ShardWriter::Local(_)]) || self.encryptor.is_some() {
             self.hash().await;

@@ -4,16 +4,18 @@ use std::ops::Range;
 use std::time::Duration;
 
 use super::BlobWriter;
-use crate::blob::read::read_to_vec;
+use crate::blob::read::{BlobReader, read_to_vec};
 use crate::blob::rebuild::tests::rebuild;
+use crate::blob::{Verdict, verify_shard};
 use crate::budget::Class;
 use crate::hash::Plan;
 use crate::ids::DataId;
 use crate::io;
 use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
 use crate::placement::Profile;
+use crate::segment::{self, Location};
 use crate::shard::test_harness::{directory, fill, flip, holders, keep, pattern, place, start};
-use crate::shard::{BlobRef, ByteStore, Hold};
+use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder};
 
 const PARTITION: u16 = 7;
 
@@ -26,7 +28,9 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
     io::block_on(async {
         let mut stores = Vec::new();
         for (node, directory) in (1..).zip(&directories) {
-            stores.push(start(node, directory.path()).await);
+            let store = start(node, directory.path()).await;
+            store.allow_small_shards();
+            stores.push(store);
         }
         let profile = Profile::for_nodes(nodes);
         test(
@@ -358,5 +362,113 @@ fn a_piece_ends_with_its_extent() {
                 );
             }
         }
+    });
+}
+
+/// Returns where a drive keeps the shard with this index.
+async fn location(holder: &Holder, blob: BlobRef, index: u8) -> Location {
+    let Drive::Local(drive) = &holder.drive else {
+        panic!("the drive is local");
+    };
+    let id = holder.stored_as.unwrap_or(blob.data_id);
+    let located = drive.locate(PARTITION, id, index, Hold::Extents).await;
+    located.expect("there").locations[0]
+}
+
+#[test]
+fn a_small_shard_takes_one_sync_and_is_rebuilt_into_a_log() {
+    for nodes in [3, 6] {
+        on_nodes(nodes, async |profile, stores, spare| {
+            let payload = pattern(256 << 10);
+            let blob = write(profile, &stores, 1, &payload, true).await;
+            for store in &stores {
+                let stats = store.home().segments().stats();
+                assert_eq!((stats.batches, stats.extent_syncs), (1, 0));
+                let missing = store.first_drive().mark([(PARTITION, blob.data_id)]).await;
+                assert_eq!(missing, Ok(Vec::new()));
+            }
+            let mut shards = holders(&stores);
+            for index in 0..profile.shards() as u8 {
+                shards[usize::from(index)] = spare.clone().into();
+                let rebuilt = rebuild(&spare, &shards, blob, index, &spare.first_drive()).await;
+                let (holder, _) = rebuilt.expect("rebuilt");
+                assert_eq!(
+                    location(&holder, blob, index).await.class,
+                    segment::Class::Log
+                );
+                let verdict = verify_shard(&spare, &holder, blob, index, None).await;
+                assert!(matches!(verdict, Ok(Verdict::Intact(_))), "{verdict:?}");
+                shards[usize::from(index)] = holder;
+            }
+            let found = read_to_vec(&spare, &shards, blob, None, 0..u64::MAX, usize::MAX).await;
+            assert!(found.expect("read") == payload);
+        });
+    }
+}
+
+#[test]
+fn the_size_of_the_shards_decides_where_they_are_stored() {
+    on_nodes(6, async |profile, stores, _| {
+        let cases = [
+            (512 << 10, true, segment::Class::Log),
+            (600 << 10, true, segment::Class::Extent),
+            (200_000, false, segment::Class::Log),
+            // The first stripe has left before the end is known.
+            (300_000, false, segment::Class::Extent),
+        ];
+        for (id, (length, is_known, class)) in (1..).zip(cases) {
+            let payload = pattern(length);
+            let blob = write(profile, &stores, id, &payload, is_known).await;
+            for (index, holder) in (0..).zip(holders(&stores)) {
+                assert_eq!(
+                    location(&holder, blob, index).await.class,
+                    class,
+                    "{length}"
+                );
+            }
+            assert!(read(&stores, blob, 0..u64::MAX).await.expect("read") == payload);
+        }
+    });
+}
+
+#[test]
+fn a_read_of_small_shards_outlasts_their_deletion_and_the_reuse_of_their_logs() {
+    on_nodes(3, async |profile, stores, _| {
+        let payload = pattern(256 << 10);
+        let blob = write(profile, &stores, 0, &payload, true).await;
+        let holder = stores[0].budget().holder();
+        let mut reader = BlobReader::new(
+            &stores[0],
+            &holders(&stores),
+            &holder,
+            blob,
+            None,
+            0..u64::MAX,
+        );
+        let mut found = reader
+            .next()
+            .await
+            .expect("read")
+            .expect("a block")
+            .to_vec();
+        reader.release().await;
+        for id in 1..100 {
+            write(profile, &stores, id, &payload, true).await;
+            for store in &stores {
+                let earlier = vec![DataId([id - 1; 16])];
+                store
+                    .first_drive()
+                    .delete(PARTITION, earlier)
+                    .await
+                    .expect("deleted");
+                store.home().segments().reclaim().await.expect("reclaimed");
+            }
+        }
+        assert!(stores[0].home().segments().stats().compactions > 1);
+        while let Some(block) = reader.next().await.expect("read") {
+            found.extend_from_slice(block);
+        }
+        assert!(found == payload);
+        assert!(stores[0].take_suspects().is_empty());
     });
 }

@@ -131,10 +131,14 @@ impl Fuzzer {
             payload_bytes: self.near(size),
             created_ms: self.near(1),
             drive: small(DRIVE.0.into()),
+            shard: small(if k > 1 { shard } else { 0 }),
         };
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
         let only = match self.below(9) {
-            0 => self.message(ShardOp::Store, &header(1, size), framed_len(size)),
+            0 => {
+                let header = header(1 + self.below(2), size);
+                self.message(ShardOp::Store, &header, framed_len(size))
+            }
             1 => self.message(
                 ShardOp::Pin,
                 &Shards {

@@ -18,6 +18,7 @@ use engine::transport::peer_health::PeerHealthTable;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::cluster::topology::layout;
+use raft::state::generation::SMALL_SHARDS_GENERATION;
 use raft::state::record::SettingsRecord;
 use raft::state::record::{Member, MemberRecord, MemberState};
 use raft::{Peers, RpcHandler};
@@ -203,6 +204,9 @@ impl PeerPool {
         self.evict_guests();
         self.sync_links();
         self.cluster.set_layout(layout(members, settings));
+        if settings.generation() >= SMALL_SHARDS_GENERATION {
+            self.cluster.local().allow_small_shards();
+        }
         *self.members.borrow_mut() = members
             .iter()
             .filter(|member| !is_removed(member))

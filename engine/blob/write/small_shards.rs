@@ -1,0 +1,67 @@
+//! Stores the small shards of an erasure-coded blob as records of their drives' logs. A record takes one message and shares a group
+//! commit, whereas an extent is reserved, written, synced and published.
+
+use std::mem::take;
+
+use super::stripes::encode_stripes;
+use super::{BlobWriter, Filling};
+use crate::error::Result;
+use crate::hash::{BodyHash, Digests};
+use crate::limits::BLOCK_BYTES;
+use crate::shard::{ShardWrites, SmallShard, enough_durable};
+
+impl BlobWriter {
+    /// Whether the shards of the complete blob are small, and all of it is still in the buffer. A blob whose first stripes have
+    /// left, because it stalled, memory was low or its length was unknown, goes on in its extents.
+    pub(super) fn has_small_shards(&self) -> bool {
+        let buffered_blocks = self
+            .filling
+            .as_ref()
+            .map_or(0, |filling| filling.start.div_ceil(BLOCK_BYTES));
+        buffered_blocks as u64 == self.closed_blocks
+            && self.bytes.has_small_shards(&self.blob_ref())
+    }
+
+    /// Makes the shards durable. Returns the missing shards (bit i is shard i) and the digests.
+    pub(super) async fn store_small_shards(&mut self) -> Result<(u64, Digests)> {
+        self.hash().await;
+        let digests = self.hash.take().map(BodyHash::finish).unwrap_or_default();
+        let Some(Filling {
+            mut buf,
+            mut held,
+            start,
+            ..
+        }) = self.filling.take()
+        else {
+            unreachable!("the blob is in the buffer");
+        };
+        if self.encryptor.is_some() {
+            self.finalise_blocks(&mut buf[..start], self.profile())
+                .await;
+        }
+        crate::reach!("small-shards-stored");
+        let blob_ref = self.blob_ref();
+        let blob = self.blob;
+        let pieces = encode_stripes(blob_ref.layout(), blob.data_id, 0, &buf[..start])?;
+        drop(buf);
+        let bytes_per_shard = held.bytes() / pieces.len();
+        let shards = (0..).zip(pieces).zip(take(&mut self.shards));
+        let writes = shards.map(|((index, (mut framed, len)), writer)| {
+            let drive = self.placement.drives()[usize::from(index)].clone();
+            let held = held.split(bytes_per_shard);
+            async move {
+                // A blob of a few blocks leaves some shards empty.
+                if len == 0 {
+                    return writer.finish(blob).await;
+                }
+                framed.set_len(len);
+                let stored = drive.store(SmallShard::of(blob, index, framed)).await;
+                drop(held);
+                stored
+            }
+        });
+        let writes = ShardWrites::new(writes);
+        let missing = enough_durable(&self.placement, blob_ref, writes).await?;
+        Ok((missing, digests))
+    }
+}
