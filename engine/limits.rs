@@ -171,11 +171,15 @@ pub const MAX_DELETES_PER_RECORD: usize = if cfg!(sim) { 3 } else { 4096 };
 /// Maximum number of extents published by one call.
 pub const MAX_PUBLISH: usize = MAX_EXTENTS;
 
-/// Length of a log segment, bytes.
+/// Length of a store's first log segment, and the first step in which its extent segments grow, bytes. Both double with use.
+pub const FIRST_GROWTH_BYTES: u64 = (PIECE_BLOCKS * BLOCK_BYTES) as u64;
+/// No log segment, and no step of an extent segment, takes more than the drive's size divided by this.
+pub const GROWTH_DIVISOR: u64 = 64;
+/// Largest length of a log segment, bytes.
 pub const LOG_SEGMENT_BYTES: u64 = if cfg!(sim) { 2 << 20 } else { 64 << 20 };
 /// Length of an extent segment, bytes.
 pub const EXTENT_SEGMENT_BYTES: u64 = if cfg!(sim) { 8 << 20 } else { 1 << 30 };
-/// Step in which an extent segment grows, bytes.
+/// Largest step in which an extent segment grows, bytes.
 pub const EXTENT_GROWTH_BYTES: u64 = EXTENT_BYTES;
 /// Size of one write when a segment is zero-filled ahead of use, bytes.
 pub const ZERO_FILL_BYTES: usize = 1 << 20;

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::DiskHealth;
 use crate::io::{FileSystemSize, Isolation, isolate, measure_file_system};
-use crate::limits::{METADATA_RESERVE_BYTES, RESERVE_BYTES};
+use crate::limits::{FIRST_GROWTH_BYTES, GROWTH_DIVISOR, METADATA_RESERVE_BYTES, RESERVE_BYTES};
 
 /// The space inside the files of stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -144,6 +144,15 @@ impl DiskSpace {
     /// Returns the size of the file system at the last measurement, bytes; 0 before the first.
     pub fn total_bytes(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
+    }
+
+    /// Returns the most that a file should grow ahead of its use, bytes: a power of two that suits the size of the file system.
+    pub fn max_growth_bytes(&self) -> u64 {
+        let share = match self.total_bytes() {
+            0 => u64::MAX,
+            total_bytes => total_bytes / GROWTH_DIVISOR,
+        };
+        1 << share.max(FIRST_GROWTH_BYTES).ilog2()
     }
 
     /// Returns the sum of what the stores on the disk have last published.

@@ -72,9 +72,9 @@ impl SharedStore {
         if !low_space {
             return logs.victim(COMPACT_PERCENT);
         }
-        // The remaining space is reserved for deletes, so the copies must fit existing segments.
+        // Copies that do not fit would use up the space that deletes need, and free none.
         let victim = logs.victim(LOW_SPACE_COMPACT_PERCENT)?;
-        let fits = self.pool.has_spare() || logs.needed_bytes(victim) <= logs.active_room() / 2;
+        let fits = logs.needed_bytes(victim) <= self.room_for_logs().max(logs.active_room() / 2);
         fits.then_some(victim)
     }
 

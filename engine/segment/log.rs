@@ -27,7 +27,7 @@ use crate::error::{Error, Result};
 use crate::format::{FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, encode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, Event, File, Semaphore};
-use crate::limits::{MAX_QUEUED_BYTES, ZERO_FILL_BYTES};
+use crate::limits::{FIRST_GROWTH_BYTES, MAX_QUEUED_BYTES, ZERO_FILL_BYTES};
 
 /// Maximum number of background tasks that touch files: more than there are segments to sync, seal or prepare at once.
 const MAX_TASKS: usize = 1024;
@@ -270,7 +270,15 @@ impl SharedStore {
         self.config.disk.unclaimed_bytes() >= self.config.reserve_bytes.saturating_add(bytes)
     }
 
-    /// Whether there is too little space to grow by a whole step.
+    /// Returns the step by which files of `present_bytes` grow, at most `max_bytes`.
+    pub(super) fn growth_bytes(&self, present_bytes: u64, max_bytes: u64) -> u64 {
+        present_bytes
+            .next_power_of_two()
+            .clamp(FIRST_GROWTH_BYTES, self.config.disk.max_growth_bytes())
+            .min(max_bytes)
+    }
+
+    /// Whether there is too little space to grow by the largest step.
     pub(super) fn low_on_space(&self) -> bool {
         let config = &self.config;
         let step = config
@@ -360,7 +368,7 @@ async fn write(
     batch: &mut Batch,
 ) -> Result<BatchLocation> {
     if !active.as_ref().is_some_and(|active| active.fits(batch)) {
-        rotate(shared, active).await?;
+        rotate(shared, active, batch).await?;
     }
     let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {
         return Err(Error::Invalid("the batch is larger than a log segment"));
@@ -420,8 +428,12 @@ async fn write_synced(shared: &SharedStore, file: &File, buf: Buf, offset: u64) 
     Ok(())
 }
 
-/// Seals the active segment and opens the next.
-async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) -> Result<()> {
+/// Seals the active segment, and opens another that has room for `batch`.
+async fn rotate(
+    shared: &Rc<SharedStore>,
+    active: &mut Option<ActiveSegment>,
+    batch: &Batch,
+) -> Result<()> {
     if let Some(full) = active.take() {
         shared.pool.note_batches(full.batch, full.tail);
         shared
@@ -431,7 +443,9 @@ async fn rotate(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>) ->
             .set_stage(full.id, Stage::Sealing);
         shared.spawn_task(seal(shared.clone(), full)).await;
     }
-    let prepared = shared.take_prepared().await?;
+    let needed_bytes = batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
+    let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
+    let prepared = shared.take_prepared(min_bytes).await?;
     shared.state.borrow_mut().logs.add(
         prepared.id,
         prepared.generation,

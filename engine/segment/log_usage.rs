@@ -71,6 +71,7 @@ pub(super) struct Logs {
     ranked: BTreeSet<(u64, u32)>,
     dead: BTreeSet<u32>,
     damaged: usize,
+    length: u64,
     used: u64,
     needed: u64,
 }
@@ -79,6 +80,8 @@ pub(super) struct Logs {
 pub(super) struct LogTotals {
     pub(super) intact_segments: usize,
     pub(super) damaged_segments: usize,
+    /// The lengths of the files, bytes.
+    pub(super) file_bytes: u64,
     /// Bytes of batches.
     pub(super) used_bytes: u64,
     /// Bytes that compaction would have to copy.
@@ -101,6 +104,7 @@ impl Logs {
         };
         let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "log segment {id} was added twice");
+        self.length += length;
         self.set_stage(id, stage);
     }
 
@@ -117,6 +121,7 @@ impl Logs {
         LogTotals {
             intact_segments: self.segments.len() - self.damaged,
             damaged_segments: self.damaged,
+            file_bytes: self.length,
             used_bytes: self.used,
             needed_bytes: self.needed,
         }
@@ -166,6 +171,7 @@ impl Logs {
         self.shadowed.remove(&id);
         self.dead.remove(&id);
         let removed = self.segments.remove(&id)?;
+        self.length -= removed.length;
         for witness in &removed.witnesses {
             if let Some(filed) = self.tombstones.get_mut(witness) {
                 // `extract_if` removes only the entries that are iterated over.

@@ -13,6 +13,9 @@
 //! segment; ids give their order), `extent-ID.seg`, `free-ID.seg` (an emptied log segment, kept for reuse) and
 //! `new-ID.seg` (being zero-filled; removed at start).
 //!
+//! Files grow with use: each new log segment, and each step of an extent segment, is about as large as all earlier ones together,
+//! up to a limit.
+//!
 //! Out of scope: the block format ([`crate::frame`]), which core owns a key ([`crate::placement`]), and which blobs are
 //! still referenced (the metadata decides, through [`Store::delete`] and orphan garbage collection).
 
@@ -71,7 +74,7 @@ pub struct Location {
 /// The sizes of a store's files: from [`crate::limits`], unless a test overrides them.
 #[derive(Debug, Clone, Copy)]
 pub struct Sizes {
-    /// Length of a new log segment, bytes.
+    /// Largest length of a log segment, bytes.
     pub log_segment_bytes: u64,
     /// Length at which an extent segment is full, bytes.
     pub extent_segment_bytes: u64,
@@ -102,7 +105,7 @@ pub struct Config {
     pub core: usize,
     /// The sizes of the segment files.
     pub sizes: Sizes,
-    /// Step in which an extent segment grows, bytes.
+    /// Largest step in which an extent segment grows, bytes.
     pub extent_growth_bytes: u64,
     /// Freed log segments to keep.
     pub free_log_segments: usize,

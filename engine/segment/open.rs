@@ -4,9 +4,9 @@
 //! |     | found                                                | cause                                                 | action                                          |
 //! |-----|------------------------------------------------------|-------------------------------------------------------|-------------------------------------------------|
 //! | S1  | `new-`                                               | zero-filling was interrupted                          | removed                                         |
-//! | S2  | `free-` of the right length                          | awaiting reuse; its contents are irrelevant           | kept                                            |
+//! | S2  | `free-` of a possible length                         | awaiting reuse; its contents are irrelevant           | kept                                            |
 //! | S3  | `free-` with the header of its next use              | reuse was interrupted before the rename               | kept; the next use has another generation       |
-//! | S4  | `free-` of another length                            | created with a different segment size                 | removed                                         |
+//! | S4  | `free-` of another length                            | damage, or created with different limits              | removed                                         |
 //! | S5  | `log-` whose first page does not verify              | damage                                                | reported, replayed, its header written again    |
 //! | S6  | `log-` with the header of another core or id         | a misplaced file                                      | reported, left alone, never reused              |
 //! | S7  | `log-` shorter than its header says                  | damage                                                | as S11                                          |
@@ -46,7 +46,7 @@ use super::identity::{Identity, identify, salt_at_end};
 use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role, file_name};
-use super::prepare::PreparedSegment;
+use super::prepare::{FreeFile, PreparedSegment, open_free_file};
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
 use super::state::StoreState;
 use super::{Class, Config, core_dir};
@@ -206,10 +206,10 @@ async fn load_extents(
 
 async fn adopt_free(shared: &SharedStore, id: u32) -> Result<()> {
     let path = shared.dir.join(file_name(Role::Free, id));
-    let opened = shared.open_free_file(&path).await;
-    if let Ok(Some(_)) = opened {
+    let opened = open_free_file(&path, |length| shared.is_log_length(length)).await;
+    if let Ok(Some((_, length))) = opened {
         crate::reach!("free-segment-found-at-open");
-        shared.pool.add(id);
+        shared.pool.add(FreeFile { length, id });
     }
     ignore_read_only_error(opened.map(drop))
 }
@@ -392,9 +392,7 @@ async fn resume(
     let mut active = None;
     for UnsealedSegment { segment, must_seal } in unsealed.into_iter().rev() {
         let id = segment.id;
-        let is_next = segment.batch == 0
-            && id > newest
-            && segment.length == shared.config.sizes.log_segment_bytes;
+        let is_next = segment.batch == 0 && id > newest && shared.is_log_length(segment.length);
         if segment.batch > 0 && id == newest && !must_seal {
             crate::reach!("log-continued-at-open");
             shared.state.borrow_mut().logs.set_stage(id, Stage::Active);

@@ -5,6 +5,7 @@
 //! while it awaits reuse. Its header is written and synced before the rename that makes it a `log-`.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::buf::Buf;
 use crate::error::{Error, Result, busy};
 use crate::format::{PAGE_BYTES, Salt, SegmentHeader};
 use crate::io::{self, Fallback, File, Semaphore};
-use crate::limits::{LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
+use crate::limits::{FIRST_GROWTH_BYTES, LARGE_BATCH_BYTES, ZERO_FILL_BYTES};
 
 /// Deletes need log segments, so these leave only half of the reserve free.
 const RESERVE_DIVISOR: u64 = 2;
@@ -40,12 +41,19 @@ impl PreparedSegment {
     }
 }
 
+/// An emptied log segment. Files are ordered by their length.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct FreeFile {
+    pub(super) length: u64,
+    /// The id in its name.
+    pub(super) id: u32,
+}
+
 /// Files ready to become log segments.
 pub(super) struct Pool {
     /// The next segment, if it is ready.
     ready: RefCell<Option<PreparedSegment>>,
-    /// Ids in the names of the emptied files.
-    free: RefCell<Vec<u32>>,
+    free: RefCell<BTreeSet<FreeFile>>,
     busy: Semaphore,
     /// There was no space for the next segment.
     starved: Cell<bool>,
@@ -72,8 +80,8 @@ impl Pool {
             .set(bytes >= u64::from(batches) * LARGE_BATCH_BYTES);
     }
 
-    pub(super) fn add(&self, id: u32) {
-        self.free.borrow_mut().push(id);
+    pub(super) fn add(&self, file: FreeFile) {
+        self.free.borrow_mut().insert(file);
     }
 
     pub(super) fn len(&self) -> usize {
@@ -81,8 +89,15 @@ impl Pool {
     }
 
     /// Whether a segment is available without new space on disk.
-    pub(super) fn has_spare(&self) -> bool {
+    fn has_spare(&self) -> bool {
         self.ready.borrow().is_some() || self.len() > 0
+    }
+
+    /// Returns the total length of the segments that are available without new space on disk.
+    fn spare_bytes(&self) -> u64 {
+        let ready_bytes = self.ready.borrow().as_ref().map_or(0, |ready| ready.length);
+        let free_bytes: u64 = self.free.borrow().iter().map(|file| file.length).sum();
+        ready_bytes + free_bytes
     }
 
     /// Whether the next segment can't be prepared. Then deletes have only the rest of the active segment.
@@ -95,8 +110,17 @@ impl Pool {
         self.ready.take();
     }
 
-    pub(super) fn pop(&self) -> Option<u32> {
-        self.free.borrow_mut().pop()
+    /// Takes the longest free file, if it has at least `min_bytes`.
+    fn take_longest(&self, min_bytes: u64) -> Option<FreeFile> {
+        let mut free = self.free.borrow_mut();
+        if free.last()?.length < min_bytes {
+            return None;
+        }
+        free.pop_last()
+    }
+
+    fn take_shortest(&self) -> Option<FreeFile> {
+        self.free.borrow_mut().pop_first()
     }
 
     /// Makes an empty segment the next one, unless one is ready already. Returns whether it did.
@@ -123,9 +147,41 @@ async fn remove_unfinished(path: &Path) {
     }
 }
 
+/// Opens a free file for reuse, and returns it with its length, unless it is gone. One of the wrong length is removed: it may have
+/// holes, or be shorter than its header would say.
+pub(super) async fn open_free_file(
+    path: &Path,
+    is_right_length: impl Fn(u64) -> bool,
+) -> std::io::Result<Option<(File, u64)>> {
+    let file = match File::open(path).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let length = file.len().await?;
+    if !is_right_length(length) {
+        io::remove_file(path).await?;
+        return Ok(None);
+    }
+    Ok(Some((file, length)))
+}
+
 impl SharedStore {
-    /// Takes the next segment, preparing it now if it is not ready.
-    pub(super) async fn take_prepared(&self) -> Result<PreparedSegment> {
+    /// Returns the bytes of log segments that can follow the active one without taking the space of the metadata.
+    pub(super) fn room_for_logs(&self) -> u64 {
+        let reserve = self.config.reserve_bytes / RESERVE_DIVISOR;
+        let new_bytes = self.config.disk.unclaimed_bytes().saturating_sub(reserve);
+        new_bytes.saturating_add(self.pool.spare_bytes())
+    }
+
+    /// Whether a file of this length may become a log segment.
+    pub(super) fn is_log_length(&self, length: u64) -> bool {
+        let max_bytes = self.config.sizes.log_segment_bytes;
+        let lengths = FIRST_GROWTH_BYTES.min(max_bytes)..=max_bytes;
+        lengths.contains(&length) && length.is_multiple_of(PAGE_BYTES as u64)
+    }
+
+    /// Takes the next segment, preparing it now if none of at least `min_bytes` is ready.
+    pub(super) async fn take_prepared(&self, min_bytes: u64) -> Result<PreparedSegment> {
         let _busy = self.pool.busy.acquire(1).await;
         // The space of a removed log comes back once its records are copied.
         let share = if self.watch.has_unsaved_logs() {
@@ -137,16 +193,18 @@ impl SharedStore {
         if let Some(prepared) = self.pool.ready.take() {
             // It may have waited for days, and the periodic check does not cover it.
             let path = self.dir.join(file_name(Role::Log, prepared.id));
-            if self.refresh(&prepared, &path).await {
-                return Ok(prepared);
+            if prepared.length >= min_bytes {
+                if self.refresh(&prepared, &path).await {
+                    return Ok(prepared);
+                }
+                tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
             }
-            tracing::warn!(path = %path.display(), "an empty log segment was removed, changed or damaged; preparing another");
             self.remove_prepared(&prepared, &path).await;
             // The replacement takes the same space, and a full drive needs it for deletes.
             reserve = reserve.saturating_sub(prepared.length);
         }
         crate::reach!("log-segment-not-ready");
-        self.prepare(reserve)
+        self.prepare(min_bytes, reserve)
             .await
             .inspect_err(|_| self.reclaim.notify())
     }
@@ -179,52 +237,45 @@ impl SharedStore {
         let _busy = self.pool.busy.acquire(1).await;
         if self.pool.ready.borrow().is_none() && !self.queue.is_closed() {
             let prepared = self
-                .prepare(self.config.reserve_bytes / RESERVE_DIVISOR)
+                .prepare(0, self.config.reserve_bytes / RESERVE_DIVISOR)
                 .await?;
             self.pool.offer_ready(prepared);
         }
         Ok(())
     }
 
-    /// Prepares one segment, and leaves `reserve` bytes free. The caller holds `busy`, so that ids come into use in order.
-    async fn prepare(&self, reserve: u64) -> Result<PreparedSegment> {
+    /// Prepares one segment of at least `min_bytes`, and leaves `reserve` bytes free. The caller holds `busy`, so that ids come into
+    /// use in order.
+    async fn prepare(&self, min_bytes: u64, reserve: u64) -> Result<PreparedSegment> {
         // The path of a missing drive may lead to another drive's files by now.
         if self.config.disk.missing_cause().is_some() {
             return Err(Error::Busy(busy::DRIVE_MISSING));
         }
-        while let Some(free_id) = self.pool.pop() {
-            let path = self.dir.join(file_name(Role::Free, free_id));
-            self.pool.starved.set(false);
-            crate::reach!("free-segment-reused");
-            let file = match self.open_free_file(&path).await {
-                Ok(Some(file)) => file,
-                Ok(None) => {
-                    tracing::warn!(path = %path.display(), "a free log segment was removed or resized; preparing another");
-                    continue;
-                }
-                Err(error) => {
-                    self.pool.add(free_id);
-                    return Err(prepare_error(&error));
-                }
-            };
-            return self
-                .init_segment(file, Role::Free, free_id)
-                .await
-                .map_err(|error| prepare_error(&error));
+        let present_bytes = self.state.borrow().logs.totals().file_bytes;
+        let max_bytes = self.config.sizes.log_segment_bytes;
+        let length = self
+            .growth_bytes(present_bytes.max(min_bytes), max_bytes)
+            .max(min_bytes);
+        if let Some(prepared) = self.reuse_free_file(length).await? {
+            return Ok(prepared);
         }
-        let length = self.config.sizes.log_segment_bytes;
-        let claim = self.config.disk.claim(length, reserve).await;
-        self.pool.starved.set(claim.is_none());
-        crate::reach!("no-space-for-a-log-segment", claim.is_none());
-        let Some(growth) = claim else {
+        let Some(growth) = self.config.disk.claim(length, reserve).await else {
+            if let Some(shorter) = self.reuse_free_file(min_bytes).await? {
+                return Ok(shorter);
+            }
+            self.pool.starved.set(true);
+            crate::reach!("no-space-for-a-log-segment");
             return Err(Error::Full);
         };
+        self.pool.starved.set(false);
+        // The log has outgrown these files.
+        self.shrink_pool(0).await?;
         let file_id = self.take_id();
-        let filled = self.create_file(file_id).await;
+        let filled = self.create_file(file_id, length).await;
         growth.settle().await;
         match filled {
             Ok(file) => self
-                .init_segment(file, Role::New, file_id)
+                .init_segment(file, Role::New, file_id, length)
                 .await
                 .map_err(|error| prepare_error(&error)),
             Err(error) => {
@@ -236,18 +287,29 @@ impl SharedStore {
         }
     }
 
-    /// Opens a free file for reuse, unless it is gone. One of the wrong length is removed, because the next start would report
-    /// a log that is shorter than its header says.
-    pub(super) async fn open_free_file(&self, path: &Path) -> std::io::Result<Option<File>> {
-        let file = match File::open(path).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            opened => opened?,
-        };
-        if file.len().await? != self.config.sizes.log_segment_bytes {
-            io::remove_file(path).await?;
-            return Ok(None);
+    /// Makes a segment of a free file, if there is one of at least `min_bytes`.
+    async fn reuse_free_file(&self, min_bytes: u64) -> Result<Option<PreparedSegment>> {
+        while let Some(free) = self.pool.take_longest(min_bytes) {
+            let path = self.dir.join(file_name(Role::Free, free.id));
+            self.pool.starved.set(false);
+            crate::reach!("free-segment-reused");
+            let file = match open_free_file(&path, |length| length == free.length).await {
+                Ok(Some((file, _))) => file,
+                Ok(None) => {
+                    tracing::warn!(path = %path.display(), "a free log segment was removed or resized; preparing another");
+                    continue;
+                }
+                Err(error) => {
+                    self.pool.add(free);
+                    return Err(prepare_error(&error));
+                }
+            };
+            let prepared = self
+                .init_segment(file, Role::Free, free.id, free.length)
+                .await;
+            return prepared.map(Some).map_err(|error| prepare_error(&error));
         }
-        Ok(Some(file))
+        Ok(None)
     }
 
     /// Creates a segment's file, whose blocks will be overwritten in place.
@@ -262,9 +324,8 @@ impl SharedStore {
 
     /// Creates a file of full length that reads as zeros. Writing the zeros saves each later sync an update of the file
     /// system's journal, but writes every byte twice. That pays only if batches are small.
-    async fn create_file(&self, file_id: u32) -> std::io::Result<File> {
+    async fn create_file(&self, file_id: u32, length: u64) -> std::io::Result<File> {
         let file = self.create_empty_file(Role::New, file_id).await?;
-        let length = self.config.sizes.log_segment_bytes;
         if self.pool.has_large_batches.get() && !Fallback::NoPreallocation.is_enabled() {
             crate::reach!("log-segment-only-allocated");
             self.track(file.allocate(0, length)).await?;
@@ -290,13 +351,14 @@ impl SharedStore {
         file: File,
         role: Role,
         file_id: u32,
+        length: u64,
     ) -> std::io::Result<PreparedSegment> {
         let prepared = PreparedSegment {
             id: self.take_id(),
             // The generation is random, not counted: a client that could guess it could send a body that recovery takes for
             // records.
             generation: io::random_u64() as u32,
-            length: self.config.sizes.log_segment_bytes,
+            length,
             file: Arc::new(file),
         };
         let old_path = self.dir.join(file_name(role, file_id));
@@ -351,7 +413,7 @@ impl SharedStore {
         let path = self.dir.join(file_name(Role::Log, id));
         let free = self.dir.join(file_name(Role::Free, id));
         // A file that has replaced the log may have any length, or be a hard link to an operator's copy.
-        let mut keep = length == self.config.sizes.log_segment_bytes
+        let mut keep = self.is_log_length(length)
             && !self.watch.has_vanished(id)
             && self.pool.len() < self.config.free_log_segments;
         let result = if keep {
@@ -378,7 +440,7 @@ impl SharedStore {
             .await
             .map_err(|error| Error::io("sync a data directory", &error))?;
         if keep {
-            self.pool.add(id);
+            self.pool.add(FreeFile { length, id });
         }
         Ok(())
     }
@@ -386,7 +448,7 @@ impl SharedStore {
     /// Removes free files beyond `keep`, to free their space.
     pub(super) async fn shrink_pool(&self, keep: usize) -> Result<()> {
         while self.pool.len() > keep
-            && let Some(id) = self.pool.pop()
+            && let Some(FreeFile { id, .. }) = self.pool.take_shortest()
         {
             crate::reach!("free-segment-removed");
             let path = self.dir.join(file_name(Role::Free, id));

@@ -147,8 +147,9 @@ impl Store {
         let shared = &self.shared;
         let config = &shared.config;
         let min_bytes = io::align_up(length);
-        let max_bytes = config
-            .extent_growth_bytes
+        let taken_bytes = shared.state.borrow().extents.totals().taken_bytes;
+        let max_bytes = shared
+            .growth_bytes(taken_bytes, config.extent_growth_bytes)
             .clamp(min_bytes, config.sizes.extent_segment_bytes.max(min_bytes));
         for step in [max_bytes, min_bytes] {
             if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {

@@ -625,11 +625,11 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
         };
         let store = Store::open(full).await.expect("open");
         let shared = store.shared();
-        let taken = shared.take_prepared().await.expect("one is prepared");
-        while shared.take_prepared().await.is_ok() {}
+        let taken = shared.take_prepared(0).await.expect("one is prepared");
+        while shared.take_prepared(0).await.is_ok() {}
         assert!(shared.pool.is_starved());
         shared.retire(taken.id, taken.length).await.expect("retire");
-        shared.take_prepared().await.expect("the free one");
+        shared.take_prepared(0).await.expect("the free one");
         assert!(!shared.pool.is_starved());
         store.shutdown().await;
     });
@@ -735,6 +735,7 @@ fn damage_found_by_compaction_is_reported_and_the_segment_is_left_alone() {
 }
 
 mod crash;
+mod growth;
 mod open_files;
 mod orphans;
 mod syncs;

@@ -137,7 +137,8 @@ impl LocalWriter {
         let bytes_left = match self.total {
             Some(total) if total <= self.framed => return Err(EXCEEDS_DECLARED),
             Some(total) => total - self.framed,
-            None => extent_bytes,
+            // The length is a guess, which must not exceed the room of a small drive.
+            None => self.drive.disk().max_growth_bytes(),
         };
         let length = bytes_left.min(extent_bytes);
         let space = holder.reserve_space(length as usize, self.drive.disk_share())?;

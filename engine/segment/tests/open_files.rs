@@ -158,7 +158,11 @@ fn a_free_file_that_was_truncated_is_not_reused() {
         let free = store.directory().join("free-00000100.seg");
         std::fs::write(&free, []).expect("writes");
         store.shared().pool.drop_ready();
-        store.shared().pool.add(0x100);
+        let length = store.shared().config.sizes.log_segment_bytes;
+        store
+            .shared()
+            .pool
+            .add(prepare::FreeFile { length, id: 0x100 });
         seal_active_log(&store).await;
         put(&store, 3, SMALL_BYTES).await;
         assert!(!io::file_exists(&free));
@@ -176,7 +180,7 @@ fn a_prepared_log_that_was_truncated_or_overwritten_loses_no_shard() {
             let store = open_with_blobs(data).await;
             let shared = store.shared();
             shared.prepare_ahead().await.expect("prepares");
-            let prepared = shared.take_prepared().await.expect("is ready");
+            let prepared = shared.take_prepared(0).await.expect("is ready");
             let newest = prepared.id;
             assert!(shared.pool.offer_ready(prepared));
             let path = segment_path(data, shared.config.core, Class::Log, newest);
