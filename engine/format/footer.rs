@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! trailer: 0 magic "HMFT"  4 version u8  5 zeros  8 CRC u32  12 segment u32  16 generation u32
-//!          20 entries u32  24 offset of the entries u64  32 entries' CRC u32  36 zeros to 64
+//!          20 entries u32  24 offset of the entries u64  32 entries' CRC u32  36 last batch u32  40 zeros to 64
 //! entry:   0 data id [16]  16 kind u8  17 shard u8  18 extent u16  20 flags u8  21 zeros
 //!          24 record offset u32 (units)  28 length u32  32 a u32  36 b u32
 //! ```
@@ -91,6 +91,9 @@ pub struct FooterTrailer {
     pub offset: u64,
     /// CRC-32C of the entries.
     pub entries_crc: u32,
+    /// The number of the last batch, if a clean shutdown has sealed the segment, so that the next start may continue it; else 0.
+    /// Version 0.3 ignores it, and leaves the segment sealed.
+    pub last_batch: u32,
 }
 
 impl FooterTrailer {
@@ -104,6 +107,7 @@ impl FooterTrailer {
         out[20..24].copy_from_slice(&self.entries.to_le_bytes());
         out[24..32].copy_from_slice(&self.offset.to_le_bytes());
         out[32..36].copy_from_slice(&self.entries_crc.to_le_bytes());
+        out[36..40].copy_from_slice(&self.last_batch.to_le_bytes());
         let crc = crc32c(&out);
         out[8..12].copy_from_slice(&crc.to_le_bytes());
         out
@@ -150,6 +154,7 @@ impl FooterTrailer {
             entries,
             offset,
             entries_crc: u32_at(&trailer, 32),
+            last_batch: u32_at(&trailer, 36),
         })
     }
 }

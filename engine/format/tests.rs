@@ -111,6 +111,7 @@ fn a_footer_has_these_bytes() {
         entries: 3,
         offset: 12288,
         entries_crc: crc32c(&bytes),
+        last_batch: 0,
     };
     let encoded = trailer.encode();
     assert_eq!(FooterTrailer::decode(&encoded, SALT, 1 << 20), Ok(trailer));
@@ -118,6 +119,13 @@ fn a_footer_has_these_bytes() {
         hex(&encoded[..36]),
         "484d465401000000de8f94f0070000000300000003000000003000000000000046b80ffd"
     );
+    let closed = FooterTrailer {
+        last_batch: 0x0102,
+        ..trailer
+    };
+    let encoded = closed.encode();
+    assert_eq!(FooterTrailer::decode(&encoded, SALT, 1 << 20), Ok(closed));
+    assert_eq!(hex(&encoded[36..40]), "02010000");
 }
 
 #[test]
@@ -127,6 +135,7 @@ fn a_trailer_of_another_use_of_the_file_does_not_count_and_one_beyond_the_file_i
         entries: 3,
         offset: 12288,
         entries_crc: 0,
+        last_batch: 0,
     };
     let other = Salt {
         segment: 7,

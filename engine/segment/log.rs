@@ -68,6 +68,8 @@ pub(super) struct SharedStore {
     pub(super) read_back: ReadBack,
     /// The number of pins of locations.
     pub(super) pins: Cell<usize>,
+    /// Whether the writer seals the active segment when it ends.
+    pub(super) is_closing: Cell<bool>,
     /// Set when the writer has ended.
     pub(super) ended: Outcome<()>,
     #[cfg(test)]
@@ -180,6 +182,7 @@ impl SharedStore {
             watch: FileWatch::new(),
             read_back: ReadBack::default(),
             pins: Cell::new(0),
+            is_closing: Cell::new(false),
             ended: Outcome::default(),
             #[cfg(test)]
             fail: Cell::new(None),
@@ -311,6 +314,11 @@ pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegmen
             None if shared.queue.is_closed() => break,
             None => shared.work.wait().await,
         }
+    }
+    if let Some(active) = active
+        && shared.is_closing.get()
+    {
+        shared.close_log(&active).await;
     }
     shared.ended.set(Ok(()));
 }
@@ -477,7 +485,7 @@ pub(super) async fn prepare_in_background(shared: &Rc<SharedStore>) {
 
 /// Writes a footer after the batches. Without it the segment is just as valid, only slower to open.
 pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
-    let stage = match write_footer(&full).await {
+    let stage = match write_footer(&full, 0).await {
         Ok(()) => Stage::Sealed,
         Err(error) => {
             tracing::warn!(core = shared.config.core, segment = full.id, %error, "cannot seal a log segment");
@@ -494,7 +502,8 @@ pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
     shared.reclaim.notify();
 }
 
-async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
+/// Writes and syncs a footer, with this [`FooterTrailer::last_batch`].
+pub(super) async fn write_footer(full: &ActiveSegment, last_batch: u32) -> std::io::Result<()> {
     let encoded = encode_entries(&full.entries);
     let mut offset = full.tail;
     for piece in encoded.chunks(ZERO_FILL_BYTES) {
@@ -511,6 +520,7 @@ async fn write_footer(full: &ActiveSegment) -> std::io::Result<()> {
         entries: full.entries.len() as u32,
         offset: full.tail,
         entries_crc: crc32c(&encoded),
+        last_batch,
     };
     let mut page = Buf::with_capacity(PAGE_BYTES);
     page.extend_from_slice(&trailer.encode());

@@ -32,6 +32,7 @@ mod open;
 mod prepare;
 mod read_back;
 mod recovery;
+mod restart;
 mod state;
 mod stats;
 mod store;

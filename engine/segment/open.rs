@@ -30,6 +30,8 @@
 //! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | treated as the end of the log                   |
 //! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | as S6                                           |
 //! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
+//! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | replayed from the footer, appended to           |
+//! | S29 | ... not the last                                     | a start has not continued it, as version 0.3 does not | as S8                                           |
 //!
 //! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
 //! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
@@ -67,7 +69,7 @@ pub(super) struct LoadedSegment {
     pub(super) entries: Vec<SegmentEntry>,
     /// Offset of the end of the last batch.
     pub(super) tail: u64,
-    /// Number of the last batch; 0, for unknown, if loaded from a footer.
+    /// Number of the last batch; 0, for unknown, if loaded from a footer that no clean shutdown has written.
     pub(super) batch: u32,
     pub(super) from_footer: bool,
     /// Sealing was interrupted: the batches are intact, the footer is not.
@@ -134,6 +136,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         state,
         report,
         unsealed: Vec::new(),
+        closed: None,
         missing_headers: Vec::new(),
         newest: 0,
     };
@@ -145,6 +148,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         mut state,
         mut report,
         unsealed,
+        closed,
         missing_headers,
         newest,
         ..
@@ -170,7 +174,10 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     for header in missing_headers {
         header.restore(&shared).await;
     }
-    let active = resume(&shared, unsealed, newest).await?;
+    let mut active = resume(&shared, unsealed, newest).await?;
+    if let Some(log) = closed.filter(|log| log.id == newest) {
+        active = shared.reopen_log(log).await;
+    }
     shared.begin_watching().await?;
     config.disk.measure().await;
     Ok((shared, active))
@@ -248,6 +255,8 @@ struct Replay<'a> {
     report: Report,
     /// In the order of their ids.
     unsealed: Vec<UnsealedSegment>,
+    /// The last segment that a clean shutdown has sealed.
+    closed: Option<ActiveSegment>,
     missing_headers: Vec<MissingHeader>,
     /// The last segment that holds batches, or is damaged and may hold some.
     newest: u32,
@@ -293,28 +302,30 @@ impl Replay<'_> {
             let key = (self.config.core, Class::Log, id);
             self.config.open_files.insert(key, file.clone());
         }
+        let segment = ActiveSegment {
+            id,
+            generation: salt.generation,
+            length,
+            file,
+            tail: loaded.tail,
+            batch: loaded.batch,
+            entries: loaded.entries,
+        };
         if stage == Stage::Unsealed {
-            if loaded.batch > 0 && salt_at_end(&file, length).await != Some(salt) {
+            if segment.batch > 0 && salt_at_end(&segment.file, length).await != Some(salt) {
                 self.missing_headers.push(MissingHeader {
-                    file: file.clone(),
+                    file: segment.file.clone(),
                     salt,
                     length,
                     offset: length - PAGE_BYTES as u64,
                 });
             }
-            let segment = ActiveSegment {
-                id,
-                generation: salt.generation,
-                length,
-                file,
-                tail: loaded.tail,
-                batch: loaded.batch,
-                entries: loaded.entries,
-            };
             self.unsealed.push(UnsealedSegment {
                 segment,
                 must_seal: loaded.footer_torn || loaded.salvaged,
             });
+        } else if stage == Stage::Sealed && segment.batch > 0 {
+            self.closed = Some(segment);
         }
         io::yield_if_needed().await;
         Ok(())
@@ -394,15 +405,7 @@ async fn resume(
         let id = segment.id;
         let is_next = segment.batch == 0 && id > newest && shared.is_log_length(segment.length);
         if segment.batch > 0 && id == newest && !must_seal {
-            crate::reach!("log-continued-at-open");
-            shared.state.borrow_mut().logs.set_stage(id, Stage::Active);
-            shared
-                .files
-                .insert((shared.config.core, Class::Log, id), segment.file.clone());
-            shared.watch.set_active(&segment);
-            if let Some(last) = segment.entries.last() {
-                shared.read_back.note_record(id, last);
-            }
+            shared.continue_log(&segment);
             active = Some(segment);
         } else if segment.batch > 0 {
             crate::reach!("log-sealed-at-open");
@@ -459,6 +462,7 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
                 let tail = trailer.offset;
                 return Ok(LoadedSegment {
                     entries,
+                    batch: trailer.last_batch,
                     from_footer: true,
                     ..LoadedSegment::empty(tail)
                 });

@@ -105,9 +105,9 @@ impl Pool {
         self.starved.get() && !self.has_spare()
     }
 
-    /// Closes the segment that is ready. The next start finds it again.
-    pub(super) fn drop_ready(&self) {
-        self.ready.take();
+    /// Takes the segment that is ready. If it is dropped, the next start finds it again.
+    pub(super) fn take_ready(&self) -> Option<PreparedSegment> {
+        self.ready.take()
     }
 
     /// Takes the longest free file, if it has at least `min_bytes`.
@@ -190,7 +190,7 @@ impl SharedStore {
             RESERVE_DIVISOR
         };
         let mut reserve = self.config.reserve_bytes / share;
-        if let Some(prepared) = self.pool.ready.take() {
+        if let Some(prepared) = self.pool.take_ready() {
             // It may have waited for days, and the periodic check does not cover it.
             let path = self.dir.join(file_name(Role::Log, prepared.id));
             if prepared.length >= min_bytes {

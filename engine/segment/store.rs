@@ -661,7 +661,7 @@ impl Store {
         let shared = &self.shared;
         shared.files.close();
         shared.watch.close();
-        shared.pool.drop_ready();
+        shared.pool.take_ready();
         shared.state.borrow_mut().index = super::Index::default();
         shared
             .config
@@ -682,7 +682,7 @@ impl Store {
 
 /// Whether the store may still change its files. The path of a missing drive may lead to another
 /// drive's files by now.
-fn is_open(shared: &SharedStore) -> bool {
+pub(super) fn is_open(shared: &SharedStore) -> bool {
     !shared.queue.is_closed() && shared.config.disk.missing_cause().is_none()
 }
 

@@ -738,4 +738,5 @@ mod crash;
 mod growth;
 mod open_files;
 mod orphans;
+mod restart;
 mod syncs;

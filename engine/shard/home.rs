@@ -85,7 +85,7 @@ impl Home {
 
     /// Closes the segments. Durable data is kept, and further operations are refused.
     pub async fn close(&self) {
-        self.0.store.shutdown().await;
+        self.0.store.close().await;
     }
 
     /// Closes the segments, waits for the requests that have begun, and frees the files and the index.

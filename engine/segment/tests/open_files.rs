@@ -157,7 +157,7 @@ fn a_free_file_that_was_truncated_is_not_reused() {
         store.shared().quiesce().await;
         let free = store.directory().join("free-00000100.seg");
         std::fs::write(&free, []).expect("writes");
-        store.shared().pool.drop_ready();
+        store.shared().pool.take_ready();
         let length = store.shared().config.sizes.log_segment_bytes;
         store
             .shared()
