@@ -189,8 +189,12 @@ pub const LARGE_BATCH_BYTES: u64 = if cfg!(sim) { 16 << 10 } else { 64 << 10 };
 pub const FREE_LOG_SEGMENTS: usize = 4;
 /// Freed extent space kept allocated on disk for reuse, bytes; any more is punched out.
 pub const KEPT_FREE_EXTENT_BYTES: u64 = if cfg!(sim) { 2 << 20 } else { 512 << 20 };
-/// Free space of the file system that new data leaves for deletes and metadata, bytes.
+/// Free space of a file system that new data leaves for deletes and metadata, bytes. A small one keeps less.
 pub const RESERVE_BYTES: u64 = if cfg!(sim) { 4 << 20 } else { 256 << 20 };
+/// A small file system keeps its size divided by this instead of [`RESERVE_BYTES`].
+pub const RESERVE_DIVISOR: u64 = 3;
+/// The reserve of the smallest file systems, bytes.
+pub const MIN_RESERVE_BYTES: u64 = if cfg!(sim) { RESERVE_BYTES } else { 16 << 20 };
 /// A drive with less room than this is full, bytes. Any small blob fits.
 pub const LEAST_ROOM_BYTES: u64 = MAX_RECORD_BODY_BYTES as u64;
 /// If the cluster has several drives, a drive's capacity divided by this is kept free for repair
@@ -198,10 +202,6 @@ pub const LEAST_ROOM_BYTES: u64 = MAX_RECORD_BODY_BYTES as u64;
 pub const REPAIR_HEADROOM_DIVISOR: u64 = 100;
 /// Upper limit of a drive's headroom for repair and drains, bytes.
 pub const REPAIR_HEADROOM_MAX_BYTES: u64 = 8 << 30;
-/// The part of [`RESERVE_BYTES`] that new log segments, which deletes need, leave for the metadata, bytes.
-pub const METADATA_RESERVE_BYTES: u64 = RESERVE_BYTES / 2;
-/// The part of [`METADATA_RESERVE_BYTES`] that the Raft log leaves for the metadata store, bytes.
-pub const METADATA_STORE_RESERVE_BYTES: u64 = METADATA_RESERVE_BYTES / 2;
 /// The number of segment files that a drive may keep open, however many drives share the node's limit.
 pub const MIN_OPEN_FILES: usize = if cfg!(sim) { 2 } else { 8 };
 /// How many times a running node can open a drive, new or remounted, before it needs a restart.

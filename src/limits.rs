@@ -28,6 +28,8 @@ pub const HEALTH_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 
 pub const DAMAGED_PAGE_BLOBS: usize = if cfg!(sim) { 5 } else { 512 };
 /// The most stores of a new drive. Each has a log of its own, so more would only divide the group commits.
 pub const STORES_PER_DRIVE_MAX: u32 = 4;
+/// The free space that a new node needs above the reserve, for the first files of its stores and its metadata, bytes.
+pub const FIRST_FILES_BYTES: u64 = 24 << 20;
 /// The least limit of a change log. One request can make this many changes.
 pub const CHANGE_LOG_LIMIT_MIN: u64 = if cfg!(sim) { 1 } else { 1000 };
 /// The lease of a watcher with a cursor is renewed about this often.

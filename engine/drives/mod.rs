@@ -30,7 +30,7 @@ pub use open_files::OpenFiles;
 pub(crate) use open_files::SegmentKey;
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use recent_errors::RecentErrors;
-pub use space::{Claim, DiskSpace, StoreUsage};
+pub use space::{Claim, DiskSpace, StoreUsage, reserve_for};
 pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
@@ -305,7 +305,7 @@ impl NodeDrives {
     }
 
     /// Sets the room that new objects leave for a checkpoint on the disk of the data directory, in
-    /// addition to [`METADATA_RESERVE_BYTES`](crate::limits::METADATA_RESERVE_BYTES).
+    /// addition to [`DiskSpace::metadata_reserve_bytes`].
     pub fn set_checkpoint_bytes(&self, bytes: u64) {
         self.system.checkpoint.store(bytes, Ordering::Relaxed);
     }

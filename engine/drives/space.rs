@@ -12,7 +12,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::DiskHealth;
 use crate::io::{FileSystemSize, Isolation, isolate, measure_file_system};
-use crate::limits::{FIRST_GROWTH_BYTES, GROWTH_DIVISOR, METADATA_RESERVE_BYTES, RESERVE_BYTES};
+use crate::limits::{
+    FIRST_GROWTH_BYTES, GROWTH_DIVISOR, MIN_RESERVE_BYTES, RESERVE_BYTES, RESERVE_DIVISOR,
+};
+
+/// Returns the free bytes that new data leaves for deletes and metadata on a file system of this size. 0 stands for an unknown size.
+pub fn reserve_for(total_bytes: u64) -> u64 {
+    if total_bytes == 0 {
+        return RESERVE_BYTES;
+    }
+    (total_bytes / RESERVE_DIVISOR).clamp(MIN_RESERVE_BYTES, RESERVE_BYTES)
+}
 
 /// The space inside the files of stores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -146,6 +156,21 @@ impl DiskSpace {
         self.total.load(Ordering::Relaxed)
     }
 
+    /// Returns the free bytes that new data leaves for deletes and metadata, by the last measurement.
+    pub fn reserve_bytes(&self) -> u64 {
+        reserve_for(self.total_bytes())
+    }
+
+    /// Returns the part of the reserve that new log segments, which deletes need, leave for the metadata, bytes.
+    pub fn metadata_reserve_bytes(&self) -> u64 {
+        self.reserve_bytes() / 2
+    }
+
+    /// Returns the part of the metadata's reserve that the Raft log leaves for the metadata store, bytes.
+    pub fn metadata_store_reserve_bytes(&self) -> u64 {
+        self.metadata_reserve_bytes() / 2
+    }
+
     /// Returns the most that a file should grow ahead of its use, bytes: a power of two that suits the size of the file system.
     pub fn max_growth_bytes(&self) -> u64 {
         let share = match self.total_bytes() {
@@ -176,11 +201,11 @@ impl DiskSpace {
         );
     }
 
-    /// Returns the bytes of new shards that fit, and leave [`RESERVE_BYTES`] for deletes and metadata. Growth in progress is
+    /// Returns the bytes of new shards that fit, and leave the reserve for deletes and metadata. Growth in progress is
     /// for new shards too, so claims do not count.
     pub fn room_bytes(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
-        free.saturating_sub(RESERVE_BYTES)
+        free.saturating_sub(self.reserve_bytes())
             .saturating_add(self.reusable.load(Ordering::Relaxed))
     }
 
@@ -188,7 +213,7 @@ impl DiskSpace {
     /// and a checkpoint need to go on with deletes.
     pub(super) fn bytes_above_metadata_reserve(&self) -> u64 {
         let free = self.free.load(Ordering::Relaxed);
-        free.saturating_sub(METADATA_RESERVE_BYTES)
+        free.saturating_sub(self.metadata_reserve_bytes())
             .saturating_sub(self.checkpoint.load(Ordering::Relaxed))
     }
 
@@ -260,7 +285,7 @@ mod tests {
         let system = DiskSpace::new("data");
         system
             .free
-            .store(METADATA_RESERVE_BYTES + 3 * GIB, Ordering::Relaxed);
+            .store(system.metadata_reserve_bytes() + 3 * GIB, Ordering::Relaxed);
         let other = DiskSpace::new("drive");
         other.free.store(RESERVE_BYTES + 9 * GIB, Ordering::Relaxed);
         let configs = (0..)
@@ -279,6 +304,16 @@ mod tests {
                 assert_eq!(status.is_full, room == 0);
                 assert!(status.has_repair_room);
             }
+        }
+    }
+
+    #[test]
+    fn the_reserve_and_the_steps_of_growth_shrink_with_the_file_system() {
+        let disk = DiskSpace::new("drive");
+        for (total_mib, reserve_mib, growth_mib) in [(24, 16, 1), (192, 64, 2), (4096, 256, 64)] {
+            disk.total.store(total_mib << 20, Ordering::Relaxed);
+            assert_eq!(disk.reserve_bytes(), reserve_mib << 20);
+            assert_eq!(disk.max_growth_bytes(), growth_mib << 20);
         }
     }
 

@@ -270,7 +270,7 @@ impl SharedStore {
 
     /// Whether `bytes` of new data leave the reserve untouched.
     pub(super) fn has_room(&self, bytes: u64) -> bool {
-        self.config.disk.unclaimed_bytes() >= self.config.reserve_bytes.saturating_add(bytes)
+        self.config.disk.unclaimed_bytes() >= self.config.reserve().saturating_add(bytes)
     }
 
     /// Returns the step by which files of `present_bytes` grow, at most `max_bytes`.

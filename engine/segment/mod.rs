@@ -110,8 +110,9 @@ pub struct Config {
     pub extent_growth_bytes: u64,
     /// Freed log segments to keep.
     pub free_log_segments: usize,
-    /// File system space that new data must leave free, bytes. New log segments must leave half of it.
-    pub reserve_bytes: u64,
+    /// File system space that new data must leave free, bytes; `None` for the disk's own reserve. New log segments must leave half
+    /// of it.
+    pub reserve_bytes: Option<u64>,
     /// Whether freed space is reclaimed in the background (tests reclaim explicitly).
     pub background: bool,
 }
@@ -127,9 +128,15 @@ impl Config {
             sizes: Sizes::default(),
             extent_growth_bytes: limits::EXTENT_GROWTH_BYTES,
             free_log_segments: limits::FREE_LOG_SEGMENTS,
-            reserve_bytes: limits::RESERVE_BYTES,
+            reserve_bytes: None,
             background: true,
         }
+    }
+
+    /// Returns the file system space that new data must leave free, bytes.
+    fn reserve(&self) -> u64 {
+        self.reserve_bytes
+            .unwrap_or_else(|| self.disk.reserve_bytes())
     }
 }
 

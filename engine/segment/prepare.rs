@@ -168,7 +168,7 @@ pub(super) async fn open_free_file(
 impl SharedStore {
     /// Returns the bytes of log segments that can follow the active one without taking the space of the metadata.
     pub(super) fn room_for_logs(&self) -> u64 {
-        let reserve = self.config.reserve_bytes / RESERVE_DIVISOR;
+        let reserve = self.config.reserve() / RESERVE_DIVISOR;
         let new_bytes = self.config.disk.unclaimed_bytes().saturating_sub(reserve);
         new_bytes.saturating_add(self.pool.spare_bytes())
     }
@@ -189,7 +189,7 @@ impl SharedStore {
         } else {
             RESERVE_DIVISOR
         };
-        let mut reserve = self.config.reserve_bytes / share;
+        let mut reserve = self.config.reserve() / share;
         if let Some(prepared) = self.pool.take_ready() {
             // It may have waited for days, and the periodic check does not cover it.
             let path = self.dir.join(file_name(Role::Log, prepared.id));
@@ -237,7 +237,7 @@ impl SharedStore {
         let _busy = self.pool.busy.acquire(1).await;
         if self.pool.ready.borrow().is_none() && !self.queue.is_closed() {
             let prepared = self
-                .prepare(0, self.config.reserve_bytes / RESERVE_DIVISOR)
+                .prepare(0, self.config.reserve() / RESERVE_DIVISOR)
                 .await?;
             self.pool.offer_ready(prepared);
         }

@@ -152,7 +152,7 @@ impl Store {
             .growth_bytes(taken_bytes, config.extent_growth_bytes)
             .clamp(min_bytes, config.sizes.extent_segment_bytes.max(min_bytes));
         for step in [max_bytes, min_bytes] {
-            if let Some(claim) = config.disk.claim(step, config.reserve_bytes).await {
+            if let Some(claim) = config.disk.claim(step, config.reserve()).await {
                 crate::reach!("extents-grow-by-less-than-a-step", step < max_bytes);
                 let allocated = self.allocate(min_bytes, step).await;
                 shared.publish_usage();

@@ -26,7 +26,7 @@ fn config(data: &Path) -> Config {
         },
         extent_growth_bytes: 1 << 20,
         free_log_segments: 2,
-        reserve_bytes: 0,
+        reserve_bytes: Some(0),
         background: false,
         ..Config::new(&crate::drives::DiskSpace::new(data), 3)
     }
@@ -620,7 +620,7 @@ fn the_pool_is_not_starved_once_a_segment_was_available() {
         put(&store, 1, 5000).await;
         store.shutdown().await;
         let full = Config {
-            reserve_bytes: u64::MAX / 2,
+            reserve_bytes: Some(u64::MAX / 2),
             ..config(data)
         };
         let store = Store::open(full).await.expect("open");
@@ -675,7 +675,7 @@ fn without_space_new_data_is_refused_and_deletes_free_space() {
         put_large(&store, 500, 1, 900_000).await;
         store.shutdown().await;
         let full = Config {
-            reserve_bytes: u64::MAX / 2,
+            reserve_bytes: Some(u64::MAX / 2),
             free_log_segments: 4,
             ..config(data)
         };

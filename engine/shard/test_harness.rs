@@ -37,7 +37,7 @@ pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteSt
     };
     let configure = |config| Config {
         sizes,
-        reserve_bytes: 1 << 20,
+        reserve_bytes: Some(1 << 20),
         background: false,
         ..config
     };

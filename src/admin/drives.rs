@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use engine::drives::DriveHistory;
-use engine::limits::RESERVE_BYTES;
 use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::shard::LocalDrive;
@@ -148,7 +147,7 @@ async fn confirmation_question(
 ) -> RpcResult<Option<String>> {
     let FileSystem {
         sharer,
-        free_bytes,
+        space,
         holds_a_drive,
     } = admin
         .drive_keeper
@@ -176,7 +175,7 @@ async fn confirmation_question(
         facts += "All shards in the data directory will move to the new drive, unless that \
                   directory is also given as a --drive. ";
     }
-    let room_bytes = free_bytes.saturating_sub(RESERVE_BYTES);
+    let room_bytes = space.free_bytes.saturating_sub(space.reserve_bytes);
     let needed_bytes = match leaving_drive {
         Some(number) => shard_bytes_on(admin, number).await,
         None => 0,
@@ -184,7 +183,7 @@ async fn confirmation_question(
     if room_bytes == 0 {
         facts += &format!(
             "The new drive has no room for shards: only {} are free. ",
-            bytes(free_bytes)
+            bytes(space.free_bytes)
         );
     } else if room_bytes < needed_bytes {
         facts += &format!(

@@ -43,6 +43,7 @@ pub mod record;
 pub mod remedy;
 pub mod replaced;
 pub mod reserve;
+pub mod space;
 pub mod user;
 
 use std::fs::{File, OpenOptions, TryLockError};

@@ -11,9 +11,9 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use engine::io::{fill_random, free_bytes};
-use engine::limits::METADATA_RESERVE_BYTES;
 
 use super::files;
+use super::space::Space;
 
 const RESERVE_FILE: &str = "reserve";
 /// The full size of the file.
@@ -49,7 +49,8 @@ fn try_draw(data_dir: &Path) -> io::Result<()> {
 }
 
 fn try_refill(data_dir: &Path) -> io::Result<()> {
-    if free_bytes(data_dir)? < METADATA_RESERVE_BYTES {
+    let space = Space::of(data_dir)?;
+    if space.free_bytes < space.reserve_bytes / 2 {
         return Ok(());
     }
     let mut file = OpenOptions::new()

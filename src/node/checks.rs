@@ -10,16 +10,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use engine::io::{ExecutorKind, Fallback};
-use engine::limits::{EXTENT_GROWTH_BYTES, LOG_SEGMENT_BYTES, RESERVE_BYTES};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 
 use crate::config::IoMode;
-use crate::data_dir::{LOG_DIR, METADATA_DIR};
+use crate::data_dir::space::Space;
+use crate::data_dir::{LOG_DIR, METADATA_DIR, files};
 use crate::error::{Error, Result};
-use crate::limits::STORES_PER_DRIVE_MAX;
+use crate::limits::FIRST_FILES_BYTES;
 
 /// The lowest open-file limit that a node accepts: it needs descriptors for segments, metadata tables and connections.
 const FILES_MIN: u64 = 256;
@@ -266,21 +266,19 @@ pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener
     )))
 }
 
-/// Checks that a new node has room for its first log segments and one large object, besides the reserve.
-pub fn first_space(data_dir: &Path, cores: u16) -> Result<()> {
-    let stores = u32::from(cores).min(STORES_PER_DRIVE_MAX);
-    // The Raft log and each store keep one segment open and one prepared.
-    let needed =
-        RESERVE_BYTES + EXTENT_GROWTH_BYTES + 2 * LOG_SEGMENT_BYTES * (u64::from(stores) + 1);
-    match engine::io::free_bytes(data_dir) {
-        Ok(free) if free < needed => Err(Error::refused(format!(
-            "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system",
-            data_dir.display(),
-            free >> 20,
-            needed >> 20
-        ))),
-        _ => Ok(()),
+/// Checks that a new node has room for its first files, besides the reserve.
+pub fn first_space(data_dir: &Path) -> Result<()> {
+    let space = Space::of(data_dir).map_err(|error| files::cannot("measure", data_dir, &error))?;
+    let needed = space.reserve_bytes + FIRST_FILES_BYTES;
+    if space.free_bytes >= needed {
+        return Ok(());
     }
+    Err(Error::refused(format!(
+        "{} has {} MiB free, and this node needs {} MiB to start: use a larger file system",
+        data_dir.display(),
+        space.free_bytes >> 20,
+        needed.div_ceil(1 << 20)
+    )))
 }
 
 /// Checks that this user can write the files of the Raft log, the metadata store and the cores. A start as root may have left

@@ -13,7 +13,7 @@ use raft::state::record::{DriveRecord, DriveState};
 use super::Plan;
 use crate::data_dir::drives::{
     DRIVES_MAX, Drive, DriveNotes, DriveOptions, DriveSource, Drives, FileSystem, FoundDrive,
-    MARKER_FILE, Origin, device, volume_and_free_bytes, with_deadline,
+    MARKER_FILE, Origin, device, volume_and_space, with_deadline,
 };
 use crate::data_dir::{DataDir, files};
 use crate::error::{Error, Result};
@@ -51,7 +51,7 @@ pub(super) fn open(
 ) -> Result<OpenDrives> {
     let record = &plan.identity.record;
     let system = DiskSpace::new(data.path());
-    let (volume, _) = volume_and_free_bytes(data.path()).map_err(|cause| {
+    let (volume, _) = volume_and_space(data.path()).map_err(|cause| {
         Error::refused(format!("cannot use {}: {cause}", data.path().display()))
     })?;
     system.set_device(device::describe(&volume));
@@ -263,7 +263,7 @@ impl DriveSource for HostDrives {
     }
 
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
-        let (volume, free_bytes) = volume_and_free_bytes(path)
+        let (volume, space) = volume_and_space(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
         let mut sharer = lock(&self.drives)
             .all
@@ -281,8 +281,7 @@ impl DriveSource for HostDrives {
             (Path::new("/"), "the root directory"),
         ] {
             if sharer.is_none()
-                && volume_and_free_bytes(path)
-                    .is_ok_and(|(other, _)| other.shares_disk_with(&volume))
+                && volume_and_space(path).is_ok_and(|(other, _)| other.shares_disk_with(&volume))
             {
                 sharer = Some(name.to_owned());
             }
@@ -291,7 +290,7 @@ impl DriveSource for HostDrives {
             with_deadline(path, |path| Ok(path.join(MARKER_FILE).exists())) == Ok(true);
         Ok(FileSystem {
             sharer,
-            free_bytes,
+            space,
             holds_a_drive,
         })
     }

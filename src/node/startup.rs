@@ -81,10 +81,7 @@ pub fn prepare(
     let listen = config.listen.unwrap_or(record.listen_address());
     checks::file_access(data.path())?;
     if !data.path().join(LOG_DIR).exists() {
-        checks::first_space(
-            data.path(),
-            if config.drives.is_empty() { cores } else { 0 },
-        )?;
+        checks::first_space(data.path())?;
     }
     let (addresses, port_claims) = claim_ports(&config, listen)?;
     let keys = Arc::new(master_keys::load(&config.keys, &record.cluster)?);

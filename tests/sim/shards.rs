@@ -129,7 +129,7 @@ impl Rig {
         );
         let configure = |config| Config {
             sizes: self.sizes,
-            reserve_bytes: RESERVE_BYTES,
+            reserve_bytes: Some(RESERVE_BYTES),
             ..config
         };
         let bytes =

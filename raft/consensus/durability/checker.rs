@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use engine::drives::NodeDrives;
 use engine::io::{File, Instant, Spool, now, sleep, sync_dir, timeout, unix_ms};
-use engine::limits::METADATA_STORE_RESERVE_BYTES;
 
 use super::checkpoint::{self, Checkpoint};
 use super::rebuild::{Rebuilder, find_base};
@@ -392,7 +391,7 @@ impl Checker {
             .borrow()
             .last()
             .map_or(0, |newest| newest.bytes);
-        let needed = bytes + bytes.min(METADATA_STORE_RESERVE_BYTES);
+        let needed = bytes + bytes.min(self.drives.system.metadata_store_reserve_bytes());
         if self.drives.system.measure().await < needed {
             // The older checkpoint is only a spare.
             kept.drain(..kept.len().saturating_sub(1));

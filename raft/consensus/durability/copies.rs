@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use engine::drives::{DiskSpace, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn, spawn_urgent, timeout};
-use engine::limits::{DISK_TIMEOUT, METADATA_RESERVE_BYTES};
+use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{Layout, Role};
 use futures_lite::future;
 
@@ -411,14 +411,15 @@ impl Copies {
         let copy_bytes = |drive: &NodeDrive| {
             checkpoint_bytes + 2 * self.config_for(&drive.disk).max_segment_bytes()
         };
+        let has_room = |drive: &NodeDrive| {
+            drive.disk.unclaimed_bytes() >= copy_bytes(drive) + drive.disk.metadata_reserve_bytes()
+        };
         let is_candidate = |drive: &&NodeDrive| match follower_on(drive) {
             Some(follower) => !follower.is_stopped.get(),
             None => {
                 failed_at(drive).is_none_or(|at| at.elapsed() >= RETRY_DELAY)
                     && !self.sweeping.borrow().contains(&drive.id.number())
-                    && (is_listed(drive)
-                        || drive.disk.unclaimed_bytes()
-                            >= copy_bytes(drive) + METADATA_RESERVE_BYTES)
+                    && (is_listed(drive) || has_room(drive))
             }
         };
         let mut candidates: Vec<&NodeDrive> = self.working_drives().filter(is_candidate).collect();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use engine::drives::DiskSpace;
 use engine::io::{remove_file, sleep, sync_dir};
-use engine::limits::{FILE_CHECK_INTERVAL, METADATA_RESERVE_BYTES};
+use engine::limits::FILE_CHECK_INTERVAL;
 use futures_lite::future;
 use openraft::storage::IOFlushed;
 
@@ -256,7 +256,7 @@ impl Follower {
         }
         let claim = self
             .disk
-            .claim(original.bytes, METADATA_RESERVE_BYTES)
+            .claim(original.bytes, self.disk.metadata_reserve_bytes())
             .await;
         let claim = claim.ok_or(io::ErrorKind::StorageFull)?;
         let copied = original.copy_to(directory).await;

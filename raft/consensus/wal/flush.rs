@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::buf::Buf;
 use engine::drives::IoSource;
 use engine::io::{ALIGNMENT, File, align_up, now, remove_file, sleep, spawn, sync_dir};
-use engine::limits::{FILE_CHECK_INTERVAL, METADATA_STORE_RESERVE_BYTES};
+use engine::limits::FILE_CHECK_INTERVAL;
 
 use super::record::LogRecord;
 use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
@@ -349,6 +349,9 @@ impl Wal {
     /// Recycles the oldest spare, unless the log has outgrown it and the disk has room for a longer segment.
     async fn create_or_recycle(&self, id: u64) -> io::Result<BlankSegment> {
         let config = &self.0.config;
+        // The limit and the reserve depend on the size of the disk, which a new node has not measured yet.
+        config.disk.measure().await;
+        let reserve = config.disk.metadata_store_reserve_bytes();
         let (used_bytes, spare_bytes) = {
             let state = self.0.state.borrow();
             let used_bytes: u64 = state.segments.iter().map(|segment| segment.bytes).sum();
@@ -356,7 +359,7 @@ impl Wal {
         };
         let bytes = used_bytes.clamp(config.min_segment_bytes(), config.max_segment_bytes());
         if spare_bytes.is_none_or(|spare_bytes| spare_bytes < bytes)
-            && let Some(growth) = config.disk.claim(bytes, METADATA_STORE_RESERVE_BYTES).await
+            && let Some(growth) = config.disk.claim(bytes, reserve).await
         {
             let created = segment::create(&config.directory, id, bytes).await;
             growth.settle().await;

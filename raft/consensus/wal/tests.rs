@@ -3,7 +3,6 @@ use std::path::Path;
 use engine::buf::Buf;
 use engine::drives::DiskSpace;
 use engine::io::{File, block_on, read_dir};
-use engine::limits::METADATA_STORE_RESERVE_BYTES;
 use openraft::storage::IOFlushed;
 
 use super::segment::Header;
@@ -131,7 +130,7 @@ fn a_log_reopens_after_the_disk_was_full() {
         append(&wal, [entry(0, 5000)]).await;
         let disk = wal.0.config.disk.clone();
         // Leave a margin for other processes, which are assumed to write less than half of the reserve meanwhile.
-        let rest = METADATA_STORE_RESERVE_BYTES / 2;
+        let rest = disk.metadata_store_reserve_bytes() / 2;
         disk.measure().await;
         let all = disk
             .claim(disk.unclaimed_bytes() - rest, 0)

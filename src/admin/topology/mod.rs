@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
 
+use engine::drives::reserve_for;
 use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, Role};
@@ -538,7 +539,7 @@ fn check_voters(status: &Status, voters: &[u32], node: u32, name: &str) -> RpcRe
     Ok(())
 }
 
-/// Returns the free bytes of the drives whose nodes have reported them.
+/// Returns the free bytes above the reserves of the drives whose nodes have reported them.
 fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
     let mut free = BTreeMap::new();
     for member in &status.members {
@@ -546,7 +547,7 @@ fn free_space(status: &Status) -> BTreeMap<DriveId, u64> {
             if let Some(bytes) = drive.free_bytes {
                 free.insert(
                     DriveId::new(member.number as u16, drive.number as u16),
-                    bytes,
+                    bytes.saturating_sub(reserve_for(drive.capacity_bytes)),
                 );
             }
         }

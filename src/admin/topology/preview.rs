@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::limits::RESERVE_BYTES;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, LayoutDrive, Role};
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
@@ -122,12 +121,9 @@ pub struct Forecast {
 }
 
 impl Forecast {
-    /// Begins a forecast. A drive whose `free` bytes are unknown counts as having room.
+    /// Begins a forecast. `free` has the free bytes of each drive above its reserve. A drive that it lacks counts as having room.
     pub fn new(layout: Rc<Layout>, free: &BTreeMap<DriveId, u64>) -> Forecast {
-        let room_of = |id| {
-            free.get(&id)
-                .map_or(u64::MAX, |free| free.saturating_sub(RESERVE_BYTES))
-        };
+        let room_of = |id| free.get(&id).copied().unwrap_or(u64::MAX);
         let room = layout
             .drives()
             .iter()
@@ -297,7 +293,7 @@ mod tests {
         let free = drives
             .iter()
             .zip(room)
-            .map(|(drive, room)| (DriveId::new(drive.0, drive.1), room + RESERVE_BYTES));
+            .map(|(drive, room)| (DriveId::new(drive.0, drive.1), *room));
         let mut forecast = Forecast::new(layout(drives), &free.collect());
         let drives = (1..=3).map(|node| DriveId::new(node, 1)).collect();
         forecast.add(

@@ -13,6 +13,7 @@ use super::Volume;
 use crate::data_dir::files::{self, Secrecy};
 use crate::data_dir::mirrored;
 use crate::data_dir::record::{self, RecordType};
+use crate::data_dir::space::Space;
 use crate::error::Error;
 
 /// The file that identifies a drive. It is [`mirrored`].
@@ -108,8 +109,8 @@ pub fn with_deadline<T: Send + 'static>(
     for_each(vec![path.to_owned()], work).remove(0)
 }
 
-/// Returns the volume and the free bytes of a directory's file system.
-pub fn volume_and_free_bytes(path: &Path) -> Result<(Volume, u64), String> {
+/// Returns the volume and the space of a directory's file system.
+pub fn volume_and_space(path: &Path) -> Result<(Volume, Space), String> {
     with_deadline(path, |path| {
         query_file_system(path).map_err(|error| match error.kind() {
             ErrorKind::NotFound => {
@@ -120,9 +121,9 @@ pub fn volume_and_free_bytes(path: &Path) -> Result<(Volume, u64), String> {
     })
 }
 
-fn query_file_system(path: &Path) -> std::io::Result<(Volume, u64)> {
-    let stat = rustix::fs::statvfs(path)?;
-    Ok((Volume::of(path)?, stat.f_bavail * stat.f_frsize))
+fn query_file_system(path: &Path) -> std::io::Result<(Volume, Space)> {
+    let space = Space::of(path)?;
+    Ok((Volume::of(path)?, space))
 }
 
 /// Examines a directory. It locks and writes only a drive of this `node` whose number passes `check`. The error is why the

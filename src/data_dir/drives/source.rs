@@ -6,6 +6,7 @@ use engine::drives::DriveConfig;
 use raft::state::record::DriveRecord;
 
 use super::IgnoredFlag;
+use crate::data_dir::space::Space;
 use crate::error::{Error, Result};
 
 /// A drive that is ready to be opened by the cores.
@@ -21,8 +22,8 @@ pub struct FileSystem {
     /// What else is on its disk, if anything: a drive, the data directory or the root
     /// directory.
     pub sharer: Option<String>,
-    /// Its free bytes.
-    pub free_bytes: u64,
+    /// Its free bytes and its reserve.
+    pub space: Space,
     /// Whether the directory is marked as a drive, so that it cannot become a new one.
     pub holds_a_drive: bool,
 }

@@ -9,8 +9,10 @@ use crate::text::{bytes, counted};
 
 /// A drive is almost full when less than one twentieth of the space for its shards is free.
 const ALMOST_FULL_DIVISOR: u64 = 20;
-/// A drive is also almost full when it has less room than this, bytes.
+/// A drive is also almost full when it has less room than this, bytes, unless it is so small that this is much of its space.
 const ALMOST_FULL_BYTES: u64 = 64 << 20;
+/// Such a drive is almost full when less than one quarter of the space for its shards is free.
+const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 
 /// Reports a drive's past corruption, and its most serious current problem.
 pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, drive: &Drive) {
@@ -127,7 +129,8 @@ fn is_almost_full(drive: &Drive, free_bytes: u64) -> bool {
         .room_bytes
         .unwrap_or(free_bytes.saturating_sub(RESERVE_BYTES));
     let shard_space = free_bytes.saturating_add(drive.used_bytes);
-    room < shard_space / ALMOST_FULL_DIVISOR || room < ALMOST_FULL_BYTES
+    let least_room = ALMOST_FULL_BYTES.min(shard_space / SMALL_ALMOST_FULL_DIVISOR);
+    room < least_room.max(shard_space / ALMOST_FULL_DIVISOR)
 }
 
 /// Whether a drive has yet to check its contents. The report of its own node is preferred, because

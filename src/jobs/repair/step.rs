@@ -12,7 +12,7 @@ use engine::erasure::Layout;
 use engine::frame::framed_len;
 use engine::hash::Plan;
 use engine::io::ALIGNMENT;
-use engine::limits::{RESERVE_BYTES, SMALL_BLOB_BYTES};
+use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::plan::{Action, Condition, Reason, Step};
 use engine::placement::{DriveId, Profile};
 use engine::shard::{BlobRef, Durable, LocalDrive};
@@ -24,8 +24,8 @@ use super::Repairer;
 use crate::jobs::{Context, JobError, change_blob};
 use crate::telemetry::metrics::JobProgress;
 
-/// Rebalancing leaves this much of a drive for clients and for repair, bytes.
-const REBALANCE_RESERVE_BYTES: u64 = 2 * RESERVE_BYTES;
+/// Rebalancing leaves this many times a drive's reserve for clients and for repair.
+const REBALANCE_RESERVES: u64 = 2;
 
 /// The stored size of one shard, bytes.
 fn shard_bytes(blob: &BlobRef, index: u8) -> u64 {
@@ -52,7 +52,8 @@ pub(super) fn charge_in_advance(action: &Action, blob_bytes: u64) -> Option<usiz
 
 /// Whether a shard of this size would cut into the space that rebalancing must leave free.
 fn is_almost_full(drive: &LocalDrive, shard_bytes: u64) -> bool {
-    drive.disk().unclaimed_bytes() < REBALANCE_RESERVE_BYTES + shard_bytes
+    let disk = drive.disk();
+    disk.unclaimed_bytes() < REBALANCE_RESERVES * disk.reserve_bytes() + shard_bytes
 }
 
 impl Repairer {

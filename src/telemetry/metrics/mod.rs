@@ -38,6 +38,8 @@ use raft::state::record::{EncryptionRecord, UsageRecord};
 pub struct SystemStats {
     /// Bytes left on the file system of the data directory.
     pub disk_available_bytes: Option<u64>,
+    /// Bytes that new objects leave free on that file system.
+    pub disk_reserve_bytes: u64,
     /// The fault, if any, that keeps that file system from accepting writes.
     pub disk_fault: Option<engine::drives::DiskFault>,
     /// Resident memory of the process.

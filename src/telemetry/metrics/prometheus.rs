@@ -523,7 +523,7 @@ fn node(out: &mut Families, registry: &StatsRegistry, readiness: Readiness) {
     let help = "Bytes reserved for deletes and metadata: with less free space, writes are refused with \
          507";
     out.gauge("hamster_disk_reserve_bytes", help, &[])
-        .sample(&[], engine::limits::RESERVE_BYTES as f64);
+        .sample(&[], system.disk_reserve_bytes as f64);
     let family = out.gauge(
         "hamster_resident_memory_bytes",
         "Resident memory of the process",

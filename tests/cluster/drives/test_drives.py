@@ -636,14 +636,14 @@ def test_a_small_second_disk_needs_consent_and_limits_the_usable_space(lab):
     point = disk.mounted(520)
     assert "from 4+2 to 1+1" in node.refuses("drive", "add", point)
     node.does("drive", "add", point, "--yes")
-    assert node.status()["data"]["usable_bytes"] < 520 * MIB - 256 * MIB
+    assert node.status()["data"]["usable_bytes"] < 520 * MIB * 2 / 3
 
 
 @pytest.mark.root
 def test_a_replacement_that_is_too_small_needs_consent_and_can_be_taken_back(lab):
     node, point = node_with_own_disk(lab)
     objects = node.fill("k", 10, 20 * MIB)
-    small = disk.mounted(340)
+    small = disk.mounted(120)
     assert "the old drive holds" in node.refuses("drive", "replace", point, small)
     node.does("drive", "replace", point, small, "--yes")
     assert "hamster drive add" in node.refuses("undrain", "--node", node.name, "--drive", point)

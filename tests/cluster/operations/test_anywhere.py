@@ -91,11 +91,11 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
 def test_a_file_system_that_is_too_small_is_refused_with_the_size_needed(lab):
     """On Docker's /dev/shm, a node waited for ever, and blamed a missing quorum."""
     point = tmpfs()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64m", "none", point], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "none", point], check=True)
     add_cleanup(subprocess.run, ["umount", "-l", point])
     node = lab.node(data_dir=point / "data", drives=0)
-    assert "needs 704 MiB" in node.refusal()
-    subprocess.run(["mount", "-o", "remount,size=708m", point], check=True)
+    assert "needs 40 MiB" in node.refusal()
+    subprocess.run(["mount", "-o", "remount,size=128m", point], check=True)
     node.start()
     node.set_up()
     node.check({**node.fill("small", 1, 20), **node.fill("large", 1, 3 << 20)})
