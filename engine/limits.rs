@@ -219,6 +219,8 @@ pub const MAX_CHUNK_ENDS: usize = if cfg!(sim) { 3 } else { 64 };
 pub const INDEX_TABLES: usize = if cfg!(sim) { 1 } else { 64 };
 /// The cache's admission filter remembers one recent read for each this many bytes of the cache.
 pub const CACHE_BYTES_PER_FILTER_SLOT: usize = 4 << 10;
+/// A long read enters the cache if it recurs before such reads have covered the cache's size divided by this.
+pub const CACHE_LONG_READS_DIVISOR: usize = 4;
 /// Maximum number of data ids in one request to another node.
 pub const IDS_PER_REQUEST: usize = if cfg!(sim) { 2 } else { 500 };
 /// Maximum number of blocks of one shard in a step of a rebuild or a scrub; a power of two.

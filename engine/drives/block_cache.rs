@@ -1,12 +1,14 @@
 //! The node's cache of frequently read blocks. It is needed because direct I/O bypasses the kernel's page cache.
 //!
-//! It serves short reads: small objects, and hot ranges of large ones, such as the footer of a Parquet file. Blobs are
-//! immutable, so entries are never invalidated. A block is admitted when it is read twice in close succession, so a scan over
-//! many blobs evicts nothing and copies nothing.
+//! Blobs are immutable, so entries are never invalidated. Blocks are admitted when they are read twice in close succession, so a
+//! scan over many blobs evicts nothing and copies nothing.
+//!
+//! Short reads (small objects, and ranges such as the footer of a Parquet file) are remembered block by block. Long reads have a
+//! filter of their own, which counts bytes: a loop over more large objects than the cache holds would otherwise flush it.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crossbeam::utils::CachePadded;
@@ -14,7 +16,10 @@ use crossbeam::utils::CachePadded;
 use crate::FixedState;
 use crate::frame::blocks_of;
 use crate::ids::DataId;
-use crate::limits::{BLOCK_PAYLOAD_BYTES, CACHE_BYTES_PER_FILTER_SLOT, CACHE_SECTION_BYTES};
+use crate::limits::{
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, CACHE_BYTES_PER_FILTER_SLOT, CACHE_LONG_READS_DIVISOR,
+    CACHE_SECTION_BYTES,
+};
 use crate::lru::LruCache;
 
 type Section = LruCache<Arc<[u8]>>;
@@ -42,6 +47,11 @@ pub(crate) struct BlockCache {
     sections: Box<[CachePadded<Mutex<Section>>]>,
     /// The admission filter: fingerprints of recently read blocks, indexed by a hash of their keys.
     recent_reads: Box<[AtomicU32]>,
+    /// The admission filter of long reads: the fingerprint of a read's first block, and below it the value of `long_blocks` before
+    /// that read. Its length is the number of blocks within which a read must recur.
+    long_reads: Box<[AtomicU64]>,
+    /// Counts the blocks of long reads, and wraps around.
+    long_blocks: CachePadded<AtomicU32>,
 }
 
 impl std::fmt::Debug for BlockCache {
@@ -55,7 +65,10 @@ impl BlockCache {
         let sections = (capacity_bytes / CACHE_SECTION_BYTES).max(1);
         let slots = (capacity_bytes / CACHE_BYTES_PER_FILTER_SLOT).max(1);
         let new_section = |_| Mutex::new(LruCache::new(capacity_bytes / sections)).into();
+        let long_slots = (capacity_bytes / CACHE_LONG_READS_DIVISOR / BLOCK_BYTES).max(1);
         BlockCache {
+            long_reads: (0..long_slots).map(|_| AtomicU64::new(0)).collect(),
+            long_blocks: CachePadded::default(),
             sections: (0..sections).map(new_section).collect(),
             recent_reads: (0..slots).map(|_| AtomicU32::new(0)).collect(),
         }
@@ -89,10 +102,33 @@ impl BlockCache {
         let fingerprint = (hash >> 32) as u32;
         let was_read_recently = slot.swap(fingerprint, Ordering::Relaxed) == fingerprint;
         if was_read_recently {
-            let copy = payload.into();
-            self.section(hash)
-                .insert(&key, copy, payload.len(), |_| false);
+            self.insert(blob, block, payload);
         }
+    }
+
+    /// Records that a long read takes `blocks` from disk. Returns whether it should [insert](BlockCache::insert) them, because it
+    /// repeats a recent read.
+    pub(crate) fn admits_long_read(&self, blob: DataId, blocks: Range<u64>) -> bool {
+        let window_blocks = self.long_reads.len() as u64;
+        let count = blocks.end - blocks.start;
+        if count > window_blocks {
+            return false;
+        }
+        let hash = FixedState.hash_one(key(blob, blocks.start));
+        let fingerprint = hash >> 32;
+        let position = self.long_blocks.fetch_add(count as u32, Ordering::Relaxed);
+        let slot = &self.long_reads[hash as usize % self.long_reads.len()];
+        let previous = slot.swap((fingerprint << 32) | u64::from(position), Ordering::Relaxed);
+        let blocks_since = position.wrapping_sub(previous as u32);
+        previous >> 32 == fingerprint && u64::from(blocks_since) <= window_blocks
+    }
+
+    /// Caches the payload of a block.
+    pub(crate) fn insert(&self, blob: DataId, block: u64, payload: &[u8]) {
+        let key = key(blob, block);
+        let copy = payload.into();
+        self.section(FixedState.hash_one(key))
+            .insert(&key, copy, payload.len(), |_| false);
     }
 
     fn section(&self, hash: u64) -> MutexGuard<'_, Section> {
@@ -131,6 +167,22 @@ mod tests {
         assert_eq!(read(&cache, BLOB, 3..7).unwrap(), b"load");
         assert_eq!(read(&cache, BLOB, 0..8), None);
         assert_eq!(read(&cache, DataId([8; 16]), 0..7), None);
+    }
+
+    #[test]
+    fn a_long_read_is_admitted_if_it_recurs_but_not_in_a_loop_over_much_data() {
+        let cache = BlockCache::new(32 << 20);
+        for _ in 0..3 {
+            for blob in 0..10 {
+                assert!(!cache.admits_long_read(DataId([blob; 16]), 0..16));
+            }
+        }
+        let hot = DataId([99; 16]);
+        assert!(!cache.admits_long_read(hot, 0..16));
+        for _ in 0..2 {
+            assert!(!cache.admits_long_read(BLOB, 0..129), "it is too long");
+        }
+        assert!(cache.admits_long_read(hot, 0..16));
     }
 
     #[test]

@@ -533,8 +533,8 @@ impl ByteStore {
         self.0.cache_hits.get()
     }
 
-    pub(crate) fn note_read(&self, blob: DataId, block: u64, payload: &[u8]) {
-        self.0.cache.note_read(blob, block, payload);
+    pub(crate) fn cache(&self) -> &BlockCache {
+        &self.0.cache
     }
 
     /// Waits for a permit to copy `bytes` bytes. Hold it while writing one blob from the contents of another.

@@ -394,7 +394,7 @@ impl ObjectStream {
         if let Some(key) = self.key_resolver.data_key(blob)? {
             reader = reader.decrypt(key);
         }
-        self.reader = Some((reader, length));
+        self.reader = Some((reader.through_cache(), length));
         self.reader_end = self.offset + length;
         self.unopened_bytes -= length;
         self.offset = 0;

@@ -8,6 +8,7 @@
 //! memory per request is bounded, and none is held after [`BlobReader::release`]. Not handled here: choosing the object
 //! version, and repair.
 
+mod cached;
 mod copies;
 mod hedge;
 mod piece;
@@ -18,6 +19,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
+use cached::Caching;
 use copies::{Copies, open_copy};
 use piece::{Piece, Slot};
 use sharded::{Pinning, ShardedReader};
@@ -59,6 +61,7 @@ pub struct BlobReader {
     /// The pieces that follow, each with its blocks.
     ahead: VecDeque<(Range<u64>, JoinHandle<Result<Piece>>)>,
     encryption: Encryption,
+    caching: Caching,
     /// The tag of the last block, if it is returned encrypted.
     tag: Option<Tag>,
 }
@@ -114,6 +117,16 @@ enum Source {
     Sharded(Rc<ShardedReader>),
 }
 
+impl Source {
+    /// Pins enough shards to read the blob later, even if it is deleted meanwhile. Returns whether that has succeeded.
+    async fn pin(&self) -> bool {
+        match self {
+            Source::Whole(shard) => shard.hold().await.is_ok(),
+            Source::Sharded(sharded) => Box::pin(sharded.hold()).await,
+        }
+    }
+}
+
 impl BlobReader {
     /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
     /// `shards` are its shards, in order. `located` is the location of the only shard on this node, if the caller knows it.
@@ -163,6 +176,7 @@ impl BlobReader {
             window: first_window(length, bytes.budget()),
             ahead: VecDeque::new(),
             encryption: Encryption::None,
+            caching: Caching::Off,
             tag: None,
         }
     }
@@ -200,7 +214,7 @@ impl BlobReader {
         self.piece.iter().flat_map(|piece| {
             self.verified
                 .iter()
-                .map(|(buf, bytes)| &piece.bufs[*buf][bytes.clone()])
+                .map(|(buf, bytes)| &piece.bytes(*buf)[bytes.clone()])
         })
     }
 
@@ -237,11 +251,7 @@ impl BlobReader {
     /// Releases all memory. Unconsumed bytes are read again when needed, even if the blob is deleted meanwhile. A blob of one
     /// piece that is already deleted stays in memory, because it could not be read again.
     pub async fn release(&mut self) {
-        let is_pinned = match &self.source {
-            Source::Whole(shard) => shard.hold().await.is_ok(),
-            Source::Sharded(sharded) => Box::pin(sharded.hold()).await,
-        };
-        if !is_pinned {
+        if !self.source.pin().await {
             crate::reach!("read-buffer-kept");
             return;
         }
@@ -267,7 +277,7 @@ impl BlobReader {
             return Ok(None);
         };
         self.consume(bytes.len());
-        Ok(self.piece.as_ref().map(|piece| &piece.bufs[buf][bytes]))
+        Ok(self.piece.as_ref().map(|piece| &piece.bytes(buf)[bytes]))
     }
 
     /// Like [`BlobReader::next`], with the tag of an encrypted block.
@@ -370,6 +380,11 @@ impl BlobReader {
             .piece
             .as_mut()
             .unwrap_or_else(|| unreachable!("the block is loaded"));
+        let index = (block - piece.blocks.start) as usize;
+        if let Some(cached) = piece.cached.get(index) {
+            self.verified.push((index, 0..cached.len()));
+            return Ok(());
+        }
         let Slot { buf, start } = piece.slot(block);
         let expected_len = payload_of_block(self.blob.size, block);
         let framed = piece
@@ -382,9 +397,13 @@ impl BlobReader {
             return Err(Corrupt::Block(block as u32).into());
         }
         self.tag = tag;
-        if self.class == MemoryClass::Small && tag.is_none() {
-            self.bytes
-                .note_read(self.blob.data_id, block, &framed[..len]);
+        if tag.is_none() {
+            let cache = self.bytes.cache();
+            if self.class == MemoryClass::Small {
+                cache.note_read(self.blob.data_id, block, &framed[..len]);
+            } else if self.caching == Caching::Filling {
+                cache.insert(self.blob.data_id, block, &framed[..len]);
+            }
         }
         let block_offset = block * BLOCK_PAYLOAD_BYTES as u64;
         let from = self.range.start.saturating_sub(block_offset) as usize;
@@ -395,6 +414,13 @@ impl BlobReader {
 
     /// Returns the piece that begins with the next block, and reads further pieces ahead.
     async fn load(&mut self) -> Result<Piece> {
+        // Boxed, so that its state does not enlarge every short read.
+        if self.caching == Caching::Reading
+            && let Some(piece) = Box::pin(self.load_cached()).await
+        {
+            self.widen_window();
+            return Ok(piece);
+        }
         let is_first = self.ahead.is_empty();
         let piece = match self.ahead.pop_front() {
             Some((blocks, read)) if blocks.start == self.blocks.start => {
@@ -405,7 +431,7 @@ impl BlobReader {
                 self.read_now().await?
             }
         };
-        self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
+        self.widen_window();
         // The read-ahead grows as the client consumes it, so that a client that stalls early holds little.
         let new_reads = if is_first { 1 } else { 3 };
         for _ in 0..new_reads {
@@ -419,6 +445,10 @@ impl BlobReader {
             self.ahead.push_back(read);
         }
         Ok(piece)
+    }
+
+    fn widen_window(&mut self) {
+        self.window = (self.window * SLICE_BLOCKS).min(PIECE_BLOCKS);
     }
 
     async fn read_now(&mut self) -> Result<Piece> {

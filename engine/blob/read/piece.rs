@@ -6,6 +6,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
+use crate::drives::CachedBytes;
 use crate::limits::BLOCK_BYTES;
 
 /// A set of shard indexes.
@@ -55,10 +56,12 @@ pub(super) struct Slot {
     pub(super) start: usize,
 }
 
-/// Framed blocks, not yet verified.
+/// Framed blocks, not yet verified, or payloads from the cache.
 pub(super) struct Piece {
     pub(super) blocks: Range<u64>,
     pub(super) bufs: SmallVec<[Buf; 1]>,
+    /// For a piece from the cache: the requested bytes of each block. It then has no buffers and no slots.
+    pub(super) cached: SmallVec<[CachedBytes; 1]>,
     /// The position of each block.
     pub(super) slots: SmallVec<[Slot; 1]>,
     pub(super) held: BudgetPermit,
@@ -84,10 +87,36 @@ impl Piece {
         Piece {
             blocks,
             bufs: smallvec![buf],
+            cached: SmallVec::new(),
             slots,
             held,
             delivered: ShardSet::default(),
             missing: ShardSet::default(),
+        }
+    }
+
+    /// Creates a piece from the requested bytes of cached blocks.
+    pub(super) fn from_cache(
+        blocks: Range<u64>,
+        cached: SmallVec<[CachedBytes; 1]>,
+        held: BudgetPermit,
+    ) -> Piece {
+        Piece {
+            blocks,
+            bufs: SmallVec::new(),
+            cached,
+            slots: SmallVec::new(),
+            held,
+            delivered: ShardSet::default(),
+            missing: ShardSet::default(),
+        }
+    }
+
+    /// Returns the buffer, or the cached block, with this index.
+    pub(super) fn bytes(&self, index: usize) -> &[u8] {
+        match self.cached.get(index) {
+            Some(cached) => cached,
+            None => &self.bufs[index],
         }
     }
 

@@ -233,6 +233,7 @@ impl ShardedReader {
         Ok(Piece {
             blocks,
             bufs,
+            cached: SmallVec::new(),
             slots,
             held,
             delivered,

@@ -472,3 +472,39 @@ fn a_read_of_small_shards_outlasts_their_deletion_and_the_reuse_of_their_logs() 
         assert!(stores[0].take_suspects().is_empty());
     });
 }
+
+#[test]
+fn a_read_that_begins_in_the_cache_outlasts_the_deletion_of_its_blob() {
+    on_nodes(3, async |profile, stores, _| {
+        let payload = pattern(3_000_000);
+        let blob = write(profile, &stores, 1, &payload, true).await;
+        let bytes = &stores[0];
+        let holder = bytes.budget().holder();
+        let open = |range| {
+            BlobReader::new(bytes, &holders(&stores), &holder, blob, None, range).through_cache()
+        };
+        for _ in 0..2 {
+            let mut reader = open(0..1_500_000);
+            while reader.next().await.expect("read").is_some() {}
+        }
+        assert_eq!(bytes.cache_hits(), 0);
+        let mut reader = open(70_001..2_900_000);
+        let mut found = reader.fill().await.expect("read")[..5].to_vec();
+        reader.consume(5);
+        for store in &stores {
+            store
+                .first_drive()
+                .delete(PARTITION, vec![blob.data_id])
+                .await
+                .expect("deleted");
+        }
+        while let Some(block) = reader.next().await.expect("read") {
+            found.extend_from_slice(block);
+            if found.len() < 300_000 {
+                reader.release().await;
+            }
+        }
+        assert!(found == payload[70_001..2_900_000]);
+        assert!(bytes.cache_hits() > 1);
+    });
+}

@@ -324,8 +324,7 @@ fn core_resources(out: &mut Families, cores: &Cores) {
     let help = "Rows read from the metadata store";
     let family = out.counter("hamster_metadata_cache_misses_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.cache_misses as f64);
-    let help =
-        "Small objects and short ranges served from the in-memory cache, without a disk read";
+    let help = "Short reads, and pieces of long reads, served from the in-memory cache";
     let family = out.counter("hamster_blob_cache_hits_total", help, &["core"]);
     sample_cores(family, cores, |stats| stats.blob_cache_hits as f64);
 }
