@@ -205,7 +205,7 @@ pub(crate) fn verify_body(
 }
 
 impl Received {
-    /// Finishes a writer whose digests include the MD5. `key` is the blob's wrapped data key.
+    /// Finishes a writer. If its digests lack the MD5, call [`Received::set_md5`]. `key` is the blob's wrapped data key.
     pub(crate) async fn finish(
         writer: Box<BlobWriter>,
         key: Option<Box<WrappedKey>>,
@@ -275,6 +275,11 @@ impl Received {
     /// The checksum of the bytes.
     pub(crate) fn checksum(&self) -> Option<hash::Checksum> {
         self.digests.checksum
+    }
+
+    /// Sets the MD5 of the bytes, which was known in advance.
+    pub(crate) fn set_md5(&mut self, md5: Bytes16) {
+        self.blob.md5 = Some(md5);
     }
 
     /// The MD5 of the bytes.

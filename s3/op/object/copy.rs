@@ -388,6 +388,8 @@ struct Source {
     id: Option<String>,
     stream: Box<ObjectStream>,
     size: u64,
+    /// The MD5 of the bytes to copy, if the version's record has it.
+    md5: Option<Bytes16>,
     /// Limits concurrent copies: each holds read buffers while it waits for write buffers, so too
     /// many could deadlock.
     _permit: (FairPermit, Permit),
@@ -468,7 +470,10 @@ impl Source {
                     name.bucket.as_str(),
                     name.key.as_str(),
                 );
+                // The record of a multipart object, or of one with a client's key, holds another hash.
+                let has_md5 = size == version.size && version.part_count == 0 && key.is_none();
                 return Ok(Source {
+                    md5: has_md5.then_some(version.md5),
                     version,
                     id,
                     stream,
@@ -488,12 +493,13 @@ impl Source {
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<Box<Received>> {
         let plan = Plan {
-            md5: true,
+            md5: self.md5.is_none(),
             checksum: Some(checksum),
             ..Plan::default()
         };
         let (mut writer, key) =
             receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
+        let known_md5 = self.md5;
         let copy = async move {
             while self.stream.left() > 0 {
                 let slice = self.stream.fill().await?;
@@ -507,6 +513,9 @@ impl Source {
             Received::finish(writer, key).await
         };
         let mut copied = ex.with_keepalive(pin!(copy)).await?;
+        if let Some(md5) = known_md5 {
+            copied.set_md5(md5);
+        }
         copied.hide_md5(ex, customer_key)?;
         Ok(copied)
     }

@@ -231,3 +231,19 @@ def test_a_copy_can_ask_for_a_checksum(s3, bucket, source):
     assert (
         s3.head_object(Bucket=bucket, Key="dst", ChecksumMode="ENABLED")["ChecksumSHA256"] == result["ChecksumSHA256"]
     )
+
+
+def test_a_copy_has_the_md5_of_its_bytes_whatever_the_etag_of_its_source(s3, bucket, source):
+    def etag_of(body):
+        return f'"{hashlib.md5(body).hexdigest()}"'
+
+    target = {"Bucket": bucket, "Key": "parts"}
+    upload = s3.create_multipart_upload(**target)["UploadId"]
+    part = {**target, "UploadId": upload, "PartNumber": 1, "CopySource": source}
+    assert s3.upload_part_copy(**part, CopySourceRange="bytes=0-5")["CopyPartResult"]["ETag"] == etag_of(b"source")
+    etag = s3.upload_part_copy(**part)["CopyPartResult"]["ETag"]
+    assert etag == etag_of(b"source body")
+    s3.complete_multipart_upload(
+        **target, UploadId=upload, MultipartUpload={"Parts": [{"PartNumber": 1, "ETag": etag}]}
+    )
+    assert s3.copy_object(Bucket=bucket, Key="copy", CopySource=target)["CopyObjectResult"]["ETag"] == etag

@@ -171,6 +171,16 @@ def test_an_object_with_a_clients_key_is_read_with_that_key_only(s3, bucket, ref
         s3.get_object(Bucket=bucket, Key="k", **client_key())
 
 
+def test_a_copy_neither_inherits_nor_reveals_the_md5_behind_a_clients_key(s3, bucket):
+    body = b"a secret"
+    md5 = s3.put_object(Bucket=bucket, Key="plain", Body=body)["ETag"]
+    hidden = s3.copy_object(Bucket=bucket, Key="hidden", CopySource=f"{bucket}/plain", **client_key())
+    uploaded = s3.put_object(Bucket=bucket, Key="hidden", Body=body, **client_key())
+    assert md5 != hidden["CopyObjectResult"]["ETag"] == uploaded["ETag"]
+    opened = s3.copy_object(Bucket=bucket, Key="k", CopySource=f"{bucket}/hidden", **client_key(prefix="CopySource"))
+    assert opened["CopyObjectResult"]["ETag"] == md5
+
+
 def test_copies_take_the_key_of_their_source_and_another_for_themselves(s3, bucket, refused):
     body = os.urandom(300_000)
     source = {"CopySource": f"{bucket}/source"}
