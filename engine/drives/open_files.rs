@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError};
+
+use crossbeam::sync::{ShardedLock, ShardedLockReadGuard, ShardedLockWriteGuard};
 
 use crate::format::Class;
 use crate::io::File;
@@ -18,7 +20,8 @@ pub(crate) type SegmentKey = (usize, Class, u32);
 
 /// The open segment files of one drive.
 pub struct OpenFiles {
-    table: RwLock<Table>,
+    /// Every read of a shard takes this lock, so the cores do not all share one word of it.
+    table: ShardedLock<Table>,
     limit: AtomicUsize,
 }
 
@@ -42,7 +45,7 @@ impl Table {
 impl Default for OpenFiles {
     fn default() -> OpenFiles {
         OpenFiles {
-            table: RwLock::default(),
+            table: ShardedLock::default(),
             limit: AtomicUsize::new(DEFAULT_OPEN_FILES),
         }
     }
@@ -105,11 +108,11 @@ impl OpenFiles {
         table.files.remove(&key)
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Table> {
+    fn read(&self) -> ShardedLockReadGuard<'_, Table> {
         self.table.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Table> {
+    fn write(&self) -> ShardedLockWriteGuard<'_, Table> {
         self.table.write().unwrap_or_else(PoisonError::into_inner)
     }
 }

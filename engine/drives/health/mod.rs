@@ -4,6 +4,7 @@
 //! gives the counts to the [`detector`]. A disk that completes writes, however long its queue, is busy and not hung. A probe can
 //! only prove a fault: a disk whose segments have failed must pass a *trial*, which is a real write in each of its stores.
 
+mod counters;
 mod detector;
 mod history;
 
@@ -14,6 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
+use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
 
@@ -182,46 +184,13 @@ pub fn probe_page(count: u64) -> Buf {
     page
 }
 
-#[derive(Debug, Default)]
-struct Counters {
-    in_flight: AtomicU64,
-    succeeded: AtomicU64,
-    failed: AtomicU64,
-    slow: AtomicU64,
-    micros: AtomicU64,
-    /// The mean duration of recent operations; 0 before the first.
-    latency_micros: AtomicU64,
-}
-
-impl Counters {
-    /// Takes the counts since the last call.
-    fn sample(&self) -> Sample {
-        let sample = Sample {
-            in_flight: self.in_flight.load(Relaxed),
-            succeeded: self.succeeded.swap(0, Relaxed),
-            failed: self.failed.swap(0, Relaxed),
-            slow: self.slow.swap(0, Relaxed),
-            micros: self.micros.swap(0, Relaxed),
-        };
-        if let Some(mean) = sample.micros.checked_div(sample.completed()) {
-            let before = match self.latency_micros.load(Relaxed) {
-                0 => mean,
-                before => before,
-            };
-            let smoothed = (before * (LATENCY_SMOOTHING - 1) + mean) / LATENCY_SMOOTHING;
-            self.latency_micros.store(smoothed, Relaxed);
-        }
-        sample
-    }
-}
-
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts an operation as in flight until dropped.
 struct InFlight<'a> {
-    counters: &'a Counters,
+    counters: &'a Counts,
     /// The counter to increment on drop; `None` if the operation was cancelled.
     result: Option<&'a AtomicU64>,
     began: Instant,
@@ -467,7 +436,7 @@ impl DiskSpace {
     ) -> io::Result<T> {
         let mut in_flight = self.begin(source);
         let result = operation.await;
-        let Counters {
+        let Counts {
             succeeded, failed, ..
         } = in_flight.counters;
         in_flight.result = Some(if result.as_ref().is_err_and(is_fault) {
@@ -486,7 +455,7 @@ impl DiskSpace {
     }
 
     fn begin(&self, source: IoSource) -> InFlight<'_> {
-        let counters = &self.health.sources[source as usize];
+        let counters = self.health.sources[source as usize].of_this_thread();
         counters.in_flight.fetch_add(1, Relaxed);
         InFlight {
             counters,
