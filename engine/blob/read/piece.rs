@@ -14,6 +14,9 @@ use crate::limits::BLOCK_BYTES;
 pub(super) struct ShardSet(u64);
 
 impl ShardSet {
+    /// Indexes are below this.
+    pub(super) const CAPACITY: u8 = 64;
+
     pub(super) fn insert(&mut self, shard: u8) {
         self.0 |= 1 << shard;
     }

@@ -1,5 +1,6 @@
 //! Reads a blob that is stored as several shards. It reads the data shards, and reconstructs blocks from any k shards
-//! if a data shard is missing, corrupt, slow, or on a faulty disk.
+//! if a data shard is missing, corrupt, slow, or on a faulty disk. A parity shard on this node replaces a data shard on another,
+//! because reconstructing a block costs less than sending it through TLS.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -43,7 +44,7 @@ struct Progress {
     requested: ShardSet,
     /// Shards that have delivered all stripes of the piece, or have no blocks in them.
     complete: ShardSet,
-    /// Shards that are late, or were avoided from the start.
+    /// Shards that are late, or were avoided or bypassed from the start.
     slow: ShardSet,
     failed: ShardSet,
     /// Failed shards that are not stored or are corrupt.
@@ -61,12 +62,12 @@ impl Progress {
         self.awaited.overlaps(slow_or_failed) && expected.len() < k
     }
 
-    /// Chooses one of `shards` for a hedged read, and prefers one that is not slow.
-    fn next_hedge(&self, shards: Range<u8>) -> Option<u8> {
+    /// Chooses one of `shards` for a hedged read, and prefers one that is not slow, and then one that is `local`.
+    fn next_hedge(&self, shards: Range<u8>, local: ShardSet) -> Option<u8> {
         let used = self.requested.union(self.complete).union(self.failed);
         shards
             .filter(|shard| !used.contains(*shard))
-            .min_by_key(|shard| self.slow.contains(*shard))
+            .min_by_key(|shard| (self.slow.contains(*shard), !local.contains(*shard)))
     }
 }
 
@@ -74,6 +75,8 @@ impl Progress {
 pub(super) struct ShardedReader {
     blob: BlobRef,
     shards: Box<[Rc<ShardReader>]>,
+    /// The shards on this node.
+    local: ShardSet,
     /// Whether k shards are pinned, which lasts until this is dropped.
     is_pinned: Cell<bool>,
 }
@@ -84,9 +87,16 @@ impl ShardedReader {
             .zip(holders)
             .map(|(index, holder)| Rc::new(ShardReader::new(holder, blob, index, Hold::All, None)))
             .collect();
+        let mut local = ShardSet::default();
+        for (index, holder) in (0..ShardSet::CAPACITY).zip(holders) {
+            if holder.drive.is_local() {
+                local.insert(index);
+            }
+        }
         ShardedReader {
             blob,
             shards,
+            local,
             is_pinned: Cell::new(false),
         }
     }
@@ -103,7 +113,40 @@ impl ShardedReader {
     pub(super) fn buffer_bytes(&self, blocks: &Range<u64>) -> usize {
         let is_degraded = self.data_shards().any(|shard| shard.is_avoided());
         let bytes = (blocks.end - blocks.start) as usize * BLOCK_BYTES;
-        if is_degraded { 2 * bytes } else { bytes }
+        if is_degraded || !self.bypassed(blocks).is_empty() {
+            2 * bytes
+        } else {
+            bytes
+        }
+    }
+
+    /// Returns the data shards on other nodes whose part of `blocks` is reconstructed from a parity shard on this node. That needs
+    /// whole stripes, so it would only add reads to a piece that has parts of them.
+    fn bypassed(&self, blocks: &Range<u64>) -> ShardSet {
+        let k = self.blob.profile.k;
+        let mut bypassed = ShardSet::default();
+        // The parity is needed for a shard that is down or faulty.
+        if self.data_shards().any(|shard| shard.is_avoided()) {
+            return bypassed;
+        }
+        let is_at_end = blocks.end == block_count(self.blob.size);
+        let has_whole_stripes = blocks.start.is_multiple_of(k.into())
+            && (is_at_end || blocks.end.is_multiple_of(k.into()));
+        if !has_whole_stripes {
+            return bypassed;
+        }
+        let local_parity = self
+            .indexes()
+            .skip(k.into())
+            .filter(|index| self.local.contains(*index) && !self.shard(*index).is_avoided());
+        let remote_data = (0..k).filter(|index| !self.local.contains(*index));
+        for (_, index) in local_parity.zip(remote_data) {
+            if self.stripes(index, blocks).is_empty() {
+                break;
+            }
+            bypassed.insert(index);
+        }
+        bypassed
     }
 
     /// Pins the shards that can be reached, unless k are pinned already. Returns whether k are pinned now.
@@ -250,7 +293,7 @@ impl ShardedReader {
         let mut progress = self.start_reads(blocks, &mut reads);
         while !progress.awaited.is_empty() && progress.complete.len() < k {
             while progress.needs_hedge(k)
-                && let Some(index) = progress.next_hedge(self.indexes())
+                && let Some(index) = progress.next_hedge(self.indexes(), self.local)
             {
                 progress.requested.insert(index);
                 reads.start(
@@ -293,10 +336,11 @@ impl ShardedReader {
         Ok((runs, progress.missing))
     }
 
-    /// Starts reading `blocks` from the data shards that hold them, unless a shard is avoided.
+    /// Starts reading `blocks` from the data shards that hold them, unless a shard is avoided or bypassed.
     fn start_reads(&self, blocks: &Range<u64>, reads: &mut Reads) -> Progress {
         let k = u64::from(self.blob.profile.k);
         let mut progress = Progress::default();
+        let bypassed = self.bypassed(blocks);
         for index in self.indexes() {
             // The stripes in which this shard has one of `blocks`.
             let first = blocks.start.saturating_sub(index.into()).div_ceil(k);
@@ -308,7 +352,7 @@ impl ShardedReader {
             let stripes = self.stripes(index, blocks);
             if stripes.is_empty() {
                 progress.complete.insert(index);
-            } else if self.shard(index).is_avoided() {
+            } else if bypassed.contains(index) || self.shard(index).is_avoided() {
                 progress.slow.insert(index);
             } else if holds_blocks {
                 if stripes == (first..end) {

@@ -14,7 +14,7 @@ use crate::frame::frame;
 use crate::hash::Plan;
 use crate::io::{JoinHandle, Listener, Stream, block_on, sleep, spawn, timeout};
 use crate::limits::{BODY_BUDGET_BYTES, PEER_TIMEOUT};
-use crate::shard::test_harness::{directory, fill, keep, on_one_core, pattern, start};
+use crate::shard::test_harness::{directory, fill, flip, keep, on_one_core, pattern, start};
 use crate::shard::{BlobRef, Drive, Holder, Placement, RemoteDrive};
 use crate::transport::link::Link;
 use crate::transport::link_pool::Links;
@@ -552,4 +552,67 @@ fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
         })
         .expect("executor");
     }
+}
+
+#[test]
+fn a_local_parity_shard_spares_the_read_of_a_remote_data_shard() {
+    let directories = [(); 3].map(|()| directory());
+    block_on(async {
+        let bytes = start(1, directories[0].path()).await;
+        let requests = Rc::new(Cell::new(0));
+        let mut stores = vec![bytes.clone()];
+        let mut drives = Vec::new();
+        let mut links = Vec::new();
+        for directory in &directories[1..] {
+            let store = start(1, directory.path()).await;
+            stores.push(store.clone());
+            let node_drives = store.node_drives().clone();
+            let requests = requests.clone();
+            let (drive, here, there) = peer(move |channel| {
+                requests.update(|count| count + 1);
+                spawn(serve(store.clone(), channel));
+            })
+            .await;
+            there.report_drives(&node_drives);
+            drives.push(drive);
+            links.push((here, there));
+        }
+        drives.push(bytes.clone().into());
+        bytes.allow_small_shards();
+        let holders: Vec<_> = drives.iter().cloned().map(Holder::from).collect();
+        for (id, length) in [(1, 256 << 10), (2, 900_000)] {
+            let payload = pattern(length);
+            let blob = keep(
+                write_blob(&bytes, &drives, id, &payload)
+                    .await
+                    .expect("written"),
+            )
+            .await;
+            let read =
+                async || read_to_vec(&bytes, &holders, blob, None, 0..u64::MAX, length).await;
+            // A read that is late on a busy machine is hedged, and then takes both data shards.
+            for attempt in 1.. {
+                requests.set(0);
+                assert!(read().await.expect("read") == payload);
+                if requests.get() == 1 {
+                    break;
+                }
+                assert!(attempt < 100, "{length} bytes always take two requests");
+            }
+
+            let drive = bytes.first_drive();
+            let parity = drive
+                .locate(7, blob.data_id, 2, Hold::All)
+                .await
+                .expect("there");
+            flip(&drive, 0, &parity.locations[0], 70_000).await;
+            assert!(read().await.expect("read") == payload);
+            drive.delete(7, vec![blob.data_id]).await.expect("deleted");
+            assert!(read().await.expect("read") == payload);
+        }
+        for store in stores {
+            store.home().close().await;
+        }
+    })
+    .expect("executor");
 }
