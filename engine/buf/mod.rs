@@ -5,11 +5,13 @@
 //! requests use is bounded by the memory budget ([`crate::budget`]).
 
 mod memory;
+mod striped;
 
 use std::cell::{Cell, RefCell};
 use std::ops::{Deref, DerefMut};
 
 use memory::Memory;
+pub use striped::StripedBuf;
 
 use crate::limits::BUFFER_POOL_BYTES;
 

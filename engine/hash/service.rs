@@ -22,7 +22,7 @@ use kernels::stream::{HashFunction, MAX_STREAMS, Stream};
 use smallvec::{SmallVec, smallvec};
 
 use super::{ChecksumAlgorithm, ChecksumState, Digests, Md5, Plan, Sha256, update_many};
-use crate::buf::Buf;
+use crate::buf::StripedBuf;
 use crate::io;
 
 /// Shorter pieces are hashed immediately: queueing them would cost more than it saves.
@@ -98,7 +98,7 @@ impl Lane {
 type SharedLane = Rc<RefCell<Lane>>;
 
 struct Job {
-    buf: Buf,
+    buf: StripedBuf,
     ranges: Ranges,
     deferred: bool,
     /// How many of the ranges are hashed.
@@ -514,7 +514,12 @@ impl BodyHash {
     ///
     /// # Panics
     /// If a range lies outside the buffer.
-    pub async fn update(&mut self, buf: Buf, ranges: Ranges, urgency: Urgency) -> Buf {
+    pub async fn update(
+        &mut self,
+        buf: StripedBuf,
+        ranges: Ranges,
+        urgency: Urgency,
+    ) -> StripedBuf {
         for range in &ranges {
             self.update_checksum(&buf[range.clone()]);
         }
@@ -673,8 +678,7 @@ mod tests {
                 ..Plan::default()
             });
             for _ in 0..2 {
-                let mut buf = Buf::with_capacity(QUEUE_MIN_BYTES);
-                buf.set_len(QUEUE_MIN_BYTES);
+                let buf = StripedBuf::new(1, QUEUE_MIN_BYTES);
                 let mut update =
                     pin!(body.update(buf, smallvec![0..QUEUE_MIN_BYTES], Urgency::Prompt));
                 assert!(poll_once(update.as_mut()).await.is_none());

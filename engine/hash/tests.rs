@@ -3,7 +3,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::buf::Buf;
+use crate::buf::{Buf, StripedBuf};
 use crate::io;
 
 fn run<T>(future: impl Future<Output = T>) -> T {
@@ -67,7 +67,7 @@ fn crcs_of_parts_combine_into_the_crc_of_the_whole() {
 }
 
 /// Lays out `bytes` as the write path does: payloads of `block` bytes, each followed by a trailer.
-fn in_blocks(bytes: &[u8], block: usize) -> (Buf, Ranges) {
+fn in_blocks(bytes: &[u8], block: usize) -> (StripedBuf, Ranges) {
     let mut buf = Buf::with_capacity(3 + bytes.len() + 5 * bytes.len().div_ceil(block.max(1)));
     buf.extend_from_slice(&[9; 3]);
     let mut ranges = Ranges::new();
@@ -76,10 +76,10 @@ fn in_blocks(bytes: &[u8], block: usize) -> (Buf, Ranges) {
         buf.extend_from_slice(payload);
         buf.extend_from_slice(&[8; 5]);
     }
-    (buf, ranges)
+    (buf.into(), ranges)
 }
 
-fn one_range(bytes: &[u8]) -> (Buf, Ranges) {
+fn one_range(bytes: &[u8]) -> (StripedBuf, Ranges) {
     in_blocks(bytes, bytes.len())
 }
 
@@ -116,8 +116,9 @@ async fn digest_pieces(
         } else {
             Urgency::Prompt
         };
-        let expected = buf.to_vec();
-        assert_eq!(&body.update(buf, ranges, urgency).await[..], expected);
+        let used = 0..ranges.last().map_or(0, |range| range.end);
+        let expected = buf[used.clone()].to_vec();
+        assert_eq!(body.update(buf, ranges, urgency).await[used], expected);
         while let Some(digest) = body.next_chunk() {
             known.push(digest);
         }

@@ -1,6 +1,7 @@
 //! Encrypts the blocks of a blob on the write path, after they have been hashed.
 
 use super::{BlobWriter, block_id};
+use crate::buf::StripedBuf;
 use crate::crypto::{Encryptor, Tag};
 use crate::frame::{close_block, payload_of_block, tag_of};
 use crate::io;
@@ -18,11 +19,17 @@ impl BlobWriter {
         self.tag = tag;
     }
 
-    /// Writes the trailers of the last blocks, held in `buf`, for the shards of `profile`. Encrypts them first if
+    /// Writes the trailers of the last blocks, the first `len` bytes of `buf`, for the shards of `profile`. Encrypts them first if
     /// enabled.
-    pub(super) async fn finalise_blocks(&mut self, buf: &mut [u8], profile: Profile) {
-        let first_block = self.closed_blocks - buf.len().div_ceil(BLOCK_BYTES) as u64;
-        for (block, area) in (first_block..).zip(buf.chunks_mut(BLOCK_BYTES)) {
+    pub(super) async fn finalise_blocks(
+        &mut self,
+        buf: &mut StripedBuf,
+        len: usize,
+        profile: Profile,
+    ) {
+        let first_block = self.closed_blocks - len.div_ceil(BLOCK_BYTES) as u64;
+        for (block, start) in (first_block..).zip((0..len).step_by(BLOCK_BYTES)) {
+            let area = &mut buf[start..len.min(start + BLOCK_BYTES)];
             let payload = payload_of_block(self.received, block);
             let tag = match &mut self.encryptor {
                 Some(encryptor) => Some(encryptor.encrypt(&mut area[..payload])),

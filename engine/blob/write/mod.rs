@@ -33,7 +33,7 @@ use smallvec::SmallVec;
 use stripes::encode_stripes;
 
 use crate::budget::{Budget, BudgetHolder, BudgetPermit, Class as MemoryClass};
-use crate::buf::Buf;
+use crate::buf::{Buf, StripedBuf};
 use crate::crypto::{Encryptor, Tag};
 use crate::erasure::{Layout, Position, REED_SOLOMON};
 use crate::error::{Error, Result};
@@ -85,7 +85,8 @@ pub struct BlobWriter {
 
 /// The buffer being filled.
 struct Filling {
-    buf: Buf,
+    /// Has a part for each data shard, unless it is parked or the blob is known to be small.
+    buf: StripedBuf,
     held: BudgetPermit,
     /// Whether the buffer was shrunk to the bytes received, and has no room for more.
     parked: bool,
@@ -348,35 +349,31 @@ impl BlobWriter {
             .max(parked_blocks / k + 1)
             .min(self.shards[0].room());
         let limit = stripes * k * BLOCK_BYTES;
-        let (class, limit, capacity) = match self.size {
-            // A small blob stays in one buffer.
-            Some(size) if size <= SMALL_BLOB_BYTES as u64 => {
-                (MemoryClass::Small, usize::MAX, framed_len(size) as usize)
-            }
-            Some(_) => {
-                let framed_left =
-                    usize::try_from(framed_len(fill as u64 + bytes_left)).unwrap_or(usize::MAX);
-                (
-                    MemoryClass::Large,
-                    limit,
-                    limit.min(framed_left.saturating_add(start)),
-                )
-            }
-            None => (MemoryClass::Large, limit, limit),
+        let framed_left = match self.size {
+            Some(_) => start + framed_len(fill as u64 + bytes_left) as usize,
+            None => limit,
         };
-        let capacity = capacity.max(ALIGNMENT).next_power_of_two();
+        let is_small = self.size.is_some() && self.may_be_small();
+        let (class, limit, width) = if is_small {
+            // A small blob stays in one buffer.
+            (MemoryClass::Small, usize::MAX, 1)
+        } else {
+            (MemoryClass::Large, limit, k)
+        };
+        // Few different sizes keep the pool of buffers effective.
+        let capacity = limit.min(framed_left);
+        let shard_bytes = match width {
+            1 => capacity.max(ALIGNMENT).next_power_of_two(),
+            _ => capacity.div_ceil(width * BLOCK_BYTES) * BLOCK_BYTES,
+        };
         // Also reserve memory for the parity blocks.
-        let held = self
-            .holder
-            .acquire(class, capacity * self.shards.len() / k)
-            .await?;
-        let mut buf = Buf::with_capacity(capacity);
-        buf.set_len(buf.capacity());
+        let held_bytes = width * shard_bytes * self.shards.len() / k;
+        let held = self.holder.acquire(class, held_bytes).await?;
+        let mut buf = StripedBuf::new(width, shard_bytes);
         let mut spilled = None;
         if let Some(parked) = self.filling.take() {
             let spilled_bytes = parked.spilled.as_ref().map_or(0, |spilled| spilled.bytes);
-            buf[spilled_bytes..start + fill]
-                .copy_from_slice(&parked.buf[..start + fill - spilled_bytes]);
+            buf.copy_from(spilled_bytes, &parked.buf, 0..start + fill - spilled_bytes);
             spilled = parked.spilled;
         }
         self.filling = Some(Filling {
@@ -442,7 +439,7 @@ impl BlobWriter {
         filling.start += if self.encryptor.is_some() {
             block_len(filling.fill)
         } else {
-            let area = &mut filling.buf[filling.start..];
+            let area = &mut filling.buf[filling.start..filling.start + block_len(filling.fill)];
             close_block(area, filling.fill, self.tag.take(), id)
         };
         filling.fill = 0;
@@ -529,8 +526,7 @@ impl BlobWriter {
                 unhashed.is_empty() || self.hash.is_none(),
                 "blocks are hashed before they are encrypted"
             );
-            self.finalise_blocks(&mut buf[..start], self.profile())
-                .await;
+            self.finalise_blocks(&mut buf, start, self.profile()).await;
         }
         if self.hash.is_none() {
             unhashed.clear();
@@ -538,7 +534,7 @@ impl BlobWriter {
         let extent_bytes = self.extent_bytes();
         if let [shard] = &mut self.shards[..] {
             let blocks = Blocks {
-                buf,
+                buf: buf.into_contiguous(start),
                 held: Some(held),
                 unhashed,
             };
@@ -553,10 +549,10 @@ impl BlobWriter {
         };
         let first_stripe =
             (self.closed_blocks - start.div_ceil(BLOCK_BYTES) as u64) / u64::from(self.blob.k);
-        let pieces = encode_stripes(layout, self.blob.data_id, first_stripe, &buf[..start])?;
-        drop(buf);
+        let pieces = encode_stripes(layout, self.blob.data_id, first_stripe, buf, start)?;
         let bytes_per_shard = held.bytes() / pieces.len();
-        for (index, (buf, len)) in pieces.into_iter().enumerate() {
+        for (index, buf) in pieces.into_iter().enumerate() {
+            let len = buf.len();
             if len == 0 || self.has_failed(index) {
                 continue;
             }
@@ -677,10 +673,10 @@ impl BlobWriter {
                 if self.blob.k > 1 || self.encryptor.is_some() {
                     // The trailers are missing or name different shards, but each copy holds all
                     // blocks.
-                    self.finalise_blocks(&mut buf[..start], self.profile().for_small())
+                    self.finalise_blocks(&mut buf, start, self.profile().for_small())
                         .await;
                 }
-                buf.set_len(start);
+                let mut buf = buf.into_contiguous(start);
                 // Shrink a buffer that was allocated for a blob of unknown length.
                 if 2 * start.next_multiple_of(ALIGNMENT) < buf.capacity() {
                     buf = buf.clone();
@@ -760,7 +756,7 @@ impl BlobWriter {
                 held,
             }) = unhashed
             {
-                drop(hash.update(buf, unhashed, Urgency::Deferred).await);
+                drop(hash.update(buf.into(), unhashed, Urgency::Deferred).await);
                 drop(held);
             }
             hash.finish()

@@ -6,7 +6,7 @@
 //! to spare, the whole stripes are sent and the incomplete stripe stays in memory.
 
 use super::{BlobWriter, Filling, failure_of_shard, piece_blocks};
-use crate::buf::Buf;
+use crate::buf::{Buf, StripedBuf};
 use crate::crypto::{Encryptor, Tag};
 use crate::error::{Error, Result};
 use crate::frame::block_len;
@@ -116,9 +116,8 @@ impl BlobWriter {
         if needed_bytes.next_multiple_of(ALIGNMENT) >= filling.buf.capacity() {
             return Ok(());
         }
-        let mut rest = Buf::with_capacity(needed_bytes);
-        rest.extend_from_slice(&filling.buf[..kept_bytes]);
-        rest.set_len(rest.capacity());
+        let mut rest = StripedBuf::new(1, needed_bytes);
+        rest.copy_from(0, &filling.buf, 0..kept_bytes);
         filling.buf = rest;
         filling.held.shrink(filling.buf.capacity());
         filling.parked = true;
@@ -138,9 +137,8 @@ impl BlobWriter {
         filling.start -= start;
         let fill = filling.fill;
         let limit = filling.limit;
-        let mut buf = Buf::with_capacity(start + block_len(fill));
-        buf.extend_from_slice(&filling.buf[filling.start..][..start + fill]);
-        buf.set_len(buf.capacity());
+        let mut buf = StripedBuf::new(1, start + block_len(fill));
+        buf.copy_from(0, &filling.buf, filling.start..filling.start + start + fill);
         let held = filling.held.split(buf.capacity());
         // A flush numbers its blocks backwards from the last closed one.
         let kept_blocks = (start / BLOCK_BYTES) as u64;
@@ -174,7 +172,7 @@ impl BlobWriter {
         let mut spilled = filling.spilled.take().unwrap_or_else(Spilled::empty);
         let from = spilled.bytes;
         let to = align_down(fill as u64) as usize;
-        let block = &filling.buf[start..];
+        let block = &filling.buf[start..start + fill];
         let pages = (to > from).then(|| copy_of(&block[from..to]));
         let rest = copy_of(&block[to..fill]);
         let mut held = filling.held.split(to - from + rest.capacity());
@@ -196,7 +194,7 @@ impl BlobWriter {
         self.handing_off = false;
         held.shrink(rest.capacity());
         self.filling = (fill > 0).then_some(Filling {
-            buf: rest,
+            buf: rest.into(),
             held,
             parked: true,
             start: 0,
@@ -241,7 +239,7 @@ impl BlobWriter {
             return Err(Error::Busy(crate::error::busy::SPILL_LOST));
         }
         spilled.decrypt(&mut pages)?;
-        filling.buf[..spilled.bytes].copy_from_slice(&pages);
+        filling.buf[0..spilled.bytes].copy_from_slice(&pages);
         self.handing_off = false;
         Ok(())
     }

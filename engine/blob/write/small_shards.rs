@@ -36,25 +36,22 @@ impl BlobWriter {
             unreachable!("the blob is in the buffer");
         };
         if self.encryptor.is_some() {
-            self.finalise_blocks(&mut buf[..start], self.profile())
-                .await;
+            self.finalise_blocks(&mut buf, start, self.profile()).await;
         }
         crate::reach!("small-shards-stored");
         let blob_ref = self.blob_ref();
         let blob = self.blob;
-        let pieces = encode_stripes(blob_ref.layout(), blob.data_id, 0, &buf[..start])?;
-        drop(buf);
+        let pieces = encode_stripes(blob_ref.layout(), blob.data_id, 0, buf, start)?;
         let bytes_per_shard = held.bytes() / pieces.len();
         let shards = (0..).zip(pieces).zip(take(&mut self.shards));
-        let writes = shards.map(|((index, (mut framed, len)), writer)| {
+        let writes = shards.map(|((index, framed), writer)| {
             let drive = self.placement.drives()[usize::from(index)].clone();
             let held = held.split(bytes_per_shard);
             async move {
                 // A blob of a few blocks leaves some shards empty.
-                if len == 0 {
+                if framed.is_empty() {
                     return writer.finish(blob).await;
                 }
-                framed.set_len(len);
                 let stored = drive.store(SmallShard::of(blob, index, framed)).await;
                 drop(held);
                 stored
