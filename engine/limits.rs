@@ -61,6 +61,8 @@ pub const ABORT_AFTER_STALL: Duration = Duration::from_secs(1);
 /// Maximum number of blocks that one write or read of a large blob moves. Every extent but the last one of a shard holds a
 /// multiple of it.
 pub const PIECE_BLOCKS: usize = if cfg!(sim) { 8 } else { 16 };
+/// While memory is plentiful, a write of a long blob has at least this many blocks for each shard.
+pub const SHARD_WRITE_BLOCKS: usize = PIECE_BLOCKS / 2;
 /// Maximum number of writes in flight for one request.
 pub const WRITES_IN_FLIGHT: usize = 4;
 /// Maximum number of writes of large blobs that one core has in flight on one drive. A drive that hangs keeps their buffers.

@@ -13,7 +13,9 @@ use crate::frame::block_len;
 use crate::hash::{Crc32c, Ranges};
 use crate::ids::DataId;
 use crate::io::{ALIGNMENT, align_down};
-use crate::limits::{BLOCK_BYTES, PIECE_BLOCKS, SLICE_BLOCKS};
+use crate::limits::{
+    BLOCK_BYTES, PIECE_BLOCKS, SHARD_WRITE_BLOCKS, SLICE_BLOCKS, WRITES_IN_FLIGHT,
+};
 use crate::placement::ack::write_quorum;
 
 /// The start of an incomplete block, written to the block's final position on disk.
@@ -73,9 +75,15 @@ impl BlobWriter {
         } else {
             SLICE_BLOCKS
         };
-        piece_blocks(self.bytes.budget())
+        let blocks = piece_blocks(self.bytes.budget())
             .min(self.window)
-            .min(max_blocks)
+            .min(max_blocks);
+        // Each shard's part of a buffer is one write and one message, which should not shrink as k grows.
+        let wide_bytes = SHARD_WRITE_BLOCKS * BLOCK_BYTES * self.shards.len();
+        if blocks == PIECE_BLOCKS && self.bytes.budget().can_spare(WRITES_IN_FLIGHT * wide_bytes) {
+            return blocks.max(SHARD_WRITE_BLOCKS * usize::from(self.blob.k));
+        }
+        blocks
     }
 
     /// Releases the memory that a stalled body does not need. A large body keeps less than a stripe, or less

@@ -508,3 +508,30 @@ fn a_read_that_begins_in_the_cache_outlasts_the_deletion_of_its_blob() {
         assert!(bytes.cache_hits() > 1);
     });
 }
+
+#[test]
+fn the_writes_of_a_shard_do_not_shrink_with_more_data_shards() {
+    for nodes in [3, 5, 6] {
+        on_nodes(nodes, async |profile, stores, _| {
+            let bytes = &stores[0];
+            let placement = place(profile, &stores).expect("one node per shard");
+            let holder = bytes.budget().holder();
+            let id = DataId([1; 16]);
+            let writer = BlobWriter::new(
+                bytes,
+                placement,
+                &holder,
+                PARTITION,
+                id,
+                Some(64 << 20),
+                Plan::default(),
+            );
+            let mut writer = writer.expect("writer");
+            fill(&mut writer, &pattern(300_000), usize::MAX)
+                .await
+                .expect("written");
+            let limit = writer.filling.as_ref().expect("a buffer").limit;
+            assert_eq!(limit / usize::from(profile.k), 512 << 10);
+        });
+    }
+}
