@@ -113,16 +113,19 @@ pub fn blocks_of(range: Range<u64>) -> Range<u64> {
     first_block..last_block + 1
 }
 
-fn checksum(covered: [&[u8]; 2], id: BlockId) -> u32 {
-    let mut salt = [0; 21];
+/// Computes the checksum of a block from its padded payload, and its trailer behind the checksum.
+fn checksum([body, trailer]: [&[u8]; 2], id: BlockId) -> u32 {
+    const COVERED_BYTES: usize = BLOCK_TRAILER_BYTES - CRC.end;
+    // Each update has a fixed cost that exceeds that of these few bytes, so they are joined.
+    let mut rest = [0; COVERED_BYTES + 21];
+    let (covered, salt) = rest.split_at_mut(COVERED_BYTES);
+    covered.copy_from_slice(trailer);
     salt[..16].copy_from_slice(&id.data_id.0);
     salt[16] = id.shard;
     salt[17..].copy_from_slice(&id.block.to_le_bytes());
     let mut crc = Crc32c::new();
-    for bytes in covered {
-        crc.update(bytes);
-    }
-    crc.update(&salt);
+    crc.update(body);
+    crc.update(&rest);
     crc.finish()
 }
 

@@ -98,6 +98,15 @@ impl RecordHeader {
     /// # Panics
     /// If `out` is shorter than that.
     pub fn encode(&self, salt: Salt, out: &mut [u8]) {
+        self.encode_without_batch(out);
+        RecordHeader::put_in_batch(out, salt, self.batch, self.batch_bytes);
+    }
+
+    /// Like [`RecordHeader::encode`], but leaves the batch fields and the checksum to [`RecordHeader::put_in_batch`].
+    ///
+    /// # Panics
+    /// If `out` is shorter than a header.
+    pub fn encode_without_batch(&self, out: &mut [u8]) {
         let out = &mut out[..HEADER_BYTES];
         out.fill(0);
         out[..4].copy_from_slice(&MAGIC);
@@ -118,10 +127,9 @@ impl RecordHeader {
         out[44..48].copy_from_slice(&self.body_bytes.to_le_bytes());
         out[48..56].copy_from_slice(&self.blob.payload_bytes.to_le_bytes());
         out[56..64].copy_from_slice(&self.blob.created_ms.to_le_bytes());
-        set_batch_and_crc(out, salt, self.batch, self.batch_bytes);
     }
 
-    /// Puts a record into a batch: sets the batch fields of an encoded header and recomputes its checksum.
+    /// Puts a record into a batch: sets the batch fields of an encoded header and computes its checksum.
     ///
     /// # Panics
     /// If `encoded` is shorter than a header.

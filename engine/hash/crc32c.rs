@@ -33,9 +33,7 @@ impl Crc32c {
 
 /// Computes the CRC-32C of `bytes`.
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    let mut crc = Crc32c::new();
-    crc.update(bytes);
-    crc.finish()
+    crc_fast::crc32_iscsi(bytes)
 }
 
 #[cfg(test)]

@@ -150,12 +150,8 @@ impl Batch {
             batch: 0,
             batch_bytes: 0,
         };
-        // The real salt is applied in `finish`, once the segment is known.
-        let no_salt = Salt {
-            segment: 0,
-            generation: 0,
-        };
-        header.encode(no_salt, &mut self.buf[start..]);
+        // The checksum needs the salt, so `finish` adds it once the segment is known.
+        header.encode_without_batch(&mut self.buf[start..]);
         self.buf.pad_to(crate::format::UNIT_BYTES as usize);
         self.records.push(start as u32);
         start as u64
