@@ -82,7 +82,8 @@ def test_a_hamster_gets_the_existing_versions_and_then_each_change_exactly(lab, 
         0,
         0,
     )
-    assert node.status()["health"]["status"] == "OK" and f"b/{bucket}" in node.screen()
+    node.shows(lambda status: status["health"]["status"] == "OK")
+    assert f"b/{bucket}" in node.screen()
     assert node.metric("hamster_rule_lag_seconds", kind="replication", bucket=bucket, rule="all") == 0
 
 
