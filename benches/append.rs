@@ -13,7 +13,7 @@ use engine::io;
 use engine::segment::{Config, Store};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 const PAYLOAD_BYTES: usize = 4096;
 

@@ -11,7 +11,7 @@ use raft::state::kv::{Kv, MemoryKv};
 use raft::state::record::{BlobRecord, Bytes16, ObjectHeaders, VersionRecord};
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 const NOW_MS: u64 = 1_750_000_000_000;
 const KEYS: u64 = 100_000;

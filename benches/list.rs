@@ -11,7 +11,7 @@ use raft::state::record::{BlobRecord, Bytes16, Record, VersionRecord};
 use s3::xml::list as xml;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 const BUCKET: &str = "photos";
 const FOLDERS: u32 = 1100;

@@ -5,9 +5,8 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-/// mimalloc keeps freed buffers mapped. With the system allocator, every large buffer would page-fault again.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 fn main() -> ExitCode {
     if let Some(code) = hamster::run_if_kafka_producer() {

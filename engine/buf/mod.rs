@@ -4,12 +4,14 @@
 //! in steady state no memory is allocated and no page faults occur. The pool's size is bounded; the memory that
 //! requests use is bounded by the memory budget ([`crate::budget`]).
 
+mod allocator;
 mod memory;
 mod striped;
 
 use std::cell::{Cell, RefCell};
 use std::ops::{Deref, DerefMut};
 
+pub use allocator::Allocator;
 use memory::Memory;
 pub use striped::StripedBuf;
 

@@ -14,7 +14,7 @@ use clap::Parser;
 use workload::Operation;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 /// Loads an S3 server and prints one line of JSON. Exits with 1 if any request failed.
 #[derive(Parser)]

@@ -50,7 +50,7 @@ use std::process::ExitCode;
 
 #[cfg(sim)]
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: engine::buf::Allocator = engine::buf::Allocator;
 
 #[cfg(sim)]
 fn main() -> ExitCode {

@@ -34,7 +34,7 @@ BODY = value(1, 4096)
 COLUMNS = ("instructions", "hashing", "allocations", "clock reads")
 # Valgrind has no SHA-NI, so hashes and ciphers take many more instructions there than on a server.
 HASHING = re.compile(r"sha2::|(kernels|hash)::(md5|sha256|sha_ni|lanes|stitch)|md5::|crc_fast|aes|gcm|sha256_block")
-ALLOCATOR = re.compile(r"mi_(malloc|zalloc|realloc)_aligned('\d+)?")
+ALLOCATOR = re.compile(r"mi_(malloc|(malloc|zalloc|realloc)_aligned)('\d+)?")
 COST = re.compile(r"[-+*\d]+ (\d+)")
 
 

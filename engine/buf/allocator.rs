@@ -1,0 +1,72 @@
+//! The global allocator: mimalloc, which keeps freed buffers mapped. With the system allocator, every large buffer would
+//! page-fault again.
+//!
+//! The `mimalloc` crate always calls the functions for aligned blocks, which take twice the instructions.
+
+#![allow(unsafe_code)]
+
+use std::alloc::{GlobalAlloc, Layout};
+
+use libmimalloc_sys as mimalloc;
+
+/// mimalloc, for `#[global_allocator]`.
+pub struct Allocator;
+
+/// Whether every block of mimalloc has this alignment. Its blocks consist of whole words.
+fn is_word_aligned(layout: Layout) -> bool {
+    layout.align() <= size_of::<usize>()
+}
+
+// SAFETY: mimalloc returns null or an unused block of the requested size and alignment, on any thread, and never unwinds.
+unsafe impl GlobalAlloc for Allocator {
+    #[inline]
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: any size is allowed, and the alignment is a power of two.
+        unsafe {
+            if is_word_aligned(layout) {
+                mimalloc::mi_malloc(layout.size()).cast()
+            } else {
+                mimalloc::mi_malloc_aligned(layout.size(), layout.align()).cast()
+            }
+        }
+    }
+
+    #[inline]
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: as for `alloc`.
+        unsafe { mimalloc::mi_zalloc_aligned(layout.size(), layout.align()).cast() }
+    }
+
+    #[inline]
+    unsafe fn dealloc(&self, block: *mut u8, _: Layout) {
+        // SAFETY: the caller has the block from this allocator.
+        unsafe { mimalloc::mi_free(block.cast()) }
+    }
+
+    #[inline]
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+        // SAFETY: the caller has the block from this allocator.
+        unsafe { mimalloc::mi_realloc_aligned(block.cast(), new_size, layout.align()).cast() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_of_every_size_have_their_alignment() {
+        for alignment in [1, 8, 16, 64, 4096] {
+            for size in 1..300 {
+                let layout = Layout::from_size_align(size, alignment).unwrap();
+                // SAFETY: the size is not zero, and each block is freed once.
+                unsafe {
+                    for block in [(); 4].map(|()| Allocator.alloc(layout)) {
+                        assert!(!block.is_null() && block.addr().is_multiple_of(alignment));
+                        Allocator.dealloc(block, layout);
+                    }
+                }
+            }
+        }
+    }
+}
