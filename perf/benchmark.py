@@ -86,16 +86,21 @@ def floors(size, all_nodes):
             }
 
 
+def secured_contenders(args, nodes):
+    """Yields the name, the start and the program of each server with HTTPS."""
+    yield "Hamster", servers.secured_hamster, binary()
+    if nodes > 1:
+        # MinIO's profile.
+        yield "Hamster, 3+1", functools.partial(servers.secured_hamster, profile="3+1"), binary()
+    if args.before:
+        yield "Hamster, earlier build", servers.secured_hamster, args.before
+    if args.minio:
+        yield "MinIO", servers.secured_minio, args.minio
+
+
 def run_workloads(args):
-    secured = [
-        ("Hamster", servers.secured_hamster, binary()),
-        ("Hamster, earlier build", servers.secured_hamster, args.before),
-        ("MinIO", servers.secured_minio, args.minio),
-    ]
     for nodes in args.nodes:
-        for name, start, program in secured:
-            if not program:
-                continue
+        for name, start, program in secured_contenders(args, nodes):
             with start(program, nodes) as (endpoint, certificate):
                 for result in workloads.run(endpoint, certificate, args.fill, args.duration):
                     yield {**result, "server": name, "nodes": nodes}

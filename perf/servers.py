@@ -81,7 +81,7 @@ def hamster(program, count, *flags):
 
 
 @contextlib.contextmanager
-def secured_hamster(program, count):
+def secured_hamster(program, count, profile=None):
     """Like `hamster`, with HTTPS. Yields the endpoint of the restricted key, and the certificate."""
     directory = temp_dir("keys")
     certificate, key = make_certificate(directory)
@@ -102,6 +102,8 @@ def secured_hamster(program, count):
             "--data-dir",
             nodes[0].data_dir,
         )
+        if profile:
+            nodes[0].cli("profile", profile, "--yes", "--data-dir", nodes[0].data_dir)
         yield endpoint(nodes[-1].s3_port, nodes, *USER), certificate
 
 

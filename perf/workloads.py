@@ -59,6 +59,8 @@ def run(endpoint, certificate, objects, seconds):
     filling = {"bucket": f"{BUCKET}-filling", "size": 100_000, "keys": objects}
     yield measure("PUT 100 kB", "put", requests=objects, **filling)
     yield measure("GET 100 kB", "get", seconds=seconds, **filling)
+    yield measure("HEAD", "head", seconds=seconds, **filling)
+    yield measure("LIST of up to 1,000 keys", "list", seconds=seconds, connections=4, **filling)
     yield measure("PUT 4 KiB", "put", requests=SMALL["keys"], **SMALL)
     yield measure("overwrite 4 KiB", "put", seconds=seconds, **SMALL)
     yield measure("overwrite 4 KiB, one connection", "put", seconds=seconds, connections=1, **SMALL)
@@ -67,8 +69,12 @@ def run(endpoint, certificate, objects, seconds):
         uploads = pool.submit(load, "put", seconds=seconds, **UPLOADS)
         yield measure("the same beside PUTs of 4 MiB, with their CPU", "get", seconds=seconds, connections=1, **SMALL)
         uploads.result()
+    yield measure("copy 4 KiB", "copy", seconds=seconds, **SMALL)
     yield measure("DELETE", "delete", requests=SMALL["keys"], **SMALL)
-    yield measure("PUT 64 MiB", "put", requests=LARGE["keys"], connections=4, **LARGE)
-    yield measure("GET 64 MiB", "get", seconds=seconds, connections=4, **LARGE)
-    yield measure("GET 64 MiB, one connection", "get", seconds=seconds, connections=1, **LARGE)
+    for suffix, connections in (("", 8), (", one connection", 1)):
+        flags = {"connections": connections, **LARGE}
+        yield measure(f"multipart 8 × 8 MiB{suffix}", "multipart", requests=LARGE["keys"], **flags)
+        yield measure(f"PUT 64 MiB{suffix}", "put", requests=LARGE["keys"], **flags)
+        yield measure(f"copy 64 MiB{suffix}", "copy", requests=LARGE["keys"], **flags)
+        yield measure(f"GET 64 MiB{suffix}", "get", seconds=seconds, **flags)
     yield measure("GET 64 KiB of 64 MiB", "get", seconds=seconds, range=64 << 10, **LARGE)

@@ -1,4 +1,4 @@
-//! One HTTP/1.1 connection, which sends a request and then discards the body of its response.
+//! One HTTP/1.1 connection, which sends a request and then receives its response.
 
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
@@ -22,6 +22,13 @@ pub struct Response {
     pub body_bytes: u64,
     /// The server closes the connection after it.
     pub closes: bool,
+    pub etag: String,
+}
+
+impl Response {
+    pub fn is_success(&self) -> bool {
+        (200..300).contains(&self.status)
+    }
 }
 
 /// A connection.
@@ -110,25 +117,53 @@ impl Client {
         }
     }
 
-    async fn skip(&mut self, mut bytes: u64) -> Result<()> {
+    /// Passes the next `bytes` to `sink`.
+    async fn take(&mut self, mut bytes: u64, mut sink: impl FnMut(&[u8])) -> Result<()> {
         while bytes > self.unused.len() as u64 {
-            bytes -= std::mem::take(&mut self.unused).len() as u64;
+            bytes -= self.unused.len() as u64;
+            sink(&self.input[std::mem::take(&mut self.unused)]);
             self.fill().await?;
         }
+        sink(&self.input[self.unused.start..][..bytes as usize]);
         self.unused.start += bytes as usize;
         Ok(())
     }
 
-    /// Receives a whole response.
+    /// Receives the response to a HEAD request.
+    pub async fn receive_head(&mut self) -> Result<Response> {
+        let (mut response, _) = self.parse(parse_head).await?;
+        response.body_bytes = 0;
+        Ok(response)
+    }
+
+    /// Receives a whole response, and discards its body.
     pub async fn receive(&mut self) -> Result<Response> {
+        self.receive_into(|_| {}).await
+    }
+
+    /// Receives a response and its XML. Fails if a slow operation reports an error after a status of 200.
+    pub async fn receive_document(&mut self) -> Result<(Response, String)> {
+        let mut body = Vec::new();
+        let response = self
+            .receive_into(|bytes| body.extend_from_slice(bytes))
+            .await?;
+        let document = String::from_utf8(body).map_err(malformed)?;
+        if response.is_success() && document.contains("<Error>") {
+            return Err(Error::other("error after status 200"));
+        }
+        Ok((response, document))
+    }
+
+    async fn receive_into(&mut self, mut sink: impl FnMut(&[u8])) -> Result<Response> {
         let (mut response, is_chunked) = self.parse(parse_head).await?;
-        self.skip(response.body_bytes).await?;
+        self.take(response.body_bytes, &mut sink).await?;
         let mut has_more = is_chunked;
         while has_more {
             let size = self
                 .parse(|bytes| httparse::parse_chunk_size(bytes).map_err(malformed))
                 .await?;
-            self.skip(size.saturating_add(2)).await?;
+            self.take(size, &mut sink).await?;
+            self.take("\r\n".len() as u64, |_| {}).await?;
             response.body_bytes += size;
             has_more = size > 0;
         }
@@ -156,6 +191,7 @@ fn parse_head(bytes: &[u8]) -> Result<Status<(usize, (Response, bool))>> {
         status: head.code.unwrap_or_default(),
         body_bytes: length.map_err(malformed)?.unwrap_or(0),
         closes: header("connection").is_some_and(|value| value.eq_ignore_ascii_case(b"close")),
+        etag: String::from_utf8_lossy(header("etag").unwrap_or_default()).into_owned(),
     };
     Ok(Status::Complete((
         used,

@@ -3,6 +3,7 @@
 
 mod client;
 mod floor;
+mod multipart;
 mod relay;
 mod sign;
 mod workload;
@@ -23,6 +24,12 @@ enum Command {
     Put(workload::Flags),
     /// Read keys at random
     Get(workload::Flags),
+    /// Read the headers of keys at random
+    Head(workload::Flags),
+    /// Write the keys in turn as multipart uploads, and create the bucket first
+    Multipart(workload::Flags),
+    /// Copy the keys in turn, each to a key that ends in "-copy"
+    Copy(workload::Flags),
     /// Delete the keys in turn
     Delete(workload::Flags),
     /// List up to 1,000 keys from a random key on
@@ -37,6 +44,9 @@ async fn run(command: Command) -> std::io::Result<bool> {
     let report = match command {
         Command::Put(flags) => workload::run(Operation::Put, flags).await?,
         Command::Get(flags) => workload::run(Operation::Get, flags).await?,
+        Command::Head(flags) => workload::run(Operation::Head, flags).await?,
+        Command::Multipart(flags) => workload::run(Operation::Multipart, flags).await?,
+        Command::Copy(flags) => workload::run(Operation::Copy, flags).await?,
         Command::Delete(flags) => workload::run(Operation::Delete, flags).await?,
         Command::List(flags) => workload::run(Operation::List, flags).await?,
         Command::Relay(flags) => return relay::run(flags).await.map(|()| true),

@@ -32,6 +32,17 @@ pub struct Body {
 }
 
 impl Body {
+    /// An unsigned body with this content.
+    pub fn of_text(text: String) -> Body {
+        Body {
+            size: text.len() as u64,
+            signing: Signing::Unsigned,
+            chunk: text.into_bytes(),
+            payload: "UNSIGNED-PAYLOAD".to_owned(),
+            chunk_hashes: Default::default(),
+        }
+    }
+
     pub fn new(size: u64, signing: Signing) -> Body {
         let mut chunk = vec![0; CHUNK_BYTES];
         engine::io::fill_random(&mut chunk);
@@ -61,9 +72,10 @@ impl Body {
 
     /// The content, in chunks. Signed chunks end with an empty one.
     pub fn chunks(&self) -> impl Iterator<Item = &[u8]> {
+        let chunk_bytes = self.chunk.len().max(1);
         let lengths = (0..self.size)
-            .step_by(CHUNK_BYTES)
-            .map(|at| (self.size - at).min(CHUNK_BYTES as u64) as usize);
+            .step_by(chunk_bytes)
+            .map(move |at| (self.size - at).min(chunk_bytes as u64) as usize);
         lengths
             .chain((self.signing == Signing::Chunks).then_some(0))
             .map(|length| &self.chunk[..length])
@@ -141,13 +153,28 @@ impl Signer {
 
     /// Returns the head of a request. `path` and `query` must be in their canonical forms.
     pub fn head(&mut self, method: &str, path: &str, query: &str, body: &Body) -> String {
+        self.head_with_source(method, path, query, body, None)
+    }
+
+    /// Like [`Signer::head`], with the path of the object that the request copies.
+    pub fn head_with_source(
+        &mut self,
+        method: &str,
+        path: &str,
+        query: &str,
+        body: &Body,
+        source: Option<&str>,
+    ) -> String {
         self.set_time(engine::io::unix_ms() / 1000);
         let Body { payload, size, .. } = body;
-        let mut lines = format!(
-            "host:{}\nx-amz-content-sha256:{payload}\nx-amz-date:{}\n",
-            self.host, self.time
-        );
-        let mut names = "host;x-amz-content-sha256;x-amz-date".to_owned();
+        let mut lines = format!("host:{}\nx-amz-content-sha256:{payload}\n", self.host);
+        let mut names = "host;x-amz-content-sha256".to_owned();
+        if let Some(source) = source {
+            let _ = writeln!(lines, "x-amz-copy-source:{source}");
+            names += ";x-amz-copy-source";
+        }
+        let _ = writeln!(lines, "x-amz-date:{}", self.time);
+        names += ";x-amz-date";
         if body.signing == Signing::Chunks {
             let _ = writeln!(lines, "x-amz-decoded-content-length:{size}");
             names += ";x-amz-decoded-content-length";

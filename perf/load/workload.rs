@@ -13,6 +13,7 @@ use hdrhistogram::Histogram;
 use rustix::time::{ClockId, clock_gettime};
 
 use crate::client::{Client, Response, trusting};
+use crate::multipart;
 use crate::sign::{Body, Signer, Signing};
 
 /// The time limit of one request.
@@ -25,6 +26,9 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 pub enum Operation {
     Put,
     Get,
+    Head,
+    Multipart,
+    Copy,
     Delete,
     List,
 }
@@ -70,6 +74,9 @@ pub struct Flags {
     /// Read only this many bytes of each object, from a random offset
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     range: Option<u64>,
+    /// Number of equal parts of a multipart upload; it must divide the size
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    parts: u64,
 }
 
 impl Flags {
@@ -162,16 +169,27 @@ impl Run {
             Some(client) => client,
             none => none.insert(Client::connect(*endpoint, self.flags.tls_cert.as_ref()).await?),
         };
-        let index = if matches!(self.operation, Operation::Put | Operation::Delete) {
-            self.flags.first_key + number
-        } else {
+        let is_read = matches!(
+            self.operation,
+            Operation::Get | Operation::Head | Operation::List
+        );
+        let index = if is_read {
             scatter(self.began.as_nanos() ^ number)
+        } else {
+            self.flags.first_key + number
         };
         let key = scatter(index % keys.unwrap_or(*connections));
+        let object = format!("/{bucket}/{key:016x}");
         let (method, path, query) = match self.operation {
-            Operation::Put => ("PUT", format!("/{bucket}/{key:016x}"), String::new()),
-            Operation::Get => ("GET", format!("/{bucket}/{key:016x}"), String::new()),
-            Operation::Delete => ("DELETE", format!("/{bucket}/{key:016x}"), String::new()),
+            Operation::Multipart => {
+                let part_count = self.flags.parts;
+                return multipart::upload(client, signer, &object, &self.body, part_count).await;
+            }
+            Operation::Copy => return self.copy(client, signer, &object).await,
+            Operation::Put => ("PUT", object, String::new()),
+            Operation::Get => ("GET", object, String::new()),
+            Operation::Head => ("HEAD", object, String::new()),
+            Operation::Delete => ("DELETE", object, String::new()),
             Operation::List => (
                 "GET",
                 format!("/{bucket}"),
@@ -186,7 +204,23 @@ impl Run {
             head.insert_str(head.len() - "\r\n".len(), &line);
         }
         client.send(&head, signer, &self.body).await?;
+        if self.operation == Operation::Head {
+            return client.receive_head().await;
+        }
         client.receive().await
+    }
+
+    async fn copy(
+        &self,
+        client: &mut Client,
+        signer: &mut Signer,
+        source: &str,
+    ) -> Result<Response> {
+        let path = format!("{source}-copy");
+        let head = signer.head_with_source("PUT", &path, "", &self.body, Some(source));
+        client.send(&head, signer, &self.body).await?;
+        let (response, _) = client.receive_document().await?;
+        Ok(response)
     }
 
     /// Runs one connection.
@@ -213,8 +247,11 @@ impl Run {
                     body_bytes,
                     ..
                 }) => {
-                    self.bytes
-                        .update(|bytes| bytes + body_bytes + self.body.size);
+                    let moved_bytes = match self.operation {
+                        Operation::Put | Operation::Multipart | Operation::Copy => self.flags.size,
+                        _ => body_bytes,
+                    };
+                    self.bytes.update(|bytes| bytes + moved_bytes);
                     self.latencies_us
                         .borrow_mut()
                         .saturating_record(due.elapsed().as_micros() as u64);
@@ -254,7 +291,17 @@ pub async fn run(operation: Operation, flags: Flags) -> Result<Report> {
         flags.secret_key.clone(),
     );
     let mut body = Body::new(0, Signing::Whole);
-    if operation == Operation::Put {
+    let mut body_bytes = flags.size;
+    if operation == Operation::Multipart {
+        if !flags.size.is_multiple_of(flags.parts) {
+            return Err(Error::other(format!(
+                "cannot divide {} bytes into {} equal parts: change --size or --parts",
+                flags.size, flags.parts
+            )));
+        }
+        body_bytes /= flags.parts;
+    }
+    if matches!(operation, Operation::Put | Operation::Multipart) {
         let created = io::timeout(REQUEST_TIMEOUT, create_bucket(&flags, &mut signer)).await;
         created
             .unwrap_or_else(|_| Err(Error::other("timed out")))
@@ -264,7 +311,7 @@ pub async fn run(operation: Operation, flags: Flags) -> Result<Report> {
                     flags.bucket, flags.endpoint
                 ))
             })?;
-        body = Body::new(flags.size, flags.signing);
+        body = Body::new(body_bytes, flags.signing);
     }
     let latencies_us =
         RefCell::new(Histogram::new_with_max(3_600_000_000, 3).map_err(Error::other)?);

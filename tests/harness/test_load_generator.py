@@ -28,6 +28,21 @@ def test_it_writes_reads_and_lists_what_it_reports_and_counts_failures(lab):
     assert load(node.user, "get", may_fail=True, **{**flags, "bucket": "none"})["errors"] == {"status 404": 7}
 
 
+def test_it_uploads_in_parts_copies_and_reads_headers(lab):
+    node = lab.add()
+    size = 10 << 20
+    flags = {"bucket": BUCKET, "size": size, "connections": 1, "requests": 2}
+    for operation in ("head", "copy"):
+        assert load(node.user, operation, may_fail=True, **flags)["errors"] == {"status 404": 2}
+    assert load(node.user, "multipart", parts=4, may_fail=True, **flags)["errors"] == {"status 400": 2}
+    assert load(node.user, "multipart", parts=2, **flags)["bytes"] == 2 * size
+    assert load(node.user, "copy", **flags)["bytes"] == 2 * size
+    assert load(node.user, "head", **flags)["requests"] == 2
+    original, copy = node.s3().list_objects_v2(Bucket=BUCKET)["Contents"]
+    assert original["ETag"].endswith('-2"')
+    assert (copy["Key"], copy["Size"]) == (original["Key"] + "-copy", size)
+
+
 def test_the_relay_delays_and_an_open_loop_counts_the_wait_for_a_connection(lab):
     node = lab.add()
     flags = {"port": relay(node.host, node.s3_port, 50), "size": 1 << 20, "connections": 1, "requests": 10}
