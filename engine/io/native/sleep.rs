@@ -6,13 +6,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::executor;
+use super::timer::TimerId;
 use crate::io::Instant;
 use crate::io::host::{now, recent_time};
 
 /// A future that completes at its deadline.
 pub struct Sleep {
     at: Instant,
-    id: Option<u64>,
+    id: Option<TimerId>,
 }
 
 /// Waits for `duration`.
@@ -30,11 +31,8 @@ impl Future for Sleep {
         if recent_time() >= self.at {
             return Poll::Ready(());
         }
-        executor::with(|core| {
-            let mut timers = core.timers.borrow_mut();
-            let id = *self.id.get_or_insert_with(|| timers.new_id());
-            timers.insert(self.at, id, cx.waker().clone());
-        });
+        let id = executor::with(|core| core.timers.borrow_mut().set(self.at, self.id, cx.waker()));
+        self.id = Some(id);
         Poll::Pending
     }
 }
@@ -43,7 +41,7 @@ impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             // The waker may be its task's last one: drop it once the timers are no longer borrowed.
-            let waker = executor::try_with(|core| core.timers.borrow_mut().remove(self.at, id));
+            let waker = executor::try_with(|core| core.timers.borrow_mut().remove(id));
             drop(waker);
         }
     }
