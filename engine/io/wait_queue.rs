@@ -33,10 +33,17 @@ impl WaitQueue {
     }
 
     /// Wakes every waiting task, so that it checks its condition again.
+    #[inline]
     pub fn wake_all(&self) {
-        for (_, waker) in self.waiters.take() {
+        while let Some(waker) = self.pop() {
             waker.wake();
         }
+    }
+
+    #[inline]
+    fn pop(&self) -> Option<Waker> {
+        let (_, waker) = self.waiters.borrow_mut().pop_front()?;
+        Some(waker)
     }
 }
 
@@ -48,8 +55,13 @@ struct Registration<'a> {
 }
 
 impl Registration<'_> {
+    #[inline]
     fn position(&self) -> Option<usize> {
         let waiters = self.queue.waiters.borrow();
+        let (first_ticket, _) = waiters.front()?;
+        if self.ticket < *first_ticket {
+            return None;
+        }
         waiters
             .binary_search_by_key(&self.ticket, |(ticket, _)| *ticket)
             .ok()
