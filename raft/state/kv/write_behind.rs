@@ -9,10 +9,13 @@
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
+use std::hash::BuildHasher;
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use engine::FixedState;
 use engine::io::preemption_point;
+use hashbrown::HashSet;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -33,6 +36,12 @@ struct Layer {
     /// Sorted by key, with one change per row.
     changes: Vec<RowChange>,
     bytes: usize,
+    /// The [`filter_bit`] of each key. Layers are only many while they are small, and a read then skips most of them.
+    filter: u128,
+}
+
+fn filter_bit(key: &[u8]) -> u128 {
+    1 << (FixedState.hash_one(key) % u64::from(u128::BITS))
 }
 
 impl Layer {
@@ -44,6 +53,9 @@ impl Layer {
             .map(|(key, value)| key.len() + value.as_deref().map_or(0, <[u8]>::len));
         Layer {
             bytes: sizes.sum(),
+            filter: changes
+                .iter()
+                .fold(0, |filter, (key, _)| filter | filter_bit(key)),
             changes,
         }
     }
@@ -65,6 +77,23 @@ fn sort_keeping_latest(changes: &mut Vec<RowChange>) {
         }
         is_same_row
     });
+}
+
+/// Returns the last change of each row. Most rows of a small batch are bookkeeping, which the next batch replaces.
+fn merge(layers: &VecDeque<Arc<Layer>>) -> Batch {
+    if layers.len() == 1 {
+        let changes = layers[0].changes.clone();
+        return Batch { changes };
+    }
+    let count = layers.iter().map(|layer| layer.changes.len()).sum();
+    let mut seen = HashSet::with_capacity_and_hasher(count, FixedState);
+    let mut changes = Vec::with_capacity(count);
+    for (key, value) in layers.iter().rev().flat_map(|layer| &layer.changes) {
+        if seen.insert(&key[..]) {
+            changes.push((key.clone(), value.clone()));
+        }
+    }
+    Batch { changes }
 }
 
 struct Staged {
@@ -241,12 +270,7 @@ impl<K: Kv> WriteBehind<K> {
         if layers.is_empty() {
             return Ok(());
         }
-        let mut changes = Vec::with_capacity(layers.iter().map(|layer| layer.changes.len()).sum());
-        for layer in layers.iter() {
-            changes.extend_from_slice(&layer.changes);
-        }
-        sort_keeping_latest(&mut changes);
-        let result = self.store.write(Batch { changes });
+        let result = self.store.write(merge(&layers));
         let mut staged = self.write();
         match &result {
             Ok(()) => drop(Arc::make_mut(&mut staged.layers).drain(..layers.len())),
@@ -427,8 +451,10 @@ struct Layers<S> {
 
 impl<S: Reader> Reader for Layers<S> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {
+        let bit = filter_bit(key);
         for layer in self.layers.iter().rev() {
-            if let Some((changed_key, value)) = layer.changes.get(layer.position(key))
+            if layer.filter & bit != 0
+                && let Some((changed_key, value)) = layer.changes.get(layer.position(key))
                 && changed_key[..] == *key
             {
                 return Ok(value.clone());
