@@ -16,7 +16,8 @@ use std::time::Duration;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use lsm_tree::config::{
-    BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy,
+    BloomConstructionPolicy, CompressionPolicy, FilterPolicy, FilterPolicyEntry, HashRatioPolicy,
+    PinningPolicy, RestartIntervalPolicy,
 };
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard, InternalValue,
@@ -125,6 +126,9 @@ fn config(path: &Path, seqno: SequenceNumberCounter, cache: Arc<Cache>) -> Confi
         .with_compaction_filter_factory(Some(Arc::new(DropTombstones)))
         .filter_policy(FilterPolicy::new(filters))
         .data_block_compression_policy(CompressionPolicy::new(compression))
+        // A point read then needs no search of its block, for four more bytes per row.
+        .data_block_hash_ratio_policy(HashRatioPolicy::all(4.0))
+        .data_block_restart_interval_policy(RestartIntervalPolicy::all(8))
         .index_block_pinning_policy(PinningPolicy::new([true, false]))
         .filter_block_pinning_policy(PinningPolicy::new([true, false]))
         .index_block_partitioning_policy(PinningPolicy::new([false, true]))
