@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// Maximum number of batches queued for the apply thread; openraft hands over one at a time.
 pub const APPLY_QUEUE: usize = if cfg!(sim) { 2 } else { 16 };
+/// The Raft core decodes the entries of a peer's message itself up to this size, bytes. That is about fifty PUTs.
+pub const DECODE_ON_CORE_BYTES: usize = if cfg!(sim) { 512 } else { 16 << 10 };
+/// Maximum number of larger messages that wait to be decoded.
+pub const DECODE_QUEUE: usize = 16;
 /// Maximum number of applied batches that wait to be written to the store. A read may search each of them.
 pub const STAGED_BATCHES: usize = if cfg!(sim) { 3 } else { 32 };
 /// Apply waits for the store while those batches are larger than this, bytes.

@@ -351,7 +351,7 @@ impl NodeInit {
         let monitor = Monitor::start(raft.clone(), self.config.wal.disk.clone());
         let applier = self.applier.clone();
         let readers = self.readers.clone();
-        let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir);
+        let handler = RpcHandler::new(raft.clone(), monitor.clone(), readers.clone(), dir)?;
         let node = Node(Rc::new(RunningNode {
             raft,
             monitor,

@@ -4,11 +4,11 @@
 //! passes it on, or runs as a task of its own.
 
 use std::cell::{Cell, RefCell};
-use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{io, iter};
 
 use engine::io::{Instant, Semaphore, now, spawn, spawn_worker, timeout};
 use engine::transport::link::Message;
@@ -19,6 +19,7 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 
+use super::decoder::Decoder;
 use super::message::{
     Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote,
     RpcKind, SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
@@ -31,10 +32,11 @@ use super::validate::{Claims, SenderRole};
 use super::{Monitor, RaftHandle, validate};
 use crate::consensus::applier::AppliedState;
 use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
+use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot;
 use crate::consensus::state_machine::SnapshotData;
-use crate::consensus::types::{LogId, TypeConfig, Vote};
+use crate::consensus::types::{LogId, Payload, TypeConfig, Vote};
 use crate::state::read;
 
 /// If no known member has confirmed a new or copied directory within this time, the node accepts an unknown peer's
@@ -49,6 +51,9 @@ struct HandlerState {
     raft: RaftHandle,
     monitor: Rc<Monitor>,
     readers: Readers,
+    decoder: Decoder,
+    /// Held while the entries of an append are decoded, so that pipelined requests keep their order.
+    decoding: Semaphore,
     started: Instant,
     leader: RefCell<Leader>,
     /// The directory in which an incoming snapshot is spooled.
@@ -85,18 +90,20 @@ impl RpcHandler {
         monitor: Rc<Monitor>,
         readers: Readers,
         dir: PathBuf,
-    ) -> RpcHandler {
-        RpcHandler(Rc::new(HandlerState {
+    ) -> crate::Result<RpcHandler> {
+        Ok(RpcHandler(Rc::new(HandlerState {
             raft,
             monitor,
             readers,
+            decoder: Decoder::start()?,
+            decoding: Semaphore::new(1),
             started: now(),
             leader: RefCell::default(),
             dir,
             incoming: RefCell::default(),
             spooling: Semaphore::new(1),
             installed: Cell::default(),
-        }))
+        })))
     }
 
     /// Returns this node's last known state of a member, for the handshake with that member.
@@ -230,7 +237,9 @@ impl RpcHandler {
                 message(RpcKind::SnapshotAck, &ack?, &[])
             }
             RpcKind::Propose => {
-                let proposal = validate::forwarded(from, bulk)?;
+                let proposal = Proposal::from_bytes(bulk.to_vec());
+                self.0.decoder.decode_ahead(iter::once(&proposal)).await?;
+                validate::forwarded(from, &proposal)?;
                 let result = raft.append_forwarded(from, &proposal, decode(body)?).await;
                 message(
                     RpcKind::ProposeReply,
@@ -328,6 +337,16 @@ impl RpcHandler {
         from: u64,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> io::Result<AppendReply> {
+        let turn = self.0.decoding.acquire(1).await;
+        let proposals = request
+            .entries
+            .iter()
+            .filter_map(|entry| match &entry.payload {
+                Payload::Normal(proposal) => Some(proposal),
+                Payload::Blank | Payload::Membership(_) => None,
+            });
+        self.0.decoder.decode_ahead(proposals).await?;
+        drop(turn);
         validate::append(from, &request)?;
         let vote = request.vote;
         self.check_leader(&vote, validate::ids(&request)).await?;

@@ -3,6 +3,7 @@
 
 mod clock;
 mod deadline;
+mod decoder;
 mod fence;
 mod handler;
 mod membership;

@@ -213,16 +213,14 @@ pub fn append_reply(
 }
 
 /// Checks the entry that member `from` forwards to the leader, whose bytes then go into the log as they are.
-pub fn forwarded(from: u64, entry: &[u8]) -> io::Result<Proposal> {
-    let proposal = Proposal::from_bytes(entry.to_vec());
+pub fn forwarded(from: u64, proposal: &Proposal) -> io::Result<()> {
     proposal
         .inspect(|entry| forwarded_commands(from, entry))
         .map_err(io::Error::other)??;
     require(
         proposal.can_be_stamped(),
         "a forwarded entry is too large, or of an earlier version",
-    )?;
-    Ok(proposal)
+    )
 }
 
 fn forwarded_commands(from: u64, entry: &Commands) -> io::Result<()> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use engine::drives::DiskSpace;
 use engine::ids::{Origin, mix64};
 use engine::io::{run_executors, sleep};
-use futures_lite::future::{BoxedLocal, poll_once};
+use futures_lite::future::{BoxedLocal, poll_once, zip};
 
 use super::*;
 use crate::assemble;
@@ -575,15 +575,35 @@ fn an_installed_snapshot_is_acknowledged_again_with_the_current_vote() {
     });
 }
 
+#[test]
+fn a_small_append_does_not_overtake_a_large_one_that_is_being_decoded() {
+    on_node(2, |handler| async move {
+        open_fence(&handler, 1, None);
+        let vote = Vote::new_committed(2, 3);
+        let entry = |index, command_count| {
+            let noop = Command::new([1; 16], command::CommandKind::Noop(command::Noop {}));
+            Entry {
+                log_id: log_id(2, 3, index),
+                payload: Payload::Normal(Proposal::of(1, vec![noop; command_count])),
+            }
+        };
+        let large = append(vote, None, vec![entry(0, 10_000)], None);
+        let small = append(vote, Some(log_id(2, 3, 0)), vec![entry(1, 1)], None);
+        let (first, second) = zip(handler.handle(3, large), handler.handle(3, small)).await;
+        first.and(second).expect("answers");
+        assert_eq!(handler.0.raft.wal.last(), Some(log_id(2, 3, 1)));
+    });
+}
+
 /// The leader appends the bytes of a forwarded entry, so no field of the frame may mislead apply.
 #[test]
 fn a_forwarded_entry_is_refused_if_it_is_stamped_or_understates_its_generation() {
     let check = command::CommandKind::CheckRows(Default::default());
     let proposal = Proposal::of(1, vec![Command::new([0; 16], check)]);
-    let accepted = validate::forwarded(2, proposal.bytes()).expect("valid");
-    assert_eq!(accepted.bytes(), proposal.bytes());
+    let validate = |bytes: &[u8]| validate::forwarded(2, &Proposal::from_bytes(bytes.to_vec()));
+    validate(proposal.bytes()).expect("valid");
     let stamped = proposal.stamped(command::Stamp::at(1));
-    assert!(validate::forwarded(2, stamped.bytes()).is_err());
+    assert!(validate(stamped.bytes()).is_err());
     let of_generation_8 = [proposal.bytes(), &[0x10, 8]].concat();
-    assert!(validate::forwarded(2, &of_generation_8).is_err());
+    assert!(validate(&of_generation_8).is_err());
 }
