@@ -123,8 +123,7 @@ fn checksum([body, trailer]: [&[u8]; 2], id: BlockId) -> u32 {
     salt[..16].copy_from_slice(&id.data_id.0);
     salt[16] = id.shard;
     salt[17..].copy_from_slice(&id.block.to_le_bytes());
-    let mut crc = Crc32c::new();
-    crc.update(body);
+    let mut crc = Crc32c::after(body);
     crc.update(&rest);
     crc.finish()
 }

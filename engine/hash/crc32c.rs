@@ -18,6 +18,11 @@ impl Crc32c {
         Crc32c::default()
     }
 
+    /// Creates the state after `bytes`, which is cheaper than a first [`Crc32c::update`].
+    pub fn after(bytes: &[u8]) -> Crc32c {
+        Crc32c(!crc32c(bytes))
+    }
+
     /// Adds bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, self.0.into());

@@ -164,12 +164,12 @@ pub struct ChecksumState {
 #[derive(Clone)]
 enum Hasher {
     Crc32c(Crc32c),
-    Crc(crc_fast::Digest),
     Sha1(sha1::Sha1),
     Sha256(Sha256),
     Md5(Md5),
     XxHash64(Xxh64),
-    // Every request carries this state, so the large and rare ones are boxed.
+    // Every request carries this state, and moves it, so the large ones are boxed.
+    Crc(Box<crc_fast::Digest>),
     Sha512(Box<sha2::Sha512>),
     XxHash3(Box<Xxh3Default>),
     XxHash128(Box<Xxh3Default>),
@@ -180,11 +180,11 @@ impl ChecksumState {
     pub fn new(algorithm: ChecksumAlgorithm) -> ChecksumState {
         let hasher = match algorithm {
             ChecksumAlgorithm::Crc32 => {
-                Hasher::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc))
+                Hasher::Crc(Box::new(crc_fast::Digest::new(CrcAlgorithm::Crc32IsoHdlc)))
             }
             ChecksumAlgorithm::Crc32c => Hasher::Crc32c(Crc32c::new()),
             ChecksumAlgorithm::Crc64Nvme => {
-                Hasher::Crc(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme))
+                Hasher::Crc(Box::new(crc_fast::Digest::new(CrcAlgorithm::Crc64Nvme)))
             }
             ChecksumAlgorithm::Sha1 => Hasher::Sha1(sha1::Sha1::new()),
             ChecksumAlgorithm::Sha256 => Hasher::Sha256(Sha256::new()),

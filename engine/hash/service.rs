@@ -296,7 +296,7 @@ impl<'a, F: HashFunction> Streams<'a, F> {
         self.inputs.push(input);
     }
 
-    fn advance(mut self) {
+    fn advance(&mut self) {
         update_many(&mut self.streams, &self.inputs);
     }
 }

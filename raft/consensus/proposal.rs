@@ -26,6 +26,8 @@ pub const MAX_ENTRY_BYTES: usize = MAX_COMMAND_BYTES + 8 + FRAME_BYTES;
 pub(crate) const STAMP_BYTES: usize = 56;
 /// The field number of [`Commands::commands`].
 const COMMANDS_TAG: u32 = 3;
+/// Enough for most PUTs. Computing the exact length would cost a sixth of the encoding.
+const USUAL_COMMAND_BYTES: usize = 512;
 const VERSION: u8 = 2;
 /// The version of entries that hold a single command.
 const VERSION_SINGLE_COMMAND: u8 = 1;
@@ -60,7 +62,7 @@ pub struct Commands {
     pub stamp: Option<Stamp>,
 }
 
-/// A command, and the bytes that it adds to an entry. Its own core encodes it, so that the Raft core only joins bytes.
+/// A command, and its encoding. Its own core encodes it, so that the Raft core only joins bytes.
 #[derive(Debug)]
 pub struct EncodedCommand {
     command: Command,
@@ -72,23 +74,21 @@ impl EncodedCommand {
     ///
     /// # Errors
     /// [`Error::TooLarge`] if the command exceeds [`MAX_COMMAND_BYTES`].
-    pub fn new(command: Command) -> Result<EncodedCommand> {
-        let length = command.encoded_len();
-        if length > MAX_COMMAND_BYTES {
+    pub fn new(command: Command) -> Result<Box<EncodedCommand>> {
+        let encoded = EncodedCommand::of_any_size(command);
+        if encoded.bytes.len() > MAX_COMMAND_BYTES {
             return Err(Error::TooLarge {
-                bytes: length,
+                bytes: encoded.bytes.len(),
                 limit: MAX_COMMAND_BYTES,
             });
         }
-        Ok(EncodedCommand::with_length(command, length))
+        Ok(encoded)
     }
 
-    fn with_length(command: Command, length: usize) -> EncodedCommand {
-        let mut bytes = Vec::with_capacity(1 + prost::length_delimiter_len(length) + length);
-        encode_key(COMMANDS_TAG, WireType::LengthDelimited, &mut bytes);
-        encode_varint(length as u64, &mut bytes);
+    fn of_any_size(command: Command) -> Box<EncodedCommand> {
+        let mut bytes = Vec::with_capacity(USUAL_COMMAND_BYTES);
         command.encode_raw(&mut bytes);
-        EncodedCommand { command, bytes }
+        Box::new(EncodedCommand { command, bytes })
     }
 
     /// The command.
@@ -98,7 +98,7 @@ impl EncodedCommand {
 
     /// The number of bytes that it adds to an entry.
     pub fn size_bytes(&self) -> usize {
-        self.bytes.len()
+        1 + prost::length_delimiter_len(self.bytes.len()) + self.bytes.len()
     }
 }
 
@@ -114,11 +114,8 @@ pub(crate) fn generation_of<'a>(commands: impl Iterator<Item = &'a Command>) -> 
 impl Proposal {
     /// Encodes commands, and [joins](Proposal::join) them.
     pub fn of(at_ms: u64, commands: Vec<Command>) -> Proposal {
-        let encode = |command: Command| {
-            let length = command.encoded_len();
-            Box::new(EncodedCommand::with_length(command, length))
-        };
-        Proposal::join(at_ms, commands.into_iter().map(encode).collect())
+        let encoded = commands.into_iter().map(EncodedCommand::of_any_size);
+        Proposal::join(at_ms, encoded.collect())
     }
 
     /// Makes an entry of commands that this node proposes at `at_ms`, milliseconds since 1970. Their sizes must total at most
@@ -135,6 +132,8 @@ impl Proposal {
         bytes.push(VERSION);
         message.encode_raw(&mut bytes);
         for encoded in commands {
+            encode_key(COMMANDS_TAG, WireType::LengthDelimited, &mut bytes);
+            encode_varint(encoded.bytes.len() as u64, &mut bytes);
             bytes.extend_from_slice(&encoded.bytes);
             message.commands.push(encoded.command);
         }

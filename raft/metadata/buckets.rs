@@ -72,7 +72,7 @@ impl Metadata {
         let (index, record) = self
             .read_local(move |view| read::bucket(view, &owned_name))
             .await?;
-        Ok(pending.finish(index, record))
+        Ok(pending.finish(index, record.map(Arc::new)))
     }
 
     /// Returns a bucket's usage and quota, after a read barrier. If the bucket does not exist, the

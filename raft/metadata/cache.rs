@@ -12,6 +12,7 @@ use std::sync::Arc;
 use engine::FixedState;
 use engine::lru::LruCache;
 use hashbrown::HashMap;
+use hashbrown::hash_map::EntryRef;
 
 struct CacheEntry<V> {
     /// `None` if the key is absent.
@@ -165,19 +166,15 @@ impl<V> Cache<V> {
         key: &[u8],
         read_result: Option<(u64, Option<Arc<V>>)>,
     ) -> Option<Arc<V>> {
-        let invalid_before = self
-            .in_flight
-            .get(key)
-            .map_or(0, |reading| reading.invalid_before);
-        let update = match self.in_flight.get_mut(key) {
-            Some(reading) if reading.readers > 1 => {
-                reading.readers -= 1;
-                reading.update.clone()
-            }
-            _ => self
-                .in_flight
-                .remove(key)
-                .and_then(|reading| reading.update),
+        let EntryRef::Occupied(mut entry) = self.in_flight.entry_ref(key) else {
+            unreachable!("the read was registered");
+        };
+        let invalid_before = entry.get().invalid_before;
+        entry.get_mut().readers -= 1;
+        let update = if entry.get().readers > 0 {
+            entry.get().update.clone()
+        } else {
+            entry.remove().update
         };
         let (index, value) = read_result?;
         if let Some((update_index, value)) = update
@@ -222,9 +219,9 @@ impl<'a, V> PendingRead<'a, V> {
     }
 
     /// Takes the value that the store had at log index `index`, and returns the key's current value.
-    pub fn finish(mut self, index: u64, value: Option<V>) -> Option<Arc<V>> {
+    pub fn finish(mut self, index: u64, value: Option<Arc<V>>) -> Option<Arc<V>> {
         self.is_finished = true;
-        let read_result = Some((index, value.map(Arc::new)));
+        let read_result = Some((index, value));
         self.cache.borrow_mut().end_read(&self.key, read_result)
     }
 }
@@ -353,7 +350,7 @@ mod tests {
         let cache = RefCell::new(cache());
         let finished = PendingRead::begin(&cache, b"a");
         let cancelled = PendingRead::begin(&cache, b"a");
-        assert_eq!(finished.finish(5, Some(1)), Some(Arc::new(1)));
+        assert_eq!(finished.finish(5, Some(Arc::new(1))), Some(Arc::new(1)));
         assert_eq!(cache.borrow().in_flight.len(), 1);
         drop(cancelled);
         assert!(cache.borrow().in_flight.is_empty());

@@ -9,6 +9,7 @@ pub(crate) struct CacheKey {
 }
 
 impl CacheKey {
+    #[inline]
     pub(super) fn new(bucket: &str, key: &str) -> CacheKey {
         let mut bytes = SmallVec::new();
         bytes.extend_from_slice(bucket.as_bytes());

@@ -85,7 +85,7 @@ impl Metadata {
         let number = self.0.next_command.get();
         let command = Command::new(self.origin().id(number), kind);
         let command_id = command.command_id;
-        let command = Box::new(EncodedCommand::new(command)?);
+        let command = EncodedCommand::new(command)?;
         self.0.next_command.set(number + 1);
         let (sender, outcome) = oneshot();
         let pending = PendingCommand {
@@ -178,18 +178,20 @@ impl Metadata {
     async fn current(&self, name: Name<'_>) -> Result<Option<Arc<VersionRecord>>> {
         let bucket = name.bucket();
         let key = name.key();
-        if let Some(cached_version) =
-            with_cache_key(bucket, key, |key| self.0.rows.borrow_mut().get(key))
-        {
+        let cache_key = CacheKey::new(bucket, key);
+        if let Some(cached_version) = self.0.rows.borrow_mut().get(cache_key.as_bytes()) {
             return Ok(cached_version);
         }
-        let pending = with_cache_key(bucket, key, |key| PendingRead::begin(&self.0.rows, key));
+        let pending = PendingRead::begin(&self.0.rows, cache_key.as_bytes());
         let owned_bucket = bucket.to_owned();
         let owned_key = key.to_owned();
         let (index, version) = self
             .0
             .readers
-            .read(move |view| read::current(view, Name::new(&owned_bucket, &owned_key)?))
+            .read(move |view| {
+                let name = Name::new(&owned_bucket, &owned_key)?;
+                Ok(read::current(view, name)?.map(Arc::new))
+            })
             .await?;
         Ok(pending.finish(index, version))
     }

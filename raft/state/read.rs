@@ -20,10 +20,10 @@ const MAX_VERSIONS_SEARCHED: usize = 1000;
 
 /// Reads and decodes one row.
 pub(crate) fn record<T: Record>(reader: &impl Reader, row: &[u8]) -> Result<Option<T>> {
-    reader
-        .get(row)?
-        .map(|value| T::from_row(&value))
-        .transpose()
+    match reader.get(row)? {
+        Some(value) => T::from_row(&value).map(Some),
+        None => Ok(None),
+    }
 }
 
 /// Reads a bucket; `None` if it does not exist or the name is invalid.
@@ -36,8 +36,11 @@ pub fn bucket(reader: &impl Reader, name: &str) -> Result<Option<BucketRecord>> 
 
 /// A key's current object; `None` if its newest version is a delete marker.
 pub fn current(reader: &impl Reader, name: Name<'_>) -> Result<Option<VersionRecord>> {
-    Ok(version(reader, name, &Selector::Current(true))?
-        .filter(|version| !version.is_delete_marker()))
+    match newest_row(reader, name) {
+        Ok(Some(newest)) if newest.is_delete_marker() => Ok(None),
+        Ok(Some(newest)) if newest.has_blob_list => with_blobs(reader, name, newest).map(Some),
+        complete => complete,
+    }
 }
 
 /// Reads the selected version, which may be a delete marker. [`Selector::Current`] selects the newest.

@@ -178,9 +178,11 @@ pub fn frame(salt: u64, bytes: &[u8]) -> Option<(u64, usize)> {
 }
 
 fn checksum(salt: u64, record: &[u8]) -> u32 {
-    let mut crc = Crc32c::new();
-    crc.update(&salt.to_le_bytes());
-    crc.update(&record[..12]);
+    // Each update has a fixed cost that exceeds that of these few bytes, so they are joined.
+    let mut start = [0; 20];
+    start[..8].copy_from_slice(&salt.to_le_bytes());
+    start[8..].copy_from_slice(&record[..12]);
+    let mut crc = Crc32c::after(&start);
     crc.update(&record[16..]);
     crc.finish()
 }

@@ -58,21 +58,30 @@ impl Bytes16 {
 
     /// Returns the 32 lower-case hexadecimal digits of the bytes.
     pub fn hex_digits(self) -> [u8; 32] {
-        let mut digits = [[0; 2]; 16];
-        for (pair, byte) in digits.iter_mut().zip(self.to_bytes()) {
-            *pair = [byte >> 4, byte & 15];
+        let mut digits = [0; 32];
+        let words = [self.high >> 32, self.high, self.low >> 32, self.low];
+        for (eight, word) in digits.chunks_exact_mut(8).zip(words) {
+            eight.copy_from_slice(&hex_digits_of(word as u32));
         }
-        // Without a table, the compiler converts sixteen digits at a time.
-        std::array::from_fn(|index| match digits.as_flattened()[index] {
-            digit @ ..10 => b'0' + digit,
-            digit => b'a' - 10 + digit,
-        })
+        digits
     }
 
     /// Formats the bytes as lower-case hexadecimal.
     pub fn to_hex(self) -> String {
         self.hex_digits().into_iter().map(char::from).collect()
     }
+}
+
+/// Converts eight digits at once, each in one byte of a 64-bit integer.
+fn hex_digits_of(value: u32) -> [u8; 8] {
+    const ONES: u64 = u64::from_be_bytes([1; 8]);
+    let mut nibbles = u64::from(value);
+    nibbles = (nibbles | nibbles << 16) & 0x0000_ffff_0000_ffff;
+    nibbles = (nibbles | nibbles << 8) & 0x00ff_00ff_00ff_00ff;
+    nibbles = (nibbles | nibbles << 4) & 0x0f0f_0f0f_0f0f_0f0f;
+    let is_letter = ((nibbles + 6 * ONES) >> 4) & ONES;
+    let digits = nibbles + u64::from(b'0') * ONES + u64::from(b'a' - b'0' - 10) * is_letter;
+    digits.to_be_bytes()
 }
 
 impl From<[u8; 16]> for Bytes16 {

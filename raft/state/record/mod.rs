@@ -98,8 +98,10 @@ pub trait Record: prost::Message + Default {
                 "written by a later version of this program",
             ));
         }
-        let record =
-            Self::decode(message).map_err(|_| corrupt(Self::NAME, "not a protobuf message"))?;
+        let mut record = Self::default();
+        record
+            .merge(message)
+            .map_err(|_| corrupt(Self::NAME, "not a protobuf message"))?;
         record.check().map_err(|why| corrupt(Self::NAME, why))?;
         Ok(record)
     }

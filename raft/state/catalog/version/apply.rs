@@ -17,17 +17,18 @@ use crate::state::record::{
     BucketRecord, Bytes16, EventKind, Record, Usage, VersionPointer, VersionRecord, Versioning,
 };
 
-/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded.
+/// The part of a key's version list that a command needs. Separate blob lists (`w/` rows) are not loaded. Its large
+/// parts are boxed, because it is moved several times per command.
 pub(crate) struct KeyState {
-    newest: Option<VersionRecord>,
+    newest: Option<Box<VersionRecord>>,
     /// The null version, if it is not the newest and a write would replace it.
-    older_null: Option<VersionRecord>,
+    older_null: Option<Box<VersionRecord>>,
     /// The versioning state under which the command writes. An import chooses its own.
     versioning: Versioning,
     /// The Last-Modified time of an imported version.
     imported_ms: Option<u64>,
     /// Set if the imported version is a replica.
-    replica: Option<ReplicaPlace>,
+    replica: Option<Box<ReplicaPlace>>,
 }
 
 impl KeyState {
@@ -42,14 +43,14 @@ impl KeyState {
     pub(crate) fn replaced(&self) -> Option<&VersionRecord> {
         let newest = self
             .newest
-            .as_ref()
+            .as_deref()
             .filter(|newest| newest.null_version && self.versioning != Versioning::Enabled);
-        newest.or(self.older_null.as_ref())
+        newest.or(self.older_null.as_deref())
     }
 
     /// The current object.
     pub(crate) fn target(&self) -> Target<'_> {
-        self.newest.as_ref().and_then(target_of)
+        self.newest.as_deref().and_then(target_of)
     }
 }
 
@@ -62,10 +63,12 @@ pub(crate) fn target_of(version: &VersionRecord) -> Target<'_> {
 impl<R: Reader> Session<'_, R> {
     /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
     pub(crate) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
-        let newest = read::newest_row(&self.rows, name)?;
+        let newest = read::newest_row(&self.rows, name)?.map(Box::new);
         let may_have_older_null = newest.as_ref().is_some_and(|newest| !newest.null_version);
         let older_null = match versioning {
-            Versioning::Suspended if may_have_older_null => read::older_null_row(&self.rows, name)?,
+            Versioning::Suspended if may_have_older_null => {
+                read::older_null_row(&self.rows, name)?.map(Box::new)
+            }
             _ => None,
         };
         Ok(KeyState {
@@ -93,13 +96,13 @@ impl<R: Reader> Session<'_, R> {
             let mut state = self.key_state(name, Versioning::Enabled)?;
             state.imported_ms = Some(import.modified_ms);
             let place = if bucket.versioning() == Versioning::Enabled {
-                self.place_replica(name, state.newest.as_ref(), id, import)?
+                self.place_replica(name, state.newest.as_deref(), id, import)?
             } else {
                 Err(ReplicaRefusal::NoVersioning)
             };
             let refused = match place {
                 Ok(place) => {
-                    state.replica = Some(place);
+                    state.replica = Some(Box::new(place));
                     refusal(precondition, state.target())
                 }
                 Err(why) => Some(Outcome::ReplicaRefused(why)),
@@ -155,12 +158,12 @@ impl<R: Reader> Session<'_, R> {
         }
         version.modified_ms = state
             .imported_ms
-            .unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_ref()));
+            .unwrap_or_else(|| modified_ms(self.now_ms, state.newest.as_deref()));
         version.null_version = versioning != Versioning::Enabled;
         if let Some(null) = &state.older_null {
             self.drop_older(name, null, changes)?;
             // The newest version's link may have changed.
-            state.newest = read::newest_row(&self.rows, name)?;
+            state.newest = read::newest_row(&self.rows, name)?.map(Box::new);
         }
         self.clear_delete_fence(bucket, changes)?;
         version.sequence = 0;
@@ -177,11 +180,11 @@ impl<R: Reader> Session<'_, R> {
         } else if versioning != Versioning::Unversioned && self.has_generation(FAILOVER_GENERATION)
         {
             version.is_expiry = kind == EventKind::ExpireMarker;
-            version.version_id = id::at_commit(&version, state.newest.as_ref(), self.now_ms);
+            version.version_id = id::at_commit(&version, state.newest.as_deref(), self.now_ms);
         }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
-        if let Some(newest) = &state.newest {
+        if let Some(newest) = state.newest.as_deref() {
             if versioning != Versioning::Unversioned {
                 version.version_id = version.version_id.or_after(newest.version_id);
             }
@@ -209,7 +212,8 @@ impl<R: Reader> Session<'_, R> {
             }
         }
         self.log_write(bucket, name, kind, &mut version, Standing::Current)?;
-        let version = Arc::new(self.put_rows(name, name.newest(), version));
+        self.put_rows(name, name.newest(), &mut version);
+        let version = Arc::new(version);
         announce(name, Some(version.clone()), changes);
         Ok(version)
     }
@@ -259,9 +263,9 @@ impl<R: Reader> Session<'_, R> {
         &mut self,
         name: Name<'_>,
         own_row: Vec<u8>,
-        mut version: VersionRecord,
-    ) -> VersionRecord {
-        self.count_object(name, &version, u64::wrapping_add);
+        version: &mut VersionRecord,
+    ) {
+        self.count_object(name, version, u64::wrapping_add);
         if let Some(alias) = version.alias {
             let version_id = version.version_id;
             self.rows
@@ -273,7 +277,7 @@ impl<R: Reader> Session<'_, R> {
             for blob in &version.blobs {
                 self.index_blob(name.version(version.version_id), blob);
             }
-            return version;
+            return;
         }
         let blobs = std::mem::take(&mut version.blobs);
         self.rows.put(own_row, version.to_row());
@@ -282,11 +286,8 @@ impl<R: Reader> Session<'_, R> {
             self.index_blob(row.clone(), blob);
             self.rows.put(row, blob.to_row());
         }
-        VersionRecord {
-            blobs,
-            has_blob_list: false,
-            ..version
-        }
+        version.blobs = blobs;
+        version.has_blob_list = false;
     }
 
     /// Adds a version to the totals and to its bucket's usage, or subtracts it.

@@ -135,6 +135,7 @@ impl<R: Reader> Session<'_, R> {
             let record = VersionPointer { version_id: id };
             self.rows.put(name.null(), record.to_row());
         }
-        Ok(Arc::new(self.put_rows(name, name.version(id), version)))
+        self.put_rows(name, name.version(id), &mut version);
+        Ok(Arc::new(version))
     }
 }
