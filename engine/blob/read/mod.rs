@@ -41,6 +41,9 @@ use crate::limits::{
 use crate::placement::Profile;
 use crate::shard::{BlobRef, ByteStore, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
 
+/// While memory is plentiful, a piece has [`PIECE_BLOCKS`] for each of up to this many data shards.
+const PIECE_SHARDS_MAX: usize = 4;
+
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
     bytes: ByteStore,
@@ -535,16 +538,15 @@ impl BlobReader {
         match &self.source {
             Source::Sharded(sharded) => {
                 // Each shard's part of a piece is one disk read and one message.
-                let is_wide = window == PIECE_BLOCKS
-                    && self
-                        .bytes
-                        .budget()
-                        .can_spare(2 * PIECE_BLOCKS * BLOCK_BYTES);
-                let shards = if is_wide {
-                    usize::from(self.blob.profile.k).min(2)
+                let widest = if window == PIECE_BLOCKS {
+                    usize::from(self.blob.profile.k).min(PIECE_SHARDS_MAX)
                 } else {
                     1
                 };
+                let budget = self.bytes.budget();
+                let shards = (2..=widest)
+                    .rfind(|shards| budget.can_spare(shards * PIECE_BLOCKS * BLOCK_BYTES))
+                    .unwrap_or(1);
                 sharded.piece(from..self.blocks.end, window * shards)
             }
             Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => {
