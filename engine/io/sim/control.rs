@@ -151,7 +151,7 @@ pub fn write_file(disk: NodeId, path: &Path, pages: &[u8]) -> std::io::Result<()
         let file = disk.open(path, mode, *now)?;
         let write = disk.begin_write(file, 0, pages.into())?;
         disk.end_write(write, Completion::Whole, random);
-        disk.sync(file, disk.writes());
+        disk.sync(file, 0..u64::MAX, disk.writes());
         disk.close(file);
         disk.sync_directory(directory, usize::MAX)
     })

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -217,10 +218,13 @@ impl Inode {
         self.dirty.insert(page);
     }
 
-    /// Makes durable everything written up to the write with number `upto`.
-    fn sync(&mut self, upto: u64) {
+    /// Makes the length and a range of bytes durable, as of the write with number `upto`.
+    fn sync(&mut self, bytes: Range<u64>, upto: u64) {
         let pages = &mut self.pages;
         self.dirty.retain(|page| {
+            if !bytes.contains(&(page * PAGE)) {
+                return true;
+            }
             let Some(Page(versions)) = pages.get_mut(page) else {
                 return false;
             };
@@ -602,8 +606,8 @@ impl Disk {
     }
 
     /// Makes durable everything written to a file up to the write with number `upto`.
-    pub fn sync(&mut self, file: FileId, upto: u64) {
-        self.inode(file).sync(upto);
+    pub fn sync(&mut self, file: FileId, bytes: Range<u64>, upto: u64) {
+        self.inode(file).sync(bytes, upto);
     }
 
     /// Fails a sync: each dirty page becomes a random one of its versions, for readers too.

@@ -2,6 +2,7 @@
 //! and injected faults.
 
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -210,14 +211,18 @@ impl File {
         Ok(buf)
     }
 
-    /// Calls [`File::write_at`], and then [`File::sync_data`].
+    /// Like [`File::write_at`], and makes these bytes durable. Earlier writes need [`File::sync_data`].
     pub async fn write_synced(&self, buf: Buf, pos: u64) -> io::Result<()> {
-        self.write_at(buf, pos).await?;
-        self.sync_data().await
+        let written = self.write_at(buf, pos).await?;
+        self.sync_range(pos..pos + written.len() as u64).await
     }
 
     /// Makes everything written durable (data and the size needed to read it back).
     pub async fn sync_data(&self) -> io::Result<()> {
+        self.sync_range(0..u64::MAX).await
+    }
+
+    async fn sync_range(&self, bytes: Range<u64>) -> io::Result<()> {
         let file = self.file;
         let path = self.path.clone();
         let node = self.disk()?;
@@ -233,7 +238,7 @@ impl File {
                 nodes[node].disk.fail_sync(file, random);
                 return Err(error);
             }
-            world.nodes[node].disk.sync(file, upto);
+            world.nodes[node].disk.sync(file, bytes, upto);
             Ok(())
         })
         .await
