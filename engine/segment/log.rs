@@ -1,7 +1,7 @@
 //! The log writer task of one core, and the state that it shares with the rest of the store. It takes batches from the
 //! group commit queue, writes and syncs each, and reports the outcome.
 //!
-//! One batch is in flight at a time, and the next forms meanwhile. A page that was synced is never written again. A
+//! One batch is in flight at a time, and the next forms meanwhile. A batch that was synced is never written again. A
 //! failed write or sync poisons the segment: the batch fails, nothing more is written to that segment (recovery scans
 //! it), and the next batch goes to a new one.
 

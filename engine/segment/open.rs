@@ -30,7 +30,7 @@
 //! | S25 | bytes of an earlier use after the last batch         | the file was recycled                                 | treated as the end of the log                   |
 //! | S26 | `log-` whose first and last pages do not verify      | damage in two places                                  | as S6                                           |
 //! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
-//! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | replayed from the footer, appended to           |
+//! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | as S8; appended to if its batches verify        |
 //! | S29 | ... not the last                                     | a start has not continued it, as version 0.3 does not | as S8                                           |
 //!
 //! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
@@ -175,12 +175,28 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         header.restore(&shared).await;
     }
     let mut active = resume(&shared, unsealed, newest).await?;
-    if let Some(log) = closed.filter(|log| log.id == newest) {
+    if let Some(log) = closed.filter(|log| log.id == newest)
+        && has_intact_batches(&shared, &log).await?
+    {
         active = shared.reopen_log(log).await;
     }
     shared.begin_watching().await?;
     config.disk.measure().await;
     Ok((shared, active))
+}
+
+/// Whether a sealed log could be replayed without its footer. No read and no scrub would notice a damaged publish record.
+async fn has_intact_batches(shared: &SharedStore, log: &ActiveSegment) -> Result<bool> {
+    let scanned = scan(&log.file, log.salt(), log.tail).await?;
+    let is_intact = scanned.bad.is_empty()
+        && !scanned.salvaged
+        && scanned.tail == log.tail
+        && scanned.entries.len() == log.entries.len();
+    if !is_intact {
+        let directory = shared.dir.display();
+        tracing::warn!(%directory, segment = log.id, "a log segment is damaged, and stays sealed; run `hamster scrub`");
+    }
+    Ok(is_intact)
 }
 
 async fn load_extents(
@@ -454,6 +470,8 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
     } else {
         Err(Corrupt::Unreadable.into())
     };
+    // A start continues such a log over its footer, and the drive may have lost the write that removed the trailer.
+    let may_be_continued = trailer.as_ref().is_ok_and(|trailer| trailer.last_batch > 0);
     // If the footer is corrupt: the cause, and the end of the batches according to its trailer.
     let footer = match trailer {
         Ok(trailer) => match load_footer(file, &trailer).await {
@@ -475,11 +493,14 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         Err(error) => return Err(error),
     };
     // Records beyond the start of the footer are the rest of a batch that was discarded.
-    let end = footer.and_then(|(_, tail)| tail).unwrap_or(length);
+    let end = match footer {
+        Some((_, Some(tail))) if !may_be_continued => tail,
+        _ => length,
+    };
     let mut loaded = scan(file, salt, end).await?;
     if let Some((cause, tail)) = footer {
         // Batches are durable before their footer is started. The footer is synced only once, after its last write.
-        let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail == loaded.tail);
+        let complete = loaded.bad.is_empty() && tail.is_none_or(|tail| tail <= loaded.tail);
         loaded.footer_torn = complete && matches!(cause, Corrupt::Header | Corrupt::Body);
         crate::reach!("footer-torn", loaded.footer_torn);
         if !loaded.footer_torn {

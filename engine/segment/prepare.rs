@@ -209,7 +209,7 @@ impl SharedStore {
             .inspect_err(|_| self.reclaim.notify())
     }
 
-    /// Writes the headers of a prepared segment again, and returns whether the next start would accept it. The first batch syncs them.
+    /// Writes the headers of a prepared segment again, and returns whether the next start would accept it.
     async fn refresh(&self, prepared: &PreparedSegment, path: &Path) -> bool {
         let refreshed = match io::timeout(CHECK_TIMEOUT, prepared.is_intact_at(path)).await {
             Ok(Ok(false)) => return false,
@@ -365,7 +365,6 @@ impl SharedStore {
         let path = self.dir.join(file_name(Role::Log, prepared.id));
         let named = async {
             self.write_headers(&prepared).await?;
-            prepared.file.sync_data().await?;
             io::rename(&old_path, &path).await?;
             io::sync_dir(&self.dir).await?;
             Ok(())
@@ -379,7 +378,7 @@ impl SharedStore {
         Ok(prepared)
     }
 
-    /// Writes the header of an empty segment to its first and last pages.
+    /// Durably writes the header of an empty segment to its first and last pages.
     async fn write_headers(&self, segment: &PreparedSegment) -> std::io::Result<()> {
         let salt = Salt {
             segment: segment.id,
@@ -387,7 +386,7 @@ impl SharedStore {
         };
         for offset in [0, segment.length - PAGE_BYTES as u64] {
             let page = self.header_page(salt, segment.length);
-            self.track(segment.file.write_at(page, offset)).await?;
+            self.track(segment.file.write_synced(page, offset)).await?;
         }
         Ok(())
     }

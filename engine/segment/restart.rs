@@ -1,7 +1,8 @@
-//! Spares the start after a clean shutdown the scan of the logs.
+//! Spares the start after a clean shutdown the scan of the logs' unused space.
 //!
 //! A log without a footer is read to its end, because a damaged batch may hide later ones. So a clean shutdown seals the active log,
-//! and turns the prepared one into a free file. The next start loads the footer, takes it back, and continues the log.
+//! and turns the prepared one into a free file. The next start loads the footer and verifies the batches before it. Only then does it
+//! take the footer back, and continue the log.
 
 use super::log::{ActiveSegment, SharedStore, write_footer};
 use super::log_usage::Stage;
@@ -10,13 +11,13 @@ use super::{Class, Store};
 use crate::format::PAGE_BYTES;
 
 impl Store {
-    /// Like [`Store::shutdown`], and leaves the logs so that the next start reads only their footers.
+    /// Like [`Store::shutdown`], and leaves the logs so that the next start does not read their unused space.
     pub async fn close(&self) {
         let shared = self.shared();
-        let was_open = is_open(shared);
-        shared.is_closing.set(was_open);
+        let can_write = is_open(shared) && !shared.config.disk.is_hung();
+        shared.is_closing.set(can_write);
         self.shutdown().await;
-        if was_open
+        if can_write
             && let Some(prepared) = shared.pool.take_ready()
             && let Err(error) = shared.retire(prepared.id, prepared.length).await
         {

@@ -26,9 +26,9 @@ def test_one_tiny_object_takes_a_few_megabytes(lab):
     assert allocated(node.data_dir.rglob("*")) <= 16 * MIB
 
 
-def test_a_clean_restart_reads_little(lab):
+def test_a_clean_restart_does_not_read_the_unused_space_of_its_logs(lab):
     node = lab.add(cores=16, drives=8)
-    objects = node.fill("k", 200, 100 * KIB)
+    objects = node.fill("k", 200, 4 * KIB)
     node.restart()
     logs = node.stored("core-*/log-*")
     bytes_read, _ = node.disk_bytes()

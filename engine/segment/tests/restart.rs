@@ -53,3 +53,44 @@ fn a_closed_log_is_not_continued_behind_a_later_one() {
         store.shutdown().await;
     });
 }
+
+/// Regression: the start took back the footer, which had the only intact copy of the record, and the next crash lost it.
+#[test]
+fn a_closed_log_with_a_damaged_batch_keeps_its_footer() {
+    run(async |data| {
+        let store = open(data).await;
+        let first = put(&store, 0, 5000).await;
+        store.close().await;
+        let path = segment_path(data, 3, Class::Log, first.segment);
+        let mut bytes = std::fs::read(&path).expect("reads");
+        bytes[4096..][..16].fill(0);
+        std::fs::write(&path, bytes).expect("writes");
+        let store = open(data).await;
+        assert_ne!(put(&store, 1, 5000).await.segment, first.segment);
+        let store = reopen(store, data).await;
+        expect(&store, 0, 5000).await;
+        store.shutdown().await;
+    });
+}
+
+/// Regression: if the drive lost the write that removes the trailer, all batches since that start were discarded.
+#[test]
+fn the_stale_trailer_of_a_continued_log_hides_no_batch() {
+    run(async |data| {
+        let store = open(data).await;
+        let first = put(&store, 0, 5000).await;
+        store.close().await;
+        let path = segment_path(data, 3, Class::Log, first.segment);
+        let closed = std::fs::read(&path).expect("reads");
+        let store = open(data).await;
+        put(&store, 1, 5000).await;
+        store.shutdown().await;
+        let mut bytes = std::fs::read(&path).expect("reads");
+        let last_page = bytes.len() - 4096;
+        bytes[last_page..].copy_from_slice(&closed[last_page..]);
+        std::fs::write(&path, bytes).expect("writes");
+        let store = open(data).await;
+        expect(&store, 1, 5000).await;
+        store.shutdown().await;
+    });
+}
