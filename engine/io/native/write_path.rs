@@ -25,8 +25,8 @@ const KERNEL_MIN: (u32, u32) = (6, 4);
 const OFFSETS_END: i64 = 1 << 62;
 /// The pause between two checks for the locks of an earlier process.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// A longer wait for those locks is logged.
-const LOG_AFTER: Duration = Duration::from_secs(1);
+/// The longest wait for those locks.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The offset of the byte that this process locks. Other offsets exist on both sides of it.
 static OWN_OFFSET: LazyLock<i64> = LazyLock::new(|| 1 + (random_u64() >> 3).cast_signed());
@@ -43,8 +43,7 @@ pub fn choose(file: &OwnedFd) -> io::Result<WritePath> {
     Ok(WritePath::Ring)
 }
 
-/// Blocks while an earlier process has operations on this file in flight. Like the opening of the file, that can take as long
-/// as its drive hangs.
+/// Blocks while an earlier process has operations on this file in flight. Fails after [`LOCK_TIMEOUT`].
 pub fn wait_for_earlier_writes(file: &OwnedFd, path: &Path) -> io::Result<()> {
     if has_parallel_writes(file)? {
         wait_for_other_locks(file, path)?;
@@ -71,14 +70,14 @@ fn is_suitable_kernel(release: &str) -> bool {
 
 fn wait_for_other_locks(file: &OwnedFd, path: &Path) -> io::Result<()> {
     let began = now();
-    let mut is_logged = false;
     while is_locked(file, 0..*OWN_OFFSET)? || is_locked(file, *OWN_OFFSET + 1..OFFSETS_END)? {
-        if !is_logged && began.elapsed() > LOG_AFTER {
-            is_logged = true;
-            tracing::warn!(
-                path = %path.display(),
-                "waiting for the writes of an earlier process to end; check whether the drive hangs"
+        if began.elapsed() > LOCK_TIMEOUT {
+            let message = format!(
+                "{} is locked by another program, or by a hung write of an earlier process: \
+                 see `lslocks`, and check the drive",
+                path.display()
             );
+            return Err(io::Error::new(io::ErrorKind::TimedOut, message));
         }
         std::thread::sleep(CHECK_INTERVAL);
     }

@@ -1,6 +1,7 @@
 """Which way writes take to a drive, and that a write on the ring cannot race with the next process."""
 
 import concurrent.futures
+import fcntl
 import platform
 import re
 import subprocess
@@ -67,7 +68,7 @@ def test_only_the_drive_with_another_file_system_writes_on_threads(lab):
     assert "through io_uring on 1 drive, through threads on drive 2 of" in node.verb("status")[1]
 
 
-def test_a_restart_waits_for_the_writes_that_a_killed_process_has_left_in_flight(lab):
+def test_a_restart_does_not_use_a_drive_on_which_a_killed_process_has_writes_in_flight(lab):
     hardware = disk.mounted(1600)
     point = disk.mounted(1400, on=hardware)
     node = lab.node(data_dir=disk.mounted(1400) / "data", cores=1, drives=0, serve_args=["--io", "uring"])
@@ -80,6 +81,19 @@ def test_a_restart_waits_for_the_writes_that_a_killed_process_has_left_in_flight
         node.wait_logged("the drive is down for writes")
         node.kill()
         node.spawn()
-        until(lambda: "waiting for the writes of an earlier process" in node.log(), 60)
-    node.wait_ready()
+        node.wait_ready(90)
+        assert "drive_missing" in node.checks()
+    node.restart()
     node.check(objects)
+
+
+def test_a_locked_file_costs_only_its_drive(lab):
+    """Regression: the node never started."""
+    node = lab.add(drives=3, cores=1)
+    objects = fill(node)
+    assert node.stop() == 0
+    with open(min(node.drives[0].glob("core-*/log-*")), "rb") as file:
+        fcntl.lockf(file, fcntl.LOCK_SH)
+        node.start()
+        until(lambda: "is locked by another program" in node.log())
+        node.check(objects)
