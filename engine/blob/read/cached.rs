@@ -1,10 +1,15 @@
 //! Serves the pieces of a long read from the node's cache of blocks, and fills that cache when such a read recurs.
 
 use std::iter::once;
+use std::time::Duration;
 
 use super::piece::Piece;
 use super::{BlobReader, Encryption, MemoryClass};
+use crate::io::timeout;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
+
+/// If pinning the shards takes longer, a node is slow. The read then goes to the shards, where it is hedged.
+const PIN_WAIT: Duration = Duration::from_millis(100);
 
 /// How a long read uses the cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +52,7 @@ impl BlobReader {
             return None;
         };
         // A later piece may be evicted, and the blob deleted, before the client gets that far.
-        if blocks.end < self.blocks.end && !self.source.pin().await {
+        if blocks.end < self.blocks.end && timeout(PIN_WAIT, self.source.pin()).await != Ok(true) {
             return None;
         }
         self.caching = Caching::Reading;

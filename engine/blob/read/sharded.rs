@@ -156,7 +156,12 @@ impl ShardedReader {
         }
         let mut pinned_shards = 0;
         let mut order: SmallVec<[u8; 8]> = self.indexes().collect();
-        order.sort_by_key(|index| self.shard(*index).is_avoided());
+        order.sort_by_key(|index| {
+            (
+                self.shard(*index).is_avoided(),
+                !self.local.contains(*index),
+            )
+        });
         for index in order {
             let shard = self.shard(index);
             let is_empty = self.blob.layout().shard_payload(index) == 0;
