@@ -111,11 +111,14 @@ pub async fn rebuild_shard(
             .acquire(Class::Large, source_bytes + 2 * len)
             .await?;
         let framed = sources.build_blocks(0..block_count(payload)).await?;
-        drive.store(SmallShard::of(header, shard, framed)).await?;
-    } else {
-        let writer = write_extents(&sources, &drive, limiter).await?;
-        writer.finish(header).await?;
+        match drive.store(SmallShard::of(header, shard, framed)).await {
+            // The drive may still have room in its extents.
+            Err(Error::Full) if !is_small_blob => {}
+            stored => return stored.map(|()| durable),
+        }
     }
+    let writer = write_extents(&sources, &drive, limiter).await?;
+    writer.finish(header).await?;
     Ok(durable)
 }
 

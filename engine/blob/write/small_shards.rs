@@ -2,13 +2,14 @@
 //! commit, whereas an extent is reserved, written, synced and published.
 
 use std::mem::take;
+use std::sync::Arc;
 
 use super::stripes::encode_stripes;
 use super::{BlobWriter, Filling};
-use crate::error::Result;
-use crate::hash::{BodyHash, Digests};
+use crate::error::{Error, Result};
+use crate::hash::{BodyHash, Digests, Ranges};
 use crate::limits::BLOCK_BYTES;
-use crate::shard::{ShardWrites, SmallShard, enough_durable};
+use crate::shard::{Blocks, ShardWrites, SmallShard, enough_durable};
 
 impl BlobWriter {
     /// Whether the shards of the complete blob are small, and all of it is still in the buffer. A blob whose first stripes have
@@ -44,17 +45,33 @@ impl BlobWriter {
         let pieces = encode_stripes(blob_ref.layout(), blob.data_id, 0, buf, start)?;
         let bytes_per_shard = held.bytes() / pieces.len();
         let shards = (0..).zip(pieces).zip(take(&mut self.shards));
-        let writes = shards.map(|((index, framed), writer)| {
+        let writes = shards.map(|((index, framed), mut writer)| {
             let drive = self.placement.drives()[usize::from(index)].clone();
             let held = held.split(bytes_per_shard);
+            let holder = self.holder.clone();
             async move {
                 // A blob of a few blocks leaves some shards empty.
                 if framed.is_empty() {
                     return writer.finish(blob).await;
                 }
-                let stored = drive.store(SmallShard::of(blob, index, framed)).await;
-                drop(held);
-                stored
+                let shard = SmallShard::of(blob, index, framed);
+                let framed = shard.framed.clone();
+                match drive.store(shard).await {
+                    // Where no holes are punched, the space of deleted extents is of no use to the log.
+                    Err(Error::Full) => {}
+                    stored => return stored,
+                }
+                let len = framed.len();
+                let blocks = Blocks {
+                    buf: Arc::unwrap_or_clone(framed),
+                    held: Some(held),
+                    unhashed: Ranges::new(),
+                };
+                writer
+                    .append(&holder, holder.extent_bytes(0), blocks, len)
+                    .await?;
+                writer.flush().await?;
+                writer.finish(blob).await
             }
         });
         let writes = ShardWrites::new(writes);

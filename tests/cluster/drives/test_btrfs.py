@@ -82,3 +82,24 @@ def test_a_file_with_copy_on_write_is_read_and_emptied_but_not_written(node):
     delete(node.s3(), objects)
     until(lambda: old_file.stat().st_blocks * 512 <= len(contents) - 20 * MIB)
     node.check(new_objects)
+
+
+def test_small_shards_use_the_space_of_deleted_extents_if_the_log_has_none(lab):
+    """Regression: objects of 256 KiB were refused while larger ones fitted."""
+    node = lab.node(cores=1, drives=0)
+    node.drives += [disk.mounted(200, kind="btrfs") for _ in range(3)]
+    node.start()
+    node.set_up()
+    s3 = node.s3()
+    keys = []
+    with pytest.raises(ClientError):
+        for key in map(str, range(700)):
+            s3.put_object(Bucket=BUCKET, Key=key, Body=BODY)
+            keys.append(key)
+    delete(s3, keys[:-6:2])
+    until(lambda: all(drive["room_bytes"] > 15 * MIB for drive in node.member(node)["drives"]))
+    objects = {f"small{number}": os.urandom(MIB // 4) for number in range(60)}
+    retrying = node.s3(8)
+    for key, body in objects.items():
+        retrying.put_object(Bucket=BUCKET, Key=key, Body=body)
+    node.check(objects)
