@@ -200,7 +200,8 @@ pub(crate) fn start_threads<K: Kv>(
         config.generation.clone(),
         on_fatal,
     )?;
-    let readers = reader_pool::start(kv, config.cores, &progress)?;
+    // Raft has a reader of its own, so that a handshake does not wait behind the reads of clients.
+    let readers = reader_pool::start(kv, config.cores + 1, &progress)?;
     let writers = Writers::default();
     let alone = Arc::new(AtomicBool::new(true));
     let cores = receivers
@@ -226,7 +227,7 @@ pub(crate) fn start_threads<K: Kv>(
         progress,
         process,
         writers,
-        readers: readers[0].clone(),
+        readers: readers[readers.len() - 1].clone(),
         alone,
     };
     Ok((init, cores))

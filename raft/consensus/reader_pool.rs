@@ -170,11 +170,6 @@ impl Readers {
             })
             .await
     }
-
-    /// Returns the number of this core's queued point reads, and of all queued scans.
-    pub fn depth(&self) -> usize {
-        self.point.len() + self.scans.0.len() + self.background.0.len()
-    }
 }
 
 /// A queue of scans, and the threads that serve it.

@@ -167,8 +167,6 @@ pub struct MetadataStats {
     pub pending: usize,
     /// Blobs that wait for reclaim.
     pub reclaim_queue: usize,
-    /// Reads that wait for a reader thread.
-    pub reads_waiting: usize,
     /// The last log index that this core has seen.
     pub seen_index: u64,
 }
@@ -659,7 +657,6 @@ impl Metadata {
             buckets: self.0.buckets.borrow().stats(),
             pending: self.0.pending.borrow().len(),
             reclaim_queue: self.0.reclaim.len(),
-            reads_waiting: self.0.readers.depth(),
             seen_index: self.0.seen_index.get(),
         }
     }
