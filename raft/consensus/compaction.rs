@@ -19,6 +19,7 @@ pub async fn compact_log(checker: Rc<Checker>, copies: Rc<Copies>, outbox: Outbo
     let raft = &checker.raft;
     let group = &raft.group;
     let mut purged_index = 0;
+    raft.wal.expect_purges();
     while raft.is_running() {
         sleep(PURGE_INTERVAL).await;
         let limit = checker.purge_limit();

@@ -37,6 +37,7 @@ use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot;
 use crate::consensus::state_machine::SnapshotData;
 use crate::consensus::types::{LogId, Payload, TypeConfig, Vote};
+use crate::consensus::wal::record::{HEADER_BYTES, entry_bytes};
 use crate::state::read;
 
 /// If no known member has confirmed a new or copied directory within this time, the node accepts an unknown peer's
@@ -350,6 +351,16 @@ impl RpcHandler {
         validate::append(from, &request)?;
         let vote = request.vote;
         self.check_leader(&vote, validate::ids(&request)).await?;
+        let _room = if request.entries.is_empty() {
+            None
+        } else {
+            let records = request
+                .entries
+                .iter()
+                .map(|entry| HEADER_BYTES + entry_bytes(entry));
+            let room = self.0.raft.wal.claim_room(records.sum());
+            Some(room.ok_or(io::ErrorKind::WouldBlock)?)
+        };
         self.record_append(&request)?;
         let last = last_of(&request);
         let response = self

@@ -677,6 +677,9 @@ impl RaftHandle {
         if self.leader() != Some(self.id) {
             return Box::pin(async { ProposalResult::NotAccepted });
         }
+        let Some(room) = self.wal.claim_room(proposal.bytes().len()) else {
+            return Box::pin(async { ProposalResult::NotAccepted });
+        };
         let mut unresolved_entry = None;
         if let Some(deadline) = deadline {
             if !self.shared.deadlines.borrow_mut().admit(deadline, now()) {
@@ -704,6 +707,7 @@ impl RaftHandle {
         // The entry stays in the log even if the caller stops waiting, so a separate task awaits
         // the result.
         let result = spawn(async move {
+            let _room = room;
             let _unresolved_entry = unresolved_entry;
             let Ok(mut results) = results else {
                 return ProposalResult::Unknown;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::buf::Buf;
 use engine::drives::IoSource;
-use engine::io::{ALIGNMENT, File, align_up, now, remove_file, sleep, spawn, sync_dir};
+use engine::io::{ALIGNMENT, File, align_down, align_up, now, remove_file, sleep, spawn, sync_dir};
 use engine::limits::FILE_CHECK_INTERVAL;
 
 use super::record::LogRecord;
@@ -214,9 +214,7 @@ impl Wal {
         stats.syncs += 1;
         stats.records += batch.records.len() as u64;
         stats.bytes += len;
-        let synced_at = now();
-        self.0.synced_at.set(synced_at);
-        stats.flush_us += u64::try_from((synced_at - started).as_micros()).unwrap_or(u64::MAX);
+        stats.flush_us += u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX);
         Ok(())
     }
 
@@ -357,13 +355,20 @@ impl Wal {
             let used_bytes: u64 = state.segments.iter().map(|segment| segment.bytes).sum();
             (used_bytes, state.spares.front().map(|spare| spare.bytes))
         };
-        let bytes = used_bytes.clamp(config.min_segment_bytes(), config.max_segment_bytes());
+        let free_bytes = align_down(config.disk.unclaimed_bytes().saturating_sub(reserve));
+        let bytes = used_bytes
+            .min(free_bytes)
+            .clamp(config.min_segment_bytes(), config.max_segment_bytes());
         if spare_bytes.is_none_or(|spare_bytes| spare_bytes < bytes)
             && let Some(growth) = config.disk.claim(bytes, reserve).await
         {
             let created = segment::create(&config.directory, id, bytes).await;
             growth.settle().await;
-            return created;
+            match created {
+                Err(error)
+                    if error.kind() == io::ErrorKind::StorageFull && spare_bytes.is_some() => {}
+                created => return created,
+            }
         }
         let spare = self.0.state.borrow_mut().spares.pop_front();
         let spare = spare.ok_or(io::ErrorKind::StorageFull)?;

@@ -5,9 +5,8 @@
 //! Consensus-Based Storage", FAST '18). Nothing waits for it, so it is a lower bound: a crash can leave
 //! it behind the log, never ahead of it.
 //!
-//! A later batch also shows that the one before it was synced. The marker is therefore written once no
-//! batch has followed for 5 ms. While the log is busy it is written every 100 ms, which limits how much
-//! of the log's end can vanish unnoticed.
+//! The marker is written 5 ms after the first batch that it does not cover, so that the batches of a busy
+//! log share a write. That is how much of the log's end can vanish unnoticed after a crash.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
@@ -32,10 +31,8 @@ use super::Wal;
 /// The name of the marker's file.
 pub const FILE_NAME: &str = "synced";
 const PREFIX: [u8; 8] = *b"HWSM\x01\0\0\0";
-/// The marker is written once the log has been idle for this long.
-const IDLE_BEFORE_WRITE: Duration = Duration::from_millis(5);
-/// While the log is busy, the marker is written at this interval.
-const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+/// The time from the sync of a batch to the write of the marker.
+const WRITE_DELAY: Duration = Duration::from_millis(5);
 /// The marker is synced once the log has been idle for this long. Until then each sync of the log flushes the disk's cache.
 const IDLE_BEFORE_SYNC: Duration = Duration::from_millis(100);
 /// While the log is busy, the marker is synced at this interval, because without direct I/O it stays in the page cache.
@@ -126,7 +123,7 @@ impl Wal {
         }
     }
 
-    /// Writes the marker at each pause of the log, and syncs it once the log is idle.
+    /// Writes the marker behind the batches, and syncs it once the log is idle.
     async fn mark_until_idle(
         &self,
         file: &mut Option<File>,
@@ -139,7 +136,9 @@ impl Wal {
             };
             let started = now();
             loop {
-                self.wait_for_pause().await;
+                if !self.0.is_closing.get() {
+                    sleep(WRITE_DELAY).await;
+                }
                 let marker = self.marker();
                 marker_file.write_at(marker.encode(), 0).await?;
                 *marked_sequence = marker.next_sequence;
@@ -156,19 +155,6 @@ impl Wal {
             marker_file.sync_data().await?;
         }
         Ok(())
-    }
-
-    /// Waits until the log has been idle for [`IDLE_BEFORE_WRITE`], or for at most [`WRITE_INTERVAL`].
-    async fn wait_for_pause(&self) {
-        let deadline = now() + WRITE_INTERVAL;
-        while !self.0.is_closing.get() {
-            let pause_end = self.0.synced_at.get() + IDLE_BEFORE_WRITE;
-            let time_left = pause_end.min(deadline) - now();
-            if time_left.is_zero() {
-                return;
-            }
-            sleep(time_left).await;
-        }
     }
 
     /// Waits until the batch with this sequence number is synced, or the log is closing.

@@ -18,6 +18,7 @@ mod index;
 mod marker;
 pub mod record;
 mod recovery;
+mod room;
 pub(crate) mod salvage;
 mod segment;
 
@@ -31,8 +32,8 @@ use std::time::Duration;
 
 use engine::drives::DiskSpace;
 use engine::io::{
-    ALIGNMENT, Event, File, Instant, JoinHandle, OneshotSender, WaitQueue, align_up, now, oneshot,
-    sleep, spawn_urgent,
+    ALIGNMENT, Event, File, JoinHandle, OneshotSender, WaitQueue, align_up, oneshot, sleep,
+    spawn_urgent,
 };
 use index::{Lookup, WalIndex};
 use openraft::storage::IOFlushed;
@@ -188,8 +189,6 @@ struct OpenLog {
     preparing: Cell<bool>,
     /// Notified when the sync marker should be written.
     synced: Event,
-    /// When the last batch became durable.
-    synced_at: Cell<Instant>,
     /// The task that writes the sync marker.
     marking: Cell<Option<JoinHandle<()>>>,
     is_closing: Cell<bool>,
@@ -197,6 +196,9 @@ struct OpenLog {
     lost_file: OnceCell<String>,
     /// The disk had no space for the next segment.
     disk_full: Cell<bool>,
+    expects_purges: Cell<bool>,
+    /// The room of all [claims](Wal::claim_room).
+    claimed_bytes: Cell<u64>,
     on_fatal: Box<dyn Fn(&str)>,
 }
 
@@ -249,11 +251,12 @@ impl Wal {
             prepared: Event::new(),
             preparing: Cell::new(false),
             synced: Event::new(),
-            synced_at: Cell::new(now()),
             marking: Cell::new(None),
             is_closing: Cell::new(false),
             lost_file: OnceCell::new(),
             disk_full: Cell::new(false),
+            expects_purges: Cell::new(false),
+            claimed_bytes: Cell::new(0),
             on_fatal: Box::new(on_fatal),
         };
         let wal = Wal(Rc::new(inner));

@@ -299,15 +299,14 @@ fn the_marker_follows_a_sync_without_a_close() {
 fn batches_that_follow_each_other_share_a_marker_but_do_not_postpone_it_for_ever() {
     in_directory(async |directory| {
         let wal = reopen(directory).await;
-        let started = now();
+        let started = engine::io::now();
         while wal.stats().markers < 3 {
             wal.0.state.borrow_mut().sequence += 1;
-            wal.0.synced_at.set(now() + Duration::from_secs(60));
             wal.0.synced.notify();
             sleep(Duration::from_millis(1)).await;
         }
-        let took = now() - started;
-        assert!(took >= Duration::from_millis(300), "{took:?}");
+        let took = started.elapsed();
+        assert!(took >= Duration::from_millis(15), "{took:?}");
         wal.close().await.expect("closes");
     });
 }

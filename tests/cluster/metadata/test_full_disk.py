@@ -6,6 +6,7 @@ import os
 import pytest
 from botocore.exceptions import ClientError
 
+from support.clients.generator import load
 from support.faults import disk
 from support.nodes.lab import BUCKET, KIB, MIB, until
 
@@ -81,3 +82,21 @@ def test_a_cluster_writes_round_one_full_member_and_refuses_when_most_are_full(l
     for node in lab.nodes:
         assert_refuses_new_objects(node)
         assert_reads_and_deletes(node, objects)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_deletes_that_outrun_the_purge_of_a_full_log_wait_for_it(lab, count):
+    """Regression: they filled the last segment, so that the purge could not write its record, and the log hung for good."""
+    points = [add_on_own_disk(lab)[1] for _ in range(count)]
+    node = lab.nodes[0]
+    node.set_up()
+    lab.settle()
+    objects = node.fill("k", 10, 5000)
+    for point in points:
+        disk.fill(point, 40 * MIB)
+    report = load(node.user, "delete", bucket=BUCKET, connections=1, requests=4000, may_fail=True)
+    assert report["requests"] >= 3990
+    node.kill()
+    node.start()
+    lab.settle()
+    assert_reads_and_deletes(node, objects)

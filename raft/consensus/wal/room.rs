@@ -1,0 +1,68 @@
+//! Holds new entries back while the log cannot grow.
+//!
+//! On a full disk the log goes on by recycling its segments. But a purge frees a segment only once its own record is written,
+//! behind all earlier entries. If those had filled the last segment, the log would wait for ever. So an entry claims its room
+//! before Raft gets it, and some room stays for purges, votes and the entries of a start.
+
+use engine::io::{ALIGNMENT, align_up};
+
+use super::Wal;
+
+/// The room that entries leave is this fraction of the shortest segment.
+const RESERVE_DIVISOR: u64 = 4;
+
+/// Room for entries. Drop it once they are written or refused.
+pub struct RoomClaim {
+    wal: Wal,
+    bytes: u64,
+}
+
+impl Drop for RoomClaim {
+    fn drop(&mut self) {
+        self.wal.0.claimed_bytes.update(|bytes| bytes - self.bytes);
+    }
+}
+
+impl Wal {
+    /// Notes that the log is purged from now on. Until then, holding an entry back would make no room for it.
+    pub fn expect_purges(&self) {
+        self.0.expects_purges.set(true);
+    }
+
+    /// Claims room for a batch of entries. Returns `None` if they must wait for a purge.
+    pub fn claim_room(&self, entry_bytes: usize) -> Option<RoomClaim> {
+        let bytes = align_up(entry_bytes as u64) + ALIGNMENT as u64;
+        if self.0.expects_purges.get() && !self.can_grow() && !self.has_room_for(bytes) {
+            return None;
+        }
+        self.0.claimed_bytes.update(|claimed| claimed + bytes);
+        let wal = self.clone();
+        Some(RoomClaim { wal, bytes })
+    }
+
+    fn can_grow(&self) -> bool {
+        let config = &self.0.config;
+        let needed_bytes = config.disk.metadata_store_reserve_bytes() + config.max_segment_bytes();
+        !self.0.disk_full.get() && config.disk.unclaimed_bytes() >= needed_bytes
+    }
+
+    fn has_room_for(&self, bytes: u64) -> bool {
+        let state = self.0.state.borrow();
+        let claimed_bytes = self.0.claimed_bytes.get();
+        let room = match (&state.next, state.segments.back()) {
+            // No purge would make more room.
+            (Some(_), _) if claimed_bytes == 0 => return true,
+            (Some(next), _) => next.bytes,
+            (None, Some(active)) => active.bytes.saturating_sub(state.position),
+            (None, None) => 0,
+        };
+        let reserve = self.0.config.min_segment_bytes() / RESERVE_DIVISOR;
+        let has_room = claimed_bytes + bytes + reserve <= room;
+        drop(state);
+        if !has_room {
+            // The operator may have freed space.
+            self.prepare_next();
+        }
+        has_room
+    }
+}
