@@ -183,7 +183,6 @@ fn a_slow_head_that_holds_memory_others_want_is_dropped_and_refused_when_it_ends
     });
 }
 
-/// An idle connection frees its request future but stays open.
 /// Returns the size of the future that a function returns, without calling it.
 fn size_of_future<A, F: Future>(_: impl FnOnce(A) -> F) -> usize {
     size_of::<F>()

@@ -21,7 +21,7 @@ def command_for(server, operation, port=None, **flags):
 
 
 def load(server, operation, may_fail=False, port=None, **flags):
-    """Runs `put`, `get`, `delete` or `list` at a server. Each keyword is a flag. Returns the report."""
+    """Runs an operation, such as `put`, at a server. Each keyword is a flag. Returns the report."""
     command = command_for(server, operation, port, **flags)
     done = subprocess.run(command, env=server.client_env(), capture_output=True, text=True)
     assert done.returncode == 0 or may_fail and done.returncode == 1, done.stdout + done.stderr

@@ -51,7 +51,7 @@ fn page(kv: &MemoryKv, query: Query<'_>) -> (Vec<String>, Option<String>) {
 #[test]
 fn the_listed_fields_are_those_of_the_whole_record() {
     let checksum = Checksum {
-        algorithm: 1,
+        algorithm: 2,
         kind: 1,
         value: vec![7; 4],
     };
