@@ -634,7 +634,10 @@ impl Node {
         };
         let proposal = Proposal::of(
             unix_ms(),
-            vec![Command::new([0; 16], CommandKind::StartIncarnation(start))],
+            vec![Command::new(
+                [0; 16],
+                CommandKind::StartIncarnation(Box::new(start)),
+            )],
         );
         while raft.propose(proposal.clone()).await != ProposalResult::Committed && raft.is_running()
         {

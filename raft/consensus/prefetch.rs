@@ -343,7 +343,7 @@ mod tests {
                 key: format!("{index}/{number}"),
                 ..DeleteVersion::default()
             };
-            Command::new([1; 16], CommandKind::DeleteVersion(delete))
+            Command::new([1; 16], CommandKind::DeleteVersion(Box::new(delete)))
         };
         let proposal = Proposal::of(1, (0..count).map(delete).collect());
         Entry {

@@ -466,7 +466,7 @@ impl Metadata {
     /// # Errors
     /// No leader responds, or the store can't be read.
     pub async fn preview_join(&self, join: Join) -> Result<Option<Outcome>> {
-        let command = Command::new([0; 16], CommandKind::Join(join));
+        let command = Command::new([0; 16], CommandKind::Join(Box::new(join)));
         let (_, outcome) = self
             .read_store(move |view| Applier::new().begin(view).apply(command, &mut Vec::new()))
             .await?;

@@ -665,7 +665,7 @@ fn refusals_of_a_command_are_outcomes_and_a_bad_name_is_an_error() {
                         ..DeleteVersion::default()
                     };
                     metadata
-                        .commit(CommandKind::DeleteVersion(delete_object))
+                        .commit(CommandKind::DeleteVersion(Box::new(delete_object)))
                         .await
                         .expect("commits");
                     assert_eq!(

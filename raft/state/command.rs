@@ -110,8 +110,8 @@ pub enum CommandKind {
     #[prost(message, boxed, tag = "18")]
     PutVersion(Box<PutVersion>),
     /// Deletes a version or adds a delete marker: [`Outcome::Deleted`].
-    #[prost(message, tag = "19")]
-    DeleteVersion(DeleteVersion),
+    #[prost(message, boxed, tag = "19")]
+    DeleteVersion(Box<DeleteVersion>),
     /// Starts an upload: [`Outcome::Done`].
     #[prost(message, boxed, tag = "20")]
     CreateUpload(Box<CreateUpload>),
@@ -128,11 +128,11 @@ pub enum CommandKind {
     #[prost(message, tag = "24")]
     Reclaimed(Reclaimed),
     /// Begins a node's next incarnation: [`Outcome::Done`].
-    #[prost(message, tag = "25")]
-    StartIncarnation(StartIncarnation),
+    #[prost(message, boxed, tag = "25")]
+    StartIncarnation(Box<StartIncarnation>),
     /// Adds a node to the cluster: [`Outcome::Joined`].
-    #[prost(message, tag = "26")]
-    Join(Join),
+    #[prost(message, boxed, tag = "26")]
+    Join(Box<Join>),
     /// Updates a blob's record after repair: [`Outcome::Done`].
     #[prost(message, boxed, tag = "27")]
     ChangeBlob(Box<ChangeBlob>),
@@ -143,8 +143,8 @@ pub enum CommandKind {
     #[prost(message, tag = "29")]
     ChangeBucket(ChangeBucket),
     /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
-    #[prost(message, tag = "30")]
-    ChangeVersion(ChangeVersion),
+    #[prost(message, boxed, tag = "30")]
+    ChangeVersion(Box<ChangeVersion>),
     /// Uses up the id of a command that its proposer has withdrawn: [`Outcome::Cancelled`].
     #[prost(message, tag = "31")]
     Noop(Noop),
@@ -161,11 +161,11 @@ pub enum CommandKind {
     #[prost(message, tag = "35")]
     ChangeLabels(ChangeLabels),
     /// Changes the cluster's settings: [`Outcome::Done`].
-    #[prost(message, tag = "36")]
-    ChangeSettings(ChangeSettings),
+    #[prost(message, boxed, tag = "36")]
+    ChangeSettings(Box<ChangeSettings>),
     /// Saves the progress of a node's scrub: [`Outcome::Done`].
-    #[prost(message, tag = "37")]
-    SaveScrub(SaveScrub),
+    #[prost(message, boxed, tag = "37")]
+    SaveScrub(Box<SaveScrub>),
     /// Advances the rotation of the CA: [`Outcome::Done`].
     #[prost(message, tag = "38")]
     ChangeCa(ChangeCa),
@@ -179,8 +179,8 @@ pub enum CommandKind {
     #[prost(message, boxed, tag = "41")]
     Expire(Box<Expire>),
     /// Saves the state of the lifecycle job: [`Outcome::Done`].
-    #[prost(message, tag = "42")]
-    SaveLifecycle(SaveLifecycle),
+    #[prost(message, boxed, tag = "42")]
+    SaveLifecycle(Box<SaveLifecycle>),
     /// Executes a client's write if the records that allowed it are unchanged: the outcome of that write.
     #[prost(message, boxed, tag = "43")]
     Authorised(Box<Authorised>),
@@ -212,6 +212,9 @@ pub enum CommandKind {
     #[prost(message, tag = "52")]
     CheckRows(CheckRows),
 }
+
+// A PUT moves its command about thirty times, so box the large variants.
+const _: () = assert!(size_of::<CommandKind>() <= 112);
 
 /// What a kind of command declares about itself, beside its definition.
 pub(crate) trait CommandSpec {

@@ -335,7 +335,7 @@ impl Exchange<'_, '_> {
     /// skipped the read barrier, so they may see a stale policy. Before denying such a request,
     /// this passes the barrier and decides again.
     pub(crate) async fn authorise(&mut self) -> S3Result<()> {
-        self.access.authorised_at = Some(io::now());
+        self.access.authorised_at = Some(io::recent_time());
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;

@@ -239,7 +239,10 @@ impl<'r, 'w> Exchange<'r, 'w> {
         };
         self.authorise_change(&mut change).await?;
         // Another version may have become current by the time of the commit.
-        let version = match self.commit(CommandKind::ChangeVersion(change)).await {
+        let version = match self
+            .commit(CommandKind::ChangeVersion(Box::new(change)))
+            .await
+        {
             Ok(Outcome::Written { version }) => version,
             Ok(_) => return Err(Code::InternalError.into()),
             // The version was deleted after it had been looked up.

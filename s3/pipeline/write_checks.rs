@@ -49,15 +49,14 @@ impl Exchange<'_, '_> {
                 }
                 self.authorise_condition(delete.precondition.as_ref()).await
             }
-            CommandKind::ChangeVersion(ChangeVersion {
-                change: Some(VersionChange::Metadata(new)),
-                ..
-            }) => {
+            CommandKind::ChangeVersion(change) => {
+                let Some(VersionChange::Metadata(new)) = &change.change else {
+                    return self.authorise_change(change).await;
+                };
                 self.authorise_new_object(new.tags.as_ref(), None).await?;
                 self.authorise_condition(headers::parse_precondition(self).as_ref())
                     .await
             }
-            CommandKind::ChangeVersion(change) => self.authorise_change(change).await,
             CommandKind::CreateBucket(create) => {
                 authorise_settings(self, create)?;
                 Ok(())

@@ -255,7 +255,8 @@ async fn answer(
     turns: &Turns<'_>,
 ) -> Next {
     let client = peer.client(&service.settings.proxies, |name| head.header_all(name));
-    let started = io::now();
+    // The scheduler has just read the clock.
+    let started = io::recent_time();
     let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
     let mut access = Access::new(peer, client, wire.deadline().clone(), stopwatch);
     let request_id = service.next_request_id();

@@ -82,7 +82,7 @@ pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admi
     if candidate.needs_unused_address {
         check_address(admin, &join).await?;
     }
-    match (admin.commit(CommandKind::Join(join)).await?, loss) {
+    match (admin.commit(CommandKind::Join(Box::new(join))).await?, loss) {
         (Outcome::Joined { number }, loss) => {
             let loss = if candidate.force { loss } else { None };
             if let Some(loss) = &loss {

@@ -195,7 +195,10 @@ impl Admin {
     /// Commits a change of the settings.
     pub(super) async fn change_settings(&self, change: ChangeSettings) -> RpcResult<()> {
         let profile = change.profile;
-        match self.commit(CommandKind::ChangeSettings(change)).await? {
+        match self
+            .commit(CommandKind::ChangeSettings(Box::new(change)))
+            .await?
+        {
             Outcome::Done => Ok(()),
             Outcome::TopologyRefused(refusal) => {
                 let ProfileRecord { k, m } = profile.unwrap_or_default();
@@ -310,7 +313,9 @@ async fn resume_lifecycle(admin: &Admin) -> RpcResult<()> {
         clock: Some(clock),
         ..SaveLifecycle::default()
     };
-    admin.commit(CommandKind::SaveLifecycle(save)).await?;
+    admin
+        .commit(CommandKind::SaveLifecycle(Box::new(save)))
+        .await?;
     Ok(())
 }
 

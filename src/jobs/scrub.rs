@@ -285,7 +285,7 @@ impl Scrub {
             };
             self.context
                 .metadata
-                .commit(CommandKind::SaveScrub(save))
+                .commit(CommandKind::SaveScrub(Box::new(save)))
                 .await?;
             self.saved = (record.clone(), now());
         }

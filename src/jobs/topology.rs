@@ -112,7 +112,9 @@ impl TopologyMaintenance {
                 end_optimize: Some(profile),
                 ..ChangeSettings::default()
             };
-            metadata.commit(CommandKind::ChangeSettings(end)).await?;
+            metadata
+                .commit(CommandKind::ChangeSettings(Box::new(end)))
+                .await?;
         }
         Ok(())
     }

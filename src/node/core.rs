@@ -512,10 +512,10 @@ async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &L
     if let Some(cors) = &launch.default_cors
         && *cors != metadata.settings().default_cors.clone().unwrap_or_default()
     {
-        let change = CommandKind::ChangeSettings(ChangeSettings {
+        let change = CommandKind::ChangeSettings(Box::new(ChangeSettings {
             default_cors: Some(cors.clone()),
             ..ChangeSettings::default()
-        });
+        }));
         commit_or_exit(metadata, change, "set --default-cors", shutdown).await;
     }
     for name in &launch.buckets {

@@ -151,7 +151,7 @@ async fn propose(at: &Machine, join: Join) -> std::io::Result<()> {
     let link = Link::start(operator::connect(at, 2).await?, |_| ());
     let proposal = Proposal::of(
         unix_ms(),
-        vec![Command::new([0; 16], CommandKind::Join(join))],
+        vec![Command::new([0; 16], CommandKind::Join(Box::new(join)))],
     );
     let mut bulk = Buf::with_capacity(proposal.bytes().len());
     bulk.extend_from_slice(proposal.bytes());

@@ -82,13 +82,13 @@ fn buckets_and_objects() -> Vec<CommandKind> {
             version,
             precondition: precondition.clone(),
         })),
-        CommandKind::DeleteVersion(DeleteVersion {
+        CommandKind::DeleteVersion(Box::new(DeleteVersion {
             bucket: bucket.clone(),
             key: key.clone(),
             selector: Some(Selector::Id(id(5))),
             marker_version_id: id(6),
             ..DeleteVersion::default()
-        }),
+        })),
         CommandKind::CreateUpload(Box::new(CreateUpload { upload })),
         CommandKind::PutPart(Box::new(PutPart {
             bucket: bucket.clone(),
@@ -129,12 +129,12 @@ fn maintenance_and_changes() -> Vec<CommandKind> {
             rows: vec![id(8)],
             node: 0,
         }),
-        CommandKind::StartIncarnation(StartIncarnation {
+        CommandKind::StartIncarnation(Box::new(StartIncarnation {
             node: 1,
             nonce: 2,
             ..StartIncarnation::default()
-        }),
-        CommandKind::Join(Join {
+        })),
+        CommandKind::Join(Box::new(Join {
             token_id: id(10),
             expires_ms: 5,
             member: Some(MemberRecord {
@@ -143,7 +143,7 @@ fn maintenance_and_changes() -> Vec<CommandKind> {
             }),
             replaces: Some(id(12)),
             ..Join::default()
-        }),
+        })),
         CommandKind::ChangeBlob(Box::new(ChangeBlob {
             bucket: "b".into(),
             key: "k".into(),
@@ -163,7 +163,7 @@ fn maintenance_and_changes() -> Vec<CommandKind> {
             name: "b".into(),
             setting: Some(Setting::Versioning(Versioning::Enabled.into())),
         }),
-        CommandKind::ChangeVersion(ChangeVersion {
+        CommandKind::ChangeVersion(Box::new(ChangeVersion {
             expected: None,
             as_of_ms: None,
             bucket: "b".into(),
@@ -176,7 +176,7 @@ fn maintenance_and_changes() -> Vec<CommandKind> {
                 }),
                 bypasses_governance: true,
             })),
-        }),
+        })),
     ]
 }
 
@@ -212,11 +212,11 @@ fn topology() -> [CommandKind; 5] {
     let change = TopologyChange::Remove.into();
     let profile = |k, m| Some(ProfileRecord { k, m });
     [
-        CommandKind::Join(Join {
+        CommandKind::Join(Box::new(Join {
             unavailable_drives: vec![2, 0x1_0001],
             force: true,
             ..Join::default()
-        }),
+        })),
         CommandKind::ChangeTopology(ChangeTopology {
             node: 3,
             drive: Some(0),
@@ -235,7 +235,7 @@ fn topology() -> [CommandKind; 5] {
             host: Some("h".into()),
             capacity_bytes: Some(0),
         }),
-        CommandKind::ChangeSettings(ChangeSettings {
+        CommandKind::ChangeSettings(Box::new(ChangeSettings {
             repair_rate: Some(0),
             out_delay_ms: Some(2),
             scrub_interval_ms: Some(3),
@@ -245,11 +245,11 @@ fn topology() -> [CommandKind; 5] {
             end_optimize: profile(2, 1),
             scrub: Some(true),
             ..ChangeSettings::default()
-        }),
-        CommandKind::SaveScrub(SaveScrub {
+        })),
+        CommandKind::SaveScrub(Box::new(SaveScrub {
             node: 3,
             progress: ScrubRecord::default(),
-        }),
+        })),
     ]
 }
 
@@ -310,12 +310,15 @@ fn the_bytes_of_the_commands_of_rotation_and_recovery_are_frozen() {
         (step(CaStep::Request(true)), "b20206080120022803"),
         (step(CaStep::Introduce("c".into())), "b2020712016320022803"),
         (step(CaStep::Complete(3)), "b20206180320022803"),
-        (CommandKind::ChangeSettings(settings), "a2020448015001"),
         (
-            CommandKind::Join(Join {
+            CommandKind::ChangeSettings(Box::new(settings)),
+            "a2020448015001",
+        ),
+        (
+            CommandKind::Join(Box::new(Join {
                 readmit: true,
                 ..Join::default()
-            }),
+            })),
             "4001",
         ),
     ] {
@@ -359,11 +362,11 @@ fn the_bytes_of_the_commands_of_generation_6_are_frozen() {
             "ca020a1a00200128013a004003",
         ),
         (
-            CommandKind::SaveLifecycle(SaveLifecycle {
+            CommandKind::SaveLifecycle(Box::new(SaveLifecycle {
                 bucket: "b".into(),
                 progress: None,
                 clock: None,
-            }),
+            })),
             "d202030a0162",
         ),
         (bucket(Setting::Policy("p".into())), "0a01623a0170"),
@@ -456,7 +459,7 @@ fn every_selector_round_trips() {
             selector: Some(selector),
             ..DeleteVersion::default()
         };
-        let command = command(CommandKind::DeleteVersion(delete));
+        let command = command(CommandKind::DeleteVersion(Box::new(delete)));
         assert_eq!(
             decoded(Proposal::of(1, vec![command.clone()]).bytes()).unwrap(),
             [command]

@@ -170,14 +170,14 @@ impl CopyRequest {
     ) -> S3Result<Option<Reply>> {
         let source_id = headers::reported_version_id(ex, ex.bucket()?, source).await?;
         let metadata = self.metadata(ex, source).await?;
-        let change = CommandKind::ChangeVersion(ChangeVersion {
+        let change = CommandKind::ChangeVersion(Box::new(ChangeVersion {
             bucket: ex.bucket()?.to_owned(),
             key: ex.key()?.to_owned(),
             selector: Some(Selector::Current(true)),
             change: Some(VersionChange::Metadata(Box::new(metadata))),
             expected: Some(source.write_id()),
             as_of_ms: None,
-        });
+        }));
         let outcome = ex.try_commit(change, None).await?;
         if matches!(outcome, Outcome::VersionReplaced | Outcome::NoSuchKey) {
             return Ok(None);

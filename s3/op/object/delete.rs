@@ -44,14 +44,14 @@ pub(crate) async fn one(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         _ => precondition = import::add_to(ex, precondition)?,
     }
     check_write_id(ex, precondition.as_ref())?;
-    let delete = CommandKind::DeleteVersion(DeleteVersion {
+    let delete = CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: ex.key()?.to_owned(),
         selector: Some(selector.unwrap_or(Selector::Current(true))),
         marker_version_id: ex.service.new_id(ex.now_ms).into(),
         precondition,
         bypasses_governance,
-    });
+    }));
     let mut reply = Reply::empty(204);
     if let Outcome::Deleted {
         version_id,
@@ -383,14 +383,14 @@ fn command_for_entry(
             ..Precondition::default()
         },
     });
-    let delete = CommandKind::DeleteVersion(DeleteVersion {
+    let delete = CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bucket: ex.bucket()?.to_owned(),
         key: key.into_string(),
         selector: Some(selector),
         marker_version_id: ex.service.new_id(ex.now_ms).into(),
         precondition,
         bypasses_governance,
-    });
+    }));
     Ok(delete.under(ex.authority()))
 }
 

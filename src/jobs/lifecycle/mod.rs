@@ -113,7 +113,7 @@ impl Lifecycle {
 
     async fn save(&self, save: SaveLifecycle) -> raft::Result<()> {
         self.metadata
-            .commit(CommandKind::SaveLifecycle(save))
+            .commit(CommandKind::SaveLifecycle(Box::new(save)))
             .await?;
         Ok(())
     }

@@ -161,10 +161,7 @@ fn a_command_of_an_unknown_kind_stops_the_node() {
         session.apply(command, &mut Vec::new()),
         Err(Error::Refused(_))
     ));
-    let command = Command::new(
-        [0; 16],
-        CommandKind::DeleteVersion(DeleteVersion::default()),
-    );
+    let command = Command::new([0; 16], CommandKind::DeleteVersion(Box::default()));
     assert!(matches!(
         session.apply(command, &mut Vec::new()),
         Err(Error::Refused(_))

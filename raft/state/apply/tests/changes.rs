@@ -242,7 +242,7 @@ fn a_full_log_drops_its_oldest_events_and_refuses_no_write() {
                 change_log_limit: Some(3),
                 ..ChangeSettings::default()
             };
-            world.done(CommandKind::ChangeSettings(limit));
+            world.done(CommandKind::ChangeSettings(Box::new(limit)));
         }
         written(&world.put("k", number));
     }

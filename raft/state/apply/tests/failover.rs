@@ -100,14 +100,14 @@ impl World {
     }
 
     fn edit(&mut self, id: Bytes16, change: VersionChange, as_of_ms: Option<u64>) -> Outcome {
-        self.run(CommandKind::ChangeVersion(ChangeVersion {
+        self.run(CommandKind::ChangeVersion(Box::new(ChangeVersion {
             bucket: "b".into(),
             key: "k".into(),
             selector: Some(Selector::Id(id)),
             change: Some(change),
             expected: None,
             as_of_ms,
-        }))
+        })))
     }
 
     /// Offers every version to the lifecycle rules.

@@ -22,10 +22,10 @@ fn marker(selector: Selector, number: u64, precondition: Option<Precondition>) -
     let CommandKind::DeleteVersion(delete) = delete("k", selector, number) else {
         unreachable!()
     };
-    CommandKind::DeleteVersion(DeleteVersion {
+    CommandKind::DeleteVersion(Box::new(DeleteVersion {
         precondition,
-        ..delete
-    })
+        ..*delete
+    }))
 }
 
 #[test]

@@ -4,11 +4,11 @@ use super::*;
 
 /// Starts the next incarnation of node 1.
 fn start(world: &mut World, nonce: u64) -> Outcome {
-    world.run(CommandKind::StartIncarnation(StartIncarnation {
+    world.run(CommandKind::StartIncarnation(Box::new(StartIncarnation {
         node: 1,
         nonce,
         ..StartIncarnation::default()
-    }))
+    })))
 }
 
 /// Applies a command that core 2 of node 1 proposed as its `number`th.
@@ -98,7 +98,7 @@ fn an_incarnation_on_an_emptied_or_older_data_directory_is_refused() {
             check_known: true,
             member: None,
         };
-        world.run(CommandKind::StartIncarnation(start))
+        world.run(CommandKind::StartIncarnation(Box::new(start)))
     };
     assert_eq!(start(5, &[]), Outcome::Done, "the first start");
     assert_eq!(

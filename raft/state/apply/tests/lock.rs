@@ -41,14 +41,14 @@ fn put_locked(number: u64, lock: ObjectLock) -> CommandKind {
 }
 
 fn change(selector: Selector, change: VersionChange) -> CommandKind {
-    CommandKind::ChangeVersion(ChangeVersion {
+    CommandKind::ChangeVersion(Box::new(ChangeVersion {
         expected: None,
         as_of_ms: None,
         bucket: "b".into(),
         key: "k".into(),
         selector: Some(selector),
         change: Some(change),
-    })
+    }))
 }
 
 fn retain(retention: Option<Retention>, bypasses_governance: bool) -> CommandKind {
@@ -65,10 +65,10 @@ fn delete_version(number: u64, bypasses_governance: bool) -> CommandKind {
     let CommandKind::DeleteVersion(delete) = delete("k", Selector::Id(id(number)), 99) else {
         unreachable!()
     };
-    CommandKind::DeleteVersion(DeleteVersion {
+    CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bypasses_governance,
-        ..delete
-    })
+        ..*delete
+    }))
 }
 
 fn set_default(mode: LockMode, days: u32) -> CommandKind {

@@ -14,12 +14,12 @@ impl World {
             ..Default::default()
         });
         let nonce = generation.into();
-        self.run(CommandKind::StartIncarnation(StartIncarnation {
+        self.run(CommandKind::StartIncarnation(Box::new(StartIncarnation {
             node,
             nonce,
             member,
             ..Default::default()
-        }))
+        })))
     }
 
     fn generation(&self) -> u32 {
@@ -27,12 +27,12 @@ impl World {
     }
 
     fn join_with(&mut self, token: u64, member: MemberRecord, join: Join) -> Outcome {
-        self.run(CommandKind::Join(Join {
+        self.run(CommandKind::Join(Box::new(Join {
             token_id: id(token),
             expires_ms: u64::MAX,
             member: Some(member),
             ..join
-        }))
+        })))
     }
 
     fn ca(&self) -> CaRecord {

@@ -10,13 +10,13 @@ fn join(world: &mut World, token: u64, node: u64, name: &str) -> Outcome {
     };
     let token_id = id(token);
     let replaces = None;
-    world.run(CommandKind::Join(Join {
+    world.run(CommandKind::Join(Box::new(Join {
         token_id,
         expires_ms: 5000,
         member: Some(member),
         replaces,
         ..Join::default()
-    }))
+    })))
 }
 
 #[test]
@@ -30,13 +30,13 @@ fn a_node_takes_the_place_and_the_name_of_the_member_that_it_replaces() {
             ..MemberRecord::default()
         });
         let replaces = Some(id(replaced));
-        world.run(CommandKind::Join(Join {
+        world.run(CommandKind::Join(Box::new(Join {
             token_id: id(token),
             expires_ms: 5000,
             member,
             replaces,
             ..Join::default()
-        }))
+        })))
     };
     assert_eq!(
         replace(2, 11, 12),
@@ -122,12 +122,12 @@ fn serve(world: &mut World, node: u32, credential: u64) {
         signing,
         ..MemberRecord::default()
     });
-    world.run(CommandKind::StartIncarnation(StartIncarnation {
+    world.run(CommandKind::StartIncarnation(Box::new(StartIncarnation {
         node,
         nonce: 1,
         member,
         ..StartIncarnation::default()
-    }));
+    })));
 }
 
 /// A request of node `node` with the one-byte key `key`.
@@ -152,7 +152,8 @@ fn request(token: u64, node: u64, key: u8) -> Join {
 #[test]
 fn a_members_id_is_admitted_only_with_its_key() {
     let mut world = World::new();
-    let mut join = |token, node, key| world.run(CommandKind::Join(request(token, node, key)));
+    let mut join =
+        |token, node, key| world.run(CommandKind::Join(Box::new(request(token, node, key))));
     assert_eq!(join(1, 10, 1), Outcome::Joined { number: 1 });
     assert_eq!(join(1, 10, 9), Outcome::JoinRefused(JoinRefusal::TokenUsed));
     assert_eq!(join(2, 10, 9), Outcome::JoinRefused(JoinRefusal::IdTaken));
@@ -171,7 +172,7 @@ fn the_tokens_and_commands_of_a_removed_member_are_refused() {
         proposer,
         ..Stamp::at(1000)
     };
-    world.run(CommandKind::Join(request(1, 10, 1)));
+    world.run(CommandKind::Join(Box::new(request(1, 10, 1))));
     assert!(world.run_stamped(from(1), put("k", 1, None)).is_some());
     let replacement = Join {
         replaces: Some(id(10)),
@@ -180,7 +181,7 @@ fn the_tokens_and_commands_of_a_removed_member_are_refused() {
         ..request(2, 11, 2)
     };
     assert_eq!(
-        world.run(CommandKind::Join(replacement)),
+        world.run(CommandKind::Join(Box::new(replacement))),
         Outcome::Joined { number: 2 }
     );
     let late = Join {
@@ -188,7 +189,7 @@ fn the_tokens_and_commands_of_a_removed_member_are_refused() {
         ..request(3, 12, 3)
     };
     assert_eq!(
-        world.run(CommandKind::Join(late)),
+        world.run(CommandKind::Join(Box::new(late))),
         Outcome::JoinRefused(JoinRefusal::IssuerRemoved)
     );
     for (proposer, is_executed) in [(1, false), (7, false), (2, true)] {

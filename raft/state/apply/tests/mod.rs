@@ -181,7 +181,7 @@ impl World {
             ..StartIncarnation::default()
         };
         assert_eq!(
-            self.run(CommandKind::StartIncarnation(start)),
+            self.run(CommandKind::StartIncarnation(Box::new(start))),
             Outcome::Done
         );
     }
@@ -316,13 +316,13 @@ fn shards_of(blob: &BlobRecord) -> impl Iterator<Item = Shard> {
 }
 
 fn delete(key: &str, selector: Selector, marker: u64) -> CommandKind {
-    CommandKind::DeleteVersion(DeleteVersion {
+    CommandKind::DeleteVersion(Box::new(DeleteVersion {
         bucket: "b".into(),
         key: key.into(),
         selector: Some(selector),
         marker_version_id: id(marker),
         ..DeleteVersion::default()
-    })
+    }))
 }
 
 fn written(outcome: &Outcome) -> &VersionRecord {

@@ -566,14 +566,14 @@ fn a_refused_complete_reads_only_what_it_lists() {
 fn small_commands_on_an_object_of_many_parts_invalidate_it_without_reading_them() {
     let mut world = with_parts(100);
     complete_all(&mut world, 100);
-    let untag = CommandKind::ChangeVersion(ChangeVersion {
+    let untag = CommandKind::ChangeVersion(Box::new(ChangeVersion {
         bucket: "b".into(),
         key: "k".into(),
         selector: Some(Selector::Current(true)),
         change: Some(VersionChange::Tags(Default::default())),
         expected: None,
         as_of_ms: None,
-    });
+    }));
     let invalidated = [Change::Blobs {
         bucket: "b".into(),
         key: "k".into(),

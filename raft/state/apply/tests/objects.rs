@@ -36,10 +36,10 @@ fn delete_if(key: &str, selector: Selector, precondition: Option<Precondition>) 
     let CommandKind::DeleteVersion(delete) = delete(key, selector, 99) else {
         unreachable!()
     };
-    CommandKind::DeleteVersion(DeleteVersion {
+    CommandKind::DeleteVersion(Box::new(DeleteVersion {
         precondition,
-        ..delete
-    })
+        ..*delete
+    }))
 }
 
 fn tag(number: u64) -> String {

@@ -39,14 +39,14 @@ proptest! {
         for (proposed, number) in (100..).zip(order) {
             let precondition = replica_of(number, number == 1);
             let command = if number == 3 {
-                CommandKind::DeleteVersion(DeleteVersion {
+                CommandKind::DeleteVersion(Box::new(DeleteVersion {
                     bucket: "b".into(),
                     key: "k".into(),
                     selector: Some(Selector::Current(true)),
                     marker_version_id: id(proposed),
                     precondition,
                     bypasses_governance: false,
-                })
+                }))
             } else {
                 put("k", proposed, precondition)
             };

@@ -114,14 +114,14 @@ fn a_candidate_stays_if_it_or_the_rules_have_changed_since_the_scan() {
                     value: String::new(),
                 }],
             };
-            world.run(CommandKind::ChangeVersion(ChangeVersion {
+            world.run(CommandKind::ChangeVersion(Box::new(ChangeVersion {
                 bucket: "b".into(),
                 key: "k".into(),
                 selector: Some(Selector::Current(true)),
                 change: Some(VersionChange::Tags(tags)),
                 expected: None,
                 as_of_ms: None,
-            }));
+            })));
         },
     ];
     for change in changes {

@@ -51,7 +51,7 @@ impl World {
     }
 
     fn set(&mut self, change: ChangeSettings) -> Result<(), TopologyRefusal> {
-        self.operate(CommandKind::ChangeSettings(change))
+        self.operate(CommandKind::ChangeSettings(Box::new(change)))
     }
 
     fn pin(&mut self, k: u32, m: u32) -> Result<(), TopologyRefusal> {
@@ -91,7 +91,7 @@ impl World {
             force,
             ..Join::default()
         };
-        self.run(CommandKind::Join(join))
+        self.run(CommandKind::Join(Box::new(join)))
     }
 }
 
