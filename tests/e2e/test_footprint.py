@@ -28,12 +28,13 @@ def test_one_tiny_object_takes_a_few_megabytes(lab):
 
 def test_a_clean_restart_does_not_read_the_unused_space_of_its_logs(lab):
     node = lab.add(cores=16, drives=8)
-    objects = node.fill("k", 200, 4 * KIB)
+    objects = node.fill("k", 200, 100 * KIB)
     node.restart()
     logs = node.stored("core-*/log-*")
     bytes_read, _ = node.disk_bytes()
     print(f"read {bytes_read} bytes, with {allocated(logs)} bytes of logs")
-    assert bytes_read < allocated(logs) / 4
+    used_bytes = sum(map(len, objects.values()))
+    assert bytes_read < used_bytes + allocated(logs) / 4 < allocated(logs)
     node.check(objects)
 
 

@@ -111,7 +111,9 @@ def check_fault(lab, nodes, drives, fault, **settings):
             node.set_up()
     lab.settle()
     asked = lab.nodes[0]
-    objects = {**asked.fill("small", 20, 5000), **asked.fill("large", 30, 300_000)}
+    objects = {**asked.fill("small", 20, 5000), **asked.fill("medium", 10, 200_000)}
+    # On 4+2, the shards of smaller objects are in the log.
+    objects |= asked.fill("large", 30, 700_000)
     others = {*objects, "without retries", *(f"during{number}" for number in range(6))}
     with Load(lab, has_disk_faults=True).running(others):
         with fault(victim) as check:

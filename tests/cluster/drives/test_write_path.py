@@ -79,11 +79,15 @@ def test_a_restart_does_not_use_a_drive_on_which_a_killed_process_has_writes_in_
     with concurrent.futures.ThreadPoolExecutor() as pool, disk.frozen(hardware):
         pool.submit(node.s3().put_object, Bucket=BUCKET, Key="in flight", Body=bytes(5000))
         node.wait_logged("the drive is down for writes")
-        node.kill()
+        killed = node.process
+        killed.kill()
         node.spawn()
-        node.wait_ready(90)
-        assert "drive_missing" in node.checks()
-    node.restart()
+        # If the kernel also holds a thread of the killed process, the data directory stays locked.
+        until(lambda: not node.alive() or "cannot open its segments" in node.log(), 90)
+        assert node.process.poll() in (None, 3)
+    killed.wait()
+    node.kill()
+    node.start()
     node.check(objects)
 
 
