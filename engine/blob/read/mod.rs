@@ -543,11 +543,13 @@ impl BlobReader {
                 } else {
                     1
                 };
-                let budget = self.bytes.budget();
-                let shards = (2..=widest)
-                    .rfind(|shards| budget.can_spare(shards * PIECE_BLOCKS * BLOCK_BYTES))
-                    .unwrap_or(1);
-                sharded.piece(from..self.blocks.end, window * shards)
+                for shards in (2..=widest).rev() {
+                    let wide = sharded.piece(from..self.blocks.end, window * shards)?;
+                    if self.bytes.budget().can_spare(sharded.buffer_bytes(&wide)) {
+                        return Ok(wide);
+                    }
+                }
+                sharded.piece(from..self.blocks.end, window)
             }
             Source::Whole(_) if self.blob.size <= SMALL_BLOB_BYTES as u64 => {
                 Ok(from..self.blocks.end)
