@@ -48,7 +48,7 @@ use super::wal::{Wal, WalConfig};
 use crate::consensus::feed::{Feed, Progress};
 use crate::consensus::reader_pool::{self, Readers};
 use crate::consensus::snapshot::Target;
-use crate::limits::FEED_MAILBOX;
+use crate::limits::{DURABILITY_INTERVAL, FEED_MAILBOX};
 use crate::state::command::{Command, CommandKind, StartIncarnation};
 use crate::state::kv::{Kv, WriteBehind};
 use crate::state::record::{BackupRecord, MemberRecord, SigningRecord};
@@ -339,6 +339,9 @@ impl NodeInit {
         spawn(rebuilder.clone().watch(raft.clone()));
         spawn(self.applier.write_periodically());
         self.found_or_elect(&raft).await?;
+        if !self.config.founds && !raft.is_only_voter() {
+            wal.expect_purges();
+        }
         let checker = Rc::new(Checker {
             raft: raft.clone(),
             rebuilder,
@@ -541,10 +544,22 @@ impl Starting {
         if !init.config.founds && !raft.shared.fence.is_confirmed() && raft.is_only_voter() {
             sleep(COPY_DELAY).await;
         }
-        node.commit_incarnation(&init).await?;
+        let mut is_purging = false;
+        // On a full disk, the entries that this node has missed may not fit into its log all at once.
+        let purge_early = async {
+            while !raft.wal.awaits_purge() {
+                sleep(DURABILITY_INTERVAL).await;
+            }
+            is_purging = true;
+            node.start_checks_and_purges();
+            future::pending().await
+        };
+        future::or(node.commit_incarnation(&init), purge_early).await?;
         // A core that is still behind would serve a row that a later log entry replaced.
         init.progress.wait().await;
-        spawn(node.0.checker.clone().run());
+        if !is_purging {
+            node.start_checks_and_purges();
+        }
         node.0.copies.start(raft.clone()).await;
         let pacer = Pacer::new(init.writers);
         let counts = node.0.proposals.clone();
@@ -556,11 +571,6 @@ impl Starting {
             counts,
         ));
         spawn(maintain_membership(raft.clone(), init.readers));
-        spawn(compact_log(
-            node.0.checker.clone(),
-            node.0.copies.clone(),
-            node.0.outbox.clone(),
-        ));
         Ok(node)
     }
 }
@@ -569,6 +579,17 @@ impl Node {
     #[cfg(test)]
     pub(crate) fn applier(&self) -> &ApplierHandle {
         &self.0.applier
+    }
+
+    fn start_checks_and_purges(&self) {
+        let RunningNode {
+            checker,
+            copies,
+            outbox,
+            ..
+        } = &*self.0;
+        spawn(checker.clone().run());
+        spawn(compact_log(checker.clone(), copies.clone(), outbox.clone()));
     }
 
     /// Waits for a leader, obtains a read index, and waits until this node has applied the log up to it.

@@ -204,8 +204,18 @@ impl Wal {
         state.position = start + len;
         for (log_id, location) in locations {
             state.index.mark_durable(log_id, location);
-            if let Some(active) = state.segments.back_mut() {
-                active.max_index = active.max_index.max(log_id.index);
+        }
+        for record in &batch.records {
+            match (record, state.segments.back_mut()) {
+                (LogRecord::Entry(entry), Some(active)) => {
+                    active.max_index = active.max_index.max(entry.log_id.index);
+                }
+                (LogRecord::Truncate(last), _) => {
+                    for segment in &mut state.segments {
+                        segment.truncate_after(*last);
+                    }
+                }
+                _ => {}
             }
         }
         state.index.evict();

@@ -278,6 +278,10 @@ async fn replay(
         for (record, location) in records {
             if let LogRecord::Entry(entry) = &record {
                 used_segment.max_index = used_segment.max_index.max(entry.log_id.index);
+            } else if let LogRecord::Truncate(last) = &record {
+                for segment in recovered.segments.iter_mut().chain([&mut *used_segment]) {
+                    segment.truncate_after(*last);
+                }
             }
             recovered
                 .index

@@ -24,9 +24,14 @@ impl Drop for RoomClaim {
 }
 
 impl Wal {
-    /// Notes that the log is purged from now on. Until then, holding an entry back would make no room for it.
+    /// Notes that a full log will be purged from now on. Until then, holding an entry back would make no room for it.
     pub fn expect_purges(&self) {
         self.0.expects_purges.set(true);
+    }
+
+    /// Whether the log is full, and relies on a purge.
+    pub fn awaits_purge(&self) -> bool {
+        self.0.expects_purges.get() && self.0.disk_full.get()
     }
 
     /// Claims room for a batch of entries. Returns `None` if they must wait for a purge.

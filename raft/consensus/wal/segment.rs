@@ -25,6 +25,8 @@ use engine::buf::Buf;
 use engine::hash::crc32c;
 use engine::io::{ALIGNMENT, File, remove_file, rename, sync_dir};
 
+use crate::consensus::types::LogId;
+
 /// Bytes of the header page.
 pub const HEADER_PAGE: u64 = ALIGNMENT as u64;
 const MAGIC: [u8; 4] = *b"HWLS";
@@ -43,6 +45,13 @@ pub struct Segment {
     pub bytes: u64,
     /// The highest index of an entry in the segment; 0 if it holds no entries.
     pub max_index: u64,
+}
+
+impl Segment {
+    /// Notes a durable truncation, so that the dropped entries do not keep the segment from being recycled.
+    pub fn truncate_after(&mut self, last: Option<LogId>) {
+        self.max_index = self.max_index.min(last.map_or(0, |last| last.index));
+    }
 }
 
 /// A prepared, unused segment, ready to be written from its start.

@@ -742,3 +742,33 @@ fn a_log_that_cannot_find_its_directory_reports_a_lost_file_instead_of_failing()
         assert!(error.to_string().contains("was removed or replaced"));
     });
 }
+
+/// Regression: on a full disk, the entries that would have let the purge pass the truncated ones had no room.
+#[test]
+fn truncated_entries_do_not_keep_their_segments() {
+    for restarts in [false, true] {
+        in_directory(async |directory| {
+            let mut wal = reopen(directory).await;
+            let mut count = 0;
+            while wal.stats().segments < 3 {
+                append(&wal, [entry(count, 5000)]).await;
+                count += 1;
+            }
+            wal.truncate_after(wal.id_at(0)).await.expect("truncates");
+            append(&wal, [entry(1, 10), entry(2, 10)]).await;
+            if restarts {
+                wal = restart(wal, directory).await;
+            }
+            wal.purge(entry(1, 10).log_id).await.expect("purges");
+            assert_eq!(wal.stats().segments, 1);
+            // Recycle the released segments, so that the start does not find them.
+            let mut next = 3;
+            while wal.stats().segments < 4 {
+                append(&wal, [entry(next, 5000)]).await;
+                next += 1;
+            }
+            let wal = restart(wal, directory).await;
+            assert_eq!(indexes(&wal).await, Vec::from_iter(2..next));
+        });
+    }
+}

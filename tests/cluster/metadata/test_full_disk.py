@@ -100,3 +100,19 @@ def test_deletes_that_outrun_the_purge_of_a_full_log_wait_for_it(lab, count):
     node.start()
     lab.settle()
     assert_reads_and_deletes(node, objects)
+
+
+def test_a_full_member_catches_up_on_more_entries_than_its_log_can_hold(lab):
+    """Regression: it purged its log only once it had started."""
+    first = lab.add()
+    lab.add()
+    full, point = add_on_own_disk(lab)
+    lab.settle()
+    objects = first.fill("k", 10, 5000)
+    assert full.stop() == 0
+    disk.fill(point, 40 * MIB)
+    keys = [{"Key": f"{number:01000}"} for number in range(1000)]
+    for _ in range(7):
+        first.s3(6).delete_objects(Bucket=BUCKET, Delete={"Objects": keys})
+    full.start(120)
+    assert_reads_and_deletes(full, objects)
