@@ -228,7 +228,9 @@ class Cluster(NetworkLab):
         self.replica.faulty_until = 0
         self.replica.clock_ahead_until = 0
         self.replica.log_path = self.evidence / "replica.log"
+        self.replica.serve_args += ["--master-key-file", self.create_master_key()]
         self.replica.start(START_SECONDS)
+        self.replica.does("encrypt")
         versioned(root(self.replica), VAULT, ObjectLockEnabledForBucket=True)
         key = new_key(self.replica, statement("* ReplicateObject ReplicateDelete", VAULT, f"{VAULT}/*"))
         secret = self.folder / "replica.secret"
