@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use io_uring::{IoUring, cqueue, opcode, squeue, types};
+use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
 use super::readiness::{Readiness, keep_waker};
@@ -309,7 +309,16 @@ impl Ring {
             want = count;
             args = args.min_wait_usec(u32::try_from(duration.as_micros()).unwrap_or(u32::MAX));
         }
-        ignore_transient(self.ring.submitter().submit_with_args(want, &args))?;
+        let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        // Otherwise the kernel reports an idle core as waiting for the disk, because its polls are in flight. Since Linux 6.15.
+        if self.in_flight == 0 && self.ring.params().is_feature_no_iowait() {
+            flags |= EnterFlags::NO_IOWAIT;
+        }
+        let queued = self.ring.submission().len() as u32;
+        let submitter = self.ring.submitter();
+        // SAFETY: `args` is what `EXT_ARG` expects, and `push` keeps the memory of the queued entries alive.
+        let entered = unsafe { submitter.enter(queued, want as u32, flags.bits(), Some(&args)) };
+        ignore_transient(entered)?;
         self.reap(wakers);
         Ok(())
     }

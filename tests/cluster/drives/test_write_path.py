@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import fcntl
+import pathlib
 import platform
 import re
 import subprocess
@@ -45,6 +46,18 @@ def test_commits_are_durable_writes_on_the_ring(lab, kind, io):
     assert kernel_counts([node], node.user, "put", requests=50, connections=1)["syncs"] >= 2
     assert write_threads(node) == 0
     assert write_paths(node) == ["io_uring"] and "through io_uring on 1 drive\n" in node.verb("status")[1]
+
+
+@pytest.mark.serial
+@pytest.mark.skipif(KERNEL < (6, 15), reason="no IORING_ENTER_NO_IOWAIT before Linux 6.15")
+def test_idle_cores_do_not_count_as_waiting_for_io(lab):
+    """Regression: `top` showed an idle server at 100 % I/O wait."""
+
+    def blocked_tasks():
+        return int(re.search(r"procs_blocked (\d+)", pathlib.Path("/proc/stat").read_text())[1])
+
+    lab.add(cores=16, serve_args=["--io", "uring"])
+    until(lambda: blocked_tasks() < 8)
 
 
 def test_epoll_writes_on_threads(lab):
