@@ -305,11 +305,15 @@ impl Received {
         self.rewrap_key(ex);
         // An empty object needs a blob only if it is encrypted, to hold its wrapped data key.
         let has_blob = self.blob.size > 0 || self.blob.key.is_some();
+        // Only the blob of a part needs digests of its own.
+        let md5 = self.md5();
+        self.blob.md5 = None;
+        self.blob.checksum = Vec::new();
         let version = VersionRecord {
             version_id,
             kind: VersionKind::Object.into(),
             size: self.blob.size,
-            md5: self.md5(),
+            md5,
             headers,
             storage_class,
             lock,
