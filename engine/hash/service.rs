@@ -308,7 +308,9 @@ fn advance(lanes: &[SharedLane]) -> bool {
     if add_stitched(&mut borrowed_lanes) {
         return false;
     }
-    add_chunks(&mut borrowed_lanes);
+    if borrowed_lanes.iter().any(|lane| lane.chunks.is_some()) {
+        add_chunks(&mut borrowed_lanes);
+    }
     let mut md5s = Streams::default();
     let mut sha256s = Streams::default();
     let mut has_more = false;

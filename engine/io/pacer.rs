@@ -161,10 +161,12 @@ impl Pacer {
             .update(|interval| (interval * 7 + suitable) / 8);
     }
 
-    /// Notes that a batch starts now.
-    pub fn started(&self) {
+    /// Notes that a batch starts now, and returns that time.
+    pub fn started(&self) -> Instant {
+        let started = super::now();
         self.last_writers.set(self.writers.count());
-        self.last_batch_start.set(Some(super::now()));
+        self.last_batch_start.set(Some(started));
+        started
     }
 }
 

@@ -308,7 +308,6 @@ pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegmen
         }
         match shared.queue.take() {
             Some(batch) => {
-                shared.pacer.started();
                 flush(&shared, &mut active, batch).await;
             }
             None if shared.queue.is_closed() => break,
@@ -324,7 +323,7 @@ pub(super) async fn run(shared: Rc<SharedStore>, mut active: Option<ActiveSegmen
 }
 
 async fn flush(shared: &Rc<SharedStore>, active: &mut Option<ActiveSegment>, mut batch: Batch) {
-    let started = io::now();
+    let started = shared.pacer.started();
     match write(shared, active, &mut batch).await {
         Ok(location) => {
             let took = started.elapsed();

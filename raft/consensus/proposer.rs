@@ -70,8 +70,7 @@ pub async fn run(
         if gathered.is_empty() {
             return;
         }
-        proposer.pacer.started();
-        let started = now();
+        let started = proposer.pacer.started();
         let rest = gathered.split_off(count_fitting(&gathered));
         let mut batch = std::mem::replace(&mut gathered, rest);
         if let Some(permits) = proposer.acquire_permits(&mut batch).await {
@@ -203,6 +202,11 @@ impl Proposer {
     async fn acquire_permits(&self, batch: &mut Vec<Submission>) -> Option<[Permit; 2]> {
         loop {
             self.refuse_ended(batch).await;
+            if let Some(commands) = self.commands_in_flight.try_acquire(batch.len())
+                && let Some(entry) = self.entries_in_flight.try_acquire(1)
+            {
+                return (!batch.is_empty()).then_some([commands, entry]);
+            }
             let deadline = batch
                 .iter()
                 .map(|submission| submission.lifetime.deadline)
@@ -296,14 +300,16 @@ async fn gather(
         gathered.push(first);
     }
     let target_len = pacer.target_records().min(ENTRY_COMMANDS);
-    let fill_batch = async {
-        while gathered.len() < target_len
-            && let Some(next) = submissions.recv().await
-        {
-            gathered.push(next);
-        }
-    };
-    let _ = timeout(pacer.time_left(), fill_batch).await;
+    if gathered.len() < target_len {
+        let fill_batch = async {
+            while gathered.len() < target_len
+                && let Some(next) = submissions.recv().await
+            {
+                gathered.push(next);
+            }
+        };
+        let _ = timeout(pacer.time_left(), fill_batch).await;
+    }
     while gathered.len() < ENTRY_COMMANDS
         && let Some(next) = submissions.try_recv()
     {

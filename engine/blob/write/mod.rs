@@ -445,9 +445,10 @@ impl BlobWriter {
         filling.fill = 0;
         self.closed_blocks += 1;
         let is_full = filling.start >= filling.limit;
-        // The last blocks of a large blob are hashed later.
+        // The last blocks are hashed when the blob is finished.
         let bytes_left = self.size.map(|size| size - self.received);
         let should_hash = match bytes_left {
+            Some(0) if self.received <= SMALL_BLOB_BYTES as u64 => false,
             // With a single request in flight, waiting would not make the hash batch any larger.
             _ if io::requests_in_flight() < 2 => true,
             Some(0) => false,

@@ -10,6 +10,7 @@ use engine::buf::Buf;
 use engine::drives::IoSource;
 use engine::io::{ALIGNMENT, File, align_down, align_up, now, remove_file, sleep, spawn, sync_dir};
 use engine::limits::FILE_CHECK_INTERVAL;
+use smallvec::SmallVec;
 
 use super::record::LogRecord;
 use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
@@ -23,7 +24,7 @@ const DISK_FULL_PAUSE: Duration = Duration::from_millis(500);
 struct Batch {
     records: Vec<LogRecord>,
     bytes: usize,
-    waiters: Vec<Waiter>,
+    waiters: SmallVec<[Waiter; 1]>,
 }
 
 impl Wal {
@@ -147,7 +148,7 @@ impl Wal {
         let mut batch = Batch {
             records: Vec::with_capacity(state.pending.len()),
             bytes: 0,
-            waiters: Vec::new(),
+            waiters: SmallVec::new(),
         };
         if std::mem::take(&mut state.committed_dirty) {
             batch.push(LogRecord::Committed(state.index.committed));
@@ -423,7 +424,7 @@ fn encode_batch(
 ) -> (Buf, Vec<(LogId, RecordLocation)>) {
     let all_records = checkpoint.iter().chain(records);
     let mut bytes = Vec::with_capacity(all_records.clone().map(LogRecord::encoded_len).sum());
-    let mut locations = Vec::new();
+    let mut locations = Vec::with_capacity(records.len());
     let salt = segment::salt(header.log_salt, segment);
     let record_count = checkpoint.len() + records.len();
     for (number, record) in all_records.enumerate() {
