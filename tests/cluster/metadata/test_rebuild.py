@@ -138,7 +138,12 @@ def test_an_older_copy_of_the_whole_log_is_noticed_although_the_store_was_not_fl
     node = lab.add(drives=0)
     log = node.data_dir / "raft"
     older = shutil.copytree(log, node.data_dir.with_name("older"), ignore=shutil.ignore_patterns("*.tmp"))
-    node.fill("later", 5, 5000)
+    # The store notes its last entry every 50 ms, so the first change may be for an earlier one.
+    (applied,) = (node.data_dir / "meta").rglob("applied")
+    for _ in range(2):
+        before = applied.read_bytes()
+        node.fill("later", 5, 5000)
+        until(lambda before=before: applied.read_bytes() != before)
     node.kill()
     shutil.copytree(older, log, dirs_exist_ok=True)
     assert "but the log ends at entry" in node.refusal()
