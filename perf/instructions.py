@@ -11,8 +11,9 @@ from support.nodes.lab import Lab
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    for name in ("--nodes", "--cores", "--drives"):
+    for name in ("--nodes", "--cores"):
         parser.add_argument(name, type=int, default=1)
+    parser.add_argument("--drives", type=int, default=0, help="besides the data directory; they hold copies of its log")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=list(ROWS), help="a read needs its put row first")
     parser.add_argument("--keep", type=pathlib.Path, metavar="DIRECTORY", help="save callgrind's profiles there")
     parser.add_argument("--stages", action="store_true", help="also divide the instructions among the stages")

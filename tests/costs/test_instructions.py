@@ -1,4 +1,4 @@
-"""Limits on the instructions and allocations of a request, for the release build. `perf/run instructions` prints them."""
+"""Limits on the instructions and allocations of a request, for the dist build. `perf/run instructions` prints them."""
 
 import platform
 
@@ -10,23 +10,24 @@ from support.services.receiver import notify
 from support.tools import require
 
 pytestmark = [
-    pytest.mark.variants(release="full"),
-    pytest.mark.shape(cores=1, drives=1),
+    pytest.mark.variants(dist="full"),
+    pytest.mark.shape(cores=1, drives=0),
     pytest.mark.skipif(platform.machine() != "x86_64", reason="the limits are for x86-64"),
 ]
 
 # The instructions and allocations that were measured with Rust 1.95. Lower them after a gain.
 MEASURED = {
-    "put1": (210_000, 189),
-    "get1": (50_800, 18),
-    "put": (102_100, 51),
-    "get": (49_200, 17),
-    "head": (33_100, 6),
-    "cold": (68_500, 41),
-    "list": (10_189_100, 8_068),
-    "overwrite": (113_700, 61),
-    "delete": (68_000, 38),
+    "put1": (141_600, 139),
+    "get1": (39_000, 15),
+    "put": (74_000, 47),
+    "get": (37_800, 15),
+    "head": (24_400, 4),
+    "cold": (52_700, 31),
+    "list": (3_926_000, 1_800),
+    "overwrite": (82_800, 55),
+    "delete": (52_800, 34),
 }
+MEASURED_ON_THREE_NODES = {"put1": (563_000, 453), "put": (187_000, 167)}
 TOLERANCE = 1.1
 
 
@@ -36,13 +37,13 @@ def node(lab):
     return lab.add()
 
 
-def excess(callgrind, row, tolerance):
+def excess(callgrind, row, tolerance, table=MEASURED):
     """Lists the counts of a row that are over their limits."""
     # On an overloaded machine, timers can fall into most samples despite the slow clock. They only ever add.
     counts = callgrind.sample(row, rank=0).counts()
     print(row, counts)
     found = []
-    for column, measured in zip(("instructions", "allocations"), MEASURED[row]):
+    for column, measured in zip(("instructions", "allocations"), table[row]):
         if counts[column] > measured * tolerance:
             found.append(f"{row} takes {counts[column]:.0f} {column}, and took {measured}")
     return found
@@ -51,6 +52,14 @@ def excess(callgrind, row, tolerance):
 def test_requests_stay_within_their_instructions_and_allocations(lab, node):
     callgrind = Callgrind(lab)
     assert [finding for row in MEASURED for finding in excess(callgrind, row, TOLERANCE)] == []
+
+
+def test_puts_at_a_follower_stay_within_their_instructions_and_allocations(lab):
+    require("valgrind")
+    lab.cluster(3)
+    callgrind = Callgrind(lab)
+    table = MEASURED_ON_THREE_NODES
+    assert [finding for row in table for finding in excess(callgrind, row, TOLERANCE, table)] == []
 
 
 @pytest.mark.parametrize(

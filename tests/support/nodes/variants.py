@@ -26,6 +26,7 @@ VARIANTS = {
     "sandbox": Variant(denied="io_uring,direct_io"),
     "glommio": Variant(io="glommio"),
     "release": Variant(build="release"),
+    "dist": Variant(build="dist"),
 }
 
 
