@@ -16,7 +16,7 @@
 //!
 //! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the founding marker and
 //! `probe`, files are written under a temporary name and then renamed. Recovery after a crash or an accident (for
-//! `identity/` see `src/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/reconcile.rs`):
+//! `identity/` see `src/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/reconcile/mod.rs`):
 //!
 //! |     | found                                             | meaning                              | action                                                |
 //! |-----|---------------------------------------------------|--------------------------------------|-------------------------------------------------------|

@@ -29,7 +29,7 @@ BODY_CUT_SECONDS = 150
 MEMORY_GROWTH_MAX = 256 * MIB
 SECOND_PASS_GROWTH_MAX = 96 * MIB
 CONNECTION_BYTES_MAX = 32 * 1024
-# As in s3/http/head.rs.
+# As in s3/http/head/mod.rs.
 HEAD_BYTES_MAX = 64 * 1024
 CASES = []
 

@@ -9,12 +9,12 @@ use std::path::{Path, PathBuf};
 /// The letter of each table's rows, and the file that holds the table.
 const TABLES: [(char, &str); 9] = [
     ('S', "engine/segment/open.rs"),
-    ('B', "engine/segment/recovery.rs"),
+    ('B', "engine/segment/recovery/mod.rs"),
     ('L', "raft/consensus/wal/recovery.rs"),
-    ('T', "raft/consensus/reconcile.rs"),
+    ('T', "raft/consensus/reconcile/mod.rs"),
     ('F', "raft/consensus/freshness/mod.rs"),
     ('D', "src/data_dir/mod.rs"),
-    ('V', "src/data_dir/drives/matcher.rs"),
+    ('V', "src/data_dir/drives/matcher/mod.rs"),
     ('R', "src/data_dir/replaced.rs"),
     ('I', "src/identity/mod.rs"),
 ];

@@ -1,4 +1,4 @@
-//! Tests of the table in `recovery.rs`, on batches built in memory.
+//! Tests of the table in `mod.rs`, on batches built in memory.
 
 use proptest::prelude::*;
 

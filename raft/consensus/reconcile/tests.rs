@@ -1,4 +1,4 @@
-//! Tests each row of the table in `reconcile.rs`, then starts whole nodes for the states that need recovery work.
+//! Tests each row of the table in `mod.rs`, then starts whole nodes for the states that need recovery work.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -28,7 +28,7 @@
 //! | L22 | no sync marker, or an unreadable one            | an earlier version wrote the log, or it was torn  | go by the segments alone                  |
 //!
 //! L21 takes precedence over the rows that discard a torn write. Without a marker, an end that is missing is detected only by
-//! comparing the log with the store's applied state (`reconcile.rs`).
+//! comparing the log with the store's applied state (`reconcile/mod.rs`).
 //!
 //! Only one batch is in flight at a time and each starts on a new page, so a torn write damages only the last batch,
 //! which was not acknowledged. Its remains are zeroed before anything is written after them.

@@ -612,7 +612,7 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
 /// encoded, but no node could decode it.
 #[test]
 fn every_kind_decodes_and_can_be_authorised_once() {
-    let source = include_str!("../command.rs");
+    let source = include_str!("mod.rs");
     let (_, variants) = source.split_once("pub enum CommandKind {").unwrap();
     let (variants, _) = variants.split_once("\n}").unwrap();
     let tags: Vec<u32> = variants

@@ -1,4 +1,4 @@
-//! A test for each row of the table in `matcher.rs`, and for sequences of them.
+//! A test for each row of the table in `matcher/mod.rs`, and for sequences of them.
 
 use std::fs;
 

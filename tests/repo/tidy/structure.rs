@@ -85,7 +85,7 @@ fn simulator_branches(source: &Source) -> Vec<String> {
 fn only_limits_and_io_differ_in_the_simulator() {
     check_all(simulator_branches);
     let found = |path| simulator_branches(&Source::new(path, "cfg!(sim) || is_member()")).len();
-    assert_eq!(["src/cluster/tls.rs", "src/limits.rs"].map(found), [1, 0]);
+    assert_eq!(["src/cluster/tls/mod.rs", "src/limits.rs"].map(found), [1, 0]);
 }
 
 #[test]

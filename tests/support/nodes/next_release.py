@@ -33,14 +33,14 @@ EDITS = [
     ("Cargo.toml", r'(\[\[bin\]\]\nname = "hamster)', r"\1-next"),
     ("Cargo.toml", r'(default-run = "hamster)', r"\1-next"),
     ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
-    ("raft/state/command.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
+    ("raft/state/command/mod.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
     (
-        "raft/state/command.rs",
+        "raft/state/command/mod.rs",
         r"(pub enum CommandKind \{)",
         r'\1\n/// New.\n#[prost(message, tag = "999")] Next(Next),',
     ),
-    ("raft/state/command.rs", r"(match \$kind \{)", r"\1 CommandKind::Next($command) => $body,"),
-    ("raft/state/command.rs", r"\Z", COMMAND),
+    ("raft/state/command/mod.rs", r"(match \$kind \{)", r"\1 CommandKind::Next($command) => $body,"),
+    ("raft/state/command/mod.rs", r"\Z", COMMAND),
     ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
     (
         "src/jobs/topology.rs",

@@ -1,4 +1,4 @@
-//! Crash recovery tests for the rows of the tables in `open.rs` and `recovery.rs`, on real files.
+//! Crash recovery tests for the rows of the tables in `open.rs` and `recovery/mod.rs`, on real files.
 
 mod extents;
 mod sectors;
