@@ -1,7 +1,7 @@
 # Alert rules for Prometheus. docs/reference/alerts.md has a runbook for each alert.
 #
 # Scrape each node's --metrics or --admin port under `job_name: hamster`. Keep each field of a rule on one line:
-# src/telemetry/metrics/monitoring_tests.rs parses this file and checks it against the exported metrics.
+# src/node/telemetry/metrics/monitoring_tests.rs parses this file and checks it against the exported metrics.
 
 groups:
   - name: hamster-availability

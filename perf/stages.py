@@ -14,7 +14,7 @@ STAGES = {
     "hashing": HASHING.pattern,
     "clocks and timers": r"io::time::Instant|os::(now|unix_ms)|native::(sleep|timer)",
     "drive threads": r"host::(thread_pool|direct_file|descriptor)|native::file",
-    "links": r"transport::link|host::tls|shard::(client|server)|^<?hamster::cluster",
+    "links": r"transport::link|host::tls|shard::(client|server)|^<?hamster(_node)?::cluster",
     "executor and mesh": r"^<?(glommio|engine::(io::(native|glommio|mailbox)|transport::mesh))",
     "signature": r"^<?s3::auth",
     "rights and admission": r"^<?s3::(iam|pipeline::authorise|service)",
@@ -26,7 +26,7 @@ STAGES = {
     "Raft": r"^<?(openraft|raft::consensus)",
     "row cache and commit": r"^<?raft::metadata",
     "blobs and segments": r"^<?engine::(blob|shard|segment|placement|drives|format|frame|budget|hash)",
-    "background": r"^<?hamster::",
+    "background": r"^<?hamster(_node|_client)?::",
 }
 OTHER = "other"
 # Recursion would pass a cost around for ever, so what is left after this many callers counts as OTHER.

@@ -5,10 +5,10 @@ use std::path::Path;
 
 use clap::Command;
 use clap_complete::Shell;
+use hamster_node::data_dir::files::cannot;
+use hamster_node::error::Result;
 
 use super::{Out, print_line, verbs};
-use crate::data_dir::files::cannot;
-use crate::error::Result;
 
 /// The flags of `completions`.
 #[derive(clap::Args)]

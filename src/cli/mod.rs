@@ -4,50 +4,25 @@
 //! running, 2 wrong command line, 3 refused to start or could not ask the node
 //! (`Error::exit_code`); 128 + signal if a second signal ended `serve`.
 
-mod backup;
-mod can_stop;
-mod damaged;
-mod drive;
-mod encrypt;
+mod access;
+mod admin_client;
+mod cluster;
+mod data;
 mod environment;
-mod import;
-mod init;
-mod jobs;
-mod join;
-mod key;
-mod key_import;
 mod manual;
-mod master_keys;
-mod metrics;
-mod profile;
-mod quickstart;
-mod quota;
-mod recover;
+mod node;
 #[cfg(test)]
 mod reference_tests;
 mod remote;
-mod replication;
-mod rotate_ca;
-mod rotate_key;
-mod serve;
-mod sso;
-mod status;
-mod target;
-mod token;
-mod topology;
-mod trace;
-mod tune;
 mod verbs;
-mod watch;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
 use clap::{ArgMatches, Command, FromArgMatches};
+use hamster_node::error::{Error, Result};
 use verbs::GROUPS;
-
-use crate::error::{Error, Result};
 
 /// Where a verb writes its output.
 pub type Out<'a> = &'a mut dyn Write;

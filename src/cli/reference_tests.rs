@@ -3,7 +3,7 @@
 use clap::{Arg, ArgAction, Command};
 
 use super::{GROUPS, Verb, verbs};
-use crate::generated_docs::{assert_current, escape};
+use hamster_node::generated_docs::{assert_current, escape};
 
 const INTRODUCTION: &str = "\
 # Commands

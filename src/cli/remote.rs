@@ -8,18 +8,23 @@ use std::thread::park_timeout;
 use std::time::Duration;
 
 use engine::io::now;
+use hamster_client::net::http;
+use hamster_client::net::http::Signer;
+use hamster_node::admin::api::{Operation, Progress, ProgressState, ScrubReport};
+use hamster_node::config;
+use hamster_node::config::credentials;
+use hamster_node::config::credentials::Credentials;
+use hamster_node::data_dir::files;
+use hamster_node::data_dir::files::Secrecy;
+use hamster_node::endpoint::Endpoint;
+use hamster_node::error::{Error, Result};
+use hamster_node::text::{bytes, counted, duration};
 use serde::Serialize;
 
 use super::environment::environment;
 use super::{Out, print_line};
-use crate::admin::api::{Operation, Progress, ProgressState, ScrubReport};
-use crate::admin::client::{self, HttpClient};
-use crate::config;
-use crate::config::credentials::{self, Credentials};
-use crate::data_dir::files::{self, Secrecy};
-use crate::error::{Error, Result};
-use crate::net::http::{self, Endpoint, Signer};
-use crate::text::{bytes, counted, duration};
+use crate::cli::admin_client;
+use crate::cli::admin_client::HttpClient;
 
 /// The interval at which progress is polled.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +57,7 @@ impl Connection {
     /// Runs an operation at the node.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
         let Some(endpoint) = &self.endpoint else {
-            return client::call::<O>(&self.data_dir, request);
+            return admin_client::call::<O>(&self.data_dir, request);
         };
         match self.client.get_or_init(|| self.connect(endpoint)) {
             Ok(client) => client.call::<O>(request),
@@ -73,7 +78,7 @@ impl Connection {
     pub fn is_stopped(&self) -> bool {
         match &self.endpoint {
             Some(endpoint) => endpoint.refuses_connections(),
-            None => client::is_stopped(&self.data_dir),
+            None => admin_client::is_stopped(&self.data_dir),
         }
     }
 }

@@ -1,24 +1,21 @@
 //! The clients of targets: webhooks, Kafka and S3 servers. They block, so each target has threads of its own, and no call runs on
 //! a core. A target that hangs can use up only its own threads.
 
-mod hamster;
 mod kafka;
-mod local;
-mod other;
 mod pool;
-mod site;
+mod replica;
 mod webhook;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use hamster_client::net::http;
+use hamster_node::changes::destination::{Connector, Sink, Site, Target};
 use raft::state::record::TargetServer;
 use ureq::config::ConfigBuilder;
 use ureq::typestate::AgentScope;
 
 pub use self::kafka::run_if_kafka_producer;
-use crate::jobs::consumers::destination::{Connector, Sink, Site, Target};
-use crate::net::http;
 use crate::web::Gateway;
 
 /// A copy fails if no byte moves for this long.
@@ -39,7 +36,7 @@ impl Connector for Outbound {
     }
 
     fn site(&self, target: Target) -> Arc<dyn Site> {
-        Arc::new(site::S3Site::new(target, self.gateway.clone()))
+        Arc::new(replica::S3Site::new(target, self.gateway.clone()))
     }
 }
 

@@ -5,8 +5,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::io::spawn_thread;
-
-use crate::net::replies::Account;
+use hamster_client::net::replies::Account;
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -9,13 +9,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use engine::io::{random_u128, unix_ms};
 use futures_lite::future::BoxedLocal;
+use hamster_client::net::{http, tls_client};
+use hamster_node::changes::destination::{Fault, Message, Sink, SinkError, Target};
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
 use super::pool::Pool;
 use super::records_document;
-use crate::jobs::consumers::destination::{Fault, Message, Sink, SinkError, Target};
-use crate::net::{http, tls_client};
 
 const THREADS: usize = 32;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

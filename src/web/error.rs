@@ -2,10 +2,9 @@
 
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use hamster_node::cluster::{ErrorCode, RpcError};
 use schemars::JsonSchema;
 use serde::Serialize;
-
-use crate::cluster::{ErrorCode, RpcError};
 
 /// The body of an error response.
 #[derive(Clone, Debug, Serialize, JsonSchema)]

@@ -12,6 +12,8 @@ use std::time::Duration;
 use engine::io::{spawn, spawn_urgent};
 use flume::{Receiver, Sender};
 use futures_lite::future::BoxedLocal;
+use hamster_node::admin::Admin;
+use hamster_node::startup::AdminPort;
 use s3::Forwarded;
 use s3::accept::{Client, Throttle};
 use s3::auth::sigv4::{Verified, Verifier};
@@ -22,7 +24,6 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::error::{ApiError, ApiResult};
 use super::keyed_semaphore::KeyedSemaphore;
-use crate::admin::Admin;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
 const QUEUE_LENGTH: usize = 256;
@@ -87,15 +88,9 @@ impl Default for Gateway {
     }
 }
 
-impl Gateway {
-    /// Runs the calls on this core from now on.
-    pub(crate) fn serve_calls(
-        &self,
-        admin: Admin,
-        region: &str,
-        has_wrong_credential: Arc<AtomicBool>,
-    ) {
-        let verifier = admin.secrets.roots.credentials.clone().map(|roots| {
+impl AdminPort for Gateway {
+    fn serve_calls(&self, admin: Admin, region: &str, has_wrong_credential: Arc<AtomicBool>) {
+        let verifier = admin.root_credentials().cloned().map(|roots| {
             RefCell::new(Verifier::with_keys(
                 region,
                 roots,
@@ -116,8 +111,7 @@ impl Gateway {
         self.is_open.store(true, Ordering::Release);
     }
 
-    /// Serves a share of the console's S3 requests on this core from now on.
-    pub(crate) fn serve_s3(&self, service: Rc<Service>) {
+    fn serve_s3(&self, service: Rc<Service>) {
         let connections = self.connections.receiver.clone();
         spawn(async move {
             while let Ok(connection) = connections.recv_async().await {
@@ -125,7 +119,9 @@ impl Gateway {
             }
         });
     }
+}
 
+impl Gateway {
     /// Like [`Gateway::call`], for an operation of the key with this name. It waits for its turn
     /// among the key's operations, and then among the tasks of the core.
     pub(super) async fn run_operation<T: Send + 'static>(

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{Extensions, HeaderMap, HeaderValue};
+use hamster_node::error::{Error, Result};
+use hamster_node::fatal;
+use hamster_node::tls::FileTls;
 use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -21,10 +24,6 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
-
-use crate::error::{Error, Result};
-use crate::fatal;
-use crate::net::tls::FileTls;
 
 /// The maximum length of a request head, and of each read from a connection, bytes.
 const BUFFER_BYTES: usize = 32 << 10;

@@ -19,22 +19,17 @@
 //! connection limits of its own.
 
 mod api;
-mod archive;
 mod assets;
-mod auth;
-mod downloads;
 mod error;
+mod files;
 mod gateway;
 mod keyed_semaphore;
 mod listener;
-mod objects;
-mod openapi;
-mod rights;
-mod sessions;
-mod sso;
+mod session;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use api::openapi;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -42,19 +37,21 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use error::ApiError;
+use files::{archive, downloads, objects};
 pub use gateway::Gateway;
+use hamster_node::config::sso::SsoConfig;
+use hamster_node::data_dir::Addresses;
+use hamster_node::error::Result;
+use hamster_node::health::NodeHealth;
+use hamster_node::telemetry::metrics;
+use hamster_node::telemetry::metrics::StatsRegistry;
+use hamster_node::tls::FileTls;
 use keyed_semaphore::KeyedSemaphore;
 use listener::{Connection, Listener};
 use s3::accept::Throttle;
 use s3::service::Settings;
+use session::{auth, rights, sso};
 use tokio::sync::Semaphore;
-
-use crate::config::sso::SsoConfig;
-use crate::data_dir::Addresses;
-use crate::error::Result;
-use crate::health::NodeHealth;
-use crate::net::tls::FileTls;
-use crate::telemetry::metrics::{self, StatsRegistry};
 
 /// The maximum numbers of connections of the two ports.
 const ADMIN_CONNECTIONS_MAX: usize = 192;
@@ -92,7 +89,7 @@ pub(crate) struct Port {
 /// The state of the admin port.
 struct App {
     port: Port,
-    sessions: Mutex<sessions::Sessions>,
+    sessions: Mutex<session::Sessions>,
     sso: Option<sso::Sso>,
     throttle: Arc<Throttle>,
     /// Limit the zip files that are being sent, in all and by [`auth::Caller::account`].
@@ -173,9 +170,9 @@ fn router(app: Arc<App>) -> Router {
             "/api/openapi.json",
             get(async || api::json(&openapi::document())),
         )
-        .route(sessions::SIGN_IN, post(sessions::sign_in))
-        .route(sessions::SIGN_OUT, post(sessions::sign_out))
-        .route(sessions::SESSION, get(sessions::describe))
+        .route(session::SIGN_IN, post(session::sign_in))
+        .route(session::SIGN_OUT, post(session::sign_out))
+        .route(session::SESSION, get(session::describe))
         .route(sso::SSO, get(sso::describe))
         .route(sso::START, post(sso::start))
         .route(sso::FINISH, post(sso::finish))

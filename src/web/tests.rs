@@ -3,10 +3,11 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
+use hamster_node::admin::api::TABLE;
+use hamster_node::health::Stage;
+use hamster_node::startup::checks;
+
 use super::*;
-use crate::admin::api::TABLE;
-use crate::health::Stage;
-use crate::node::checks;
 
 fn serve(health: Arc<NodeHealth>) -> SocketAddr {
     let free = checks::port("--admin", "127.0.0.1:0".parse().unwrap()).unwrap();
@@ -102,7 +103,7 @@ fn every_route_but_sign_in_refuses_a_caller_without_credentials() {
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > TABLE.len());
     let sign_in = [
-        sessions::SIGN_IN,
+        session::SIGN_IN,
         sso::SSO,
         sso::START,
         sso::FINISH,
@@ -162,7 +163,7 @@ fn a_panic_on_the_admin_port_fails_its_request_and_one_on_another_thread_aborts(
         assert_eq!(child.status.signal(), Some(signal_hook::consts::SIGABRT));
         return;
     }
-    crate::abort_on_panic();
+    hamster_node::fatal::abort_on_panic();
     let free = checks::port("--admin", "127.0.0.1:0".parse().unwrap()).unwrap();
     let router = Router::new()
         .route(
@@ -180,7 +181,7 @@ fn a_panic_on_the_admin_port_fails_its_request_and_one_on_another_thread_aborts(
     listener.start(free.address).unwrap();
     assert_eq!(send(free.address, "GET /bug", ""), "");
     assert!(send(free.address, "GET /", "").ends_with("well"));
-    assert_eq!(crate::telemetry::event_log::panics(), 1);
+    assert_eq!(hamster_node::telemetry::event_log::panics(), 1);
     let core = engine::io::spawn_thread("core", || panic!("a bug on a core")).unwrap();
     drop(core.join());
 }

@@ -13,10 +13,10 @@ const TABLES: [(char, &str); 9] = [
     ('L', "raft/consensus/wal/recovery.rs"),
     ('T', "raft/consensus/reconcile/mod.rs"),
     ('F', "raft/consensus/freshness/mod.rs"),
-    ('D', "src/data_dir/mod.rs"),
-    ('V', "src/data_dir/drives/matcher/mod.rs"),
-    ('R', "src/data_dir/replaced.rs"),
-    ('I', "src/identity/mod.rs"),
+    ('D', "src/node/data_dir/mod.rs"),
+    ('V', "src/node/data_dir/drives/matcher/mod.rs"),
+    ('R', "src/node/data_dir/replaced.rs"),
+    ('I', "src/node/identity/mod.rs"),
 ];
 
 fn root() -> &'static Path {

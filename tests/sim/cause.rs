@@ -5,7 +5,7 @@
 //! change what a check accepts.
 
 use engine::error::busy;
-use hamster::cluster::REMOVED;
+use hamster_node::cluster::REMOVED;
 use raft::error::{METADATA_MISSING, NEWER_GENERATION, STALE_DIRECTORY, STOPPING};
 use s3::error::{Code, retry};
 

@@ -9,10 +9,11 @@ use std::time::Duration;
 use engine::io::sim::control;
 use engine::io::{Instant, now, sleep};
 use futures_lite::future::BoxedLocal;
-use hamster::destination::{
-    Action, Connector, Fault, History, KeyPage, Message, Replica, ReplicaKind, Sink, SinkError,
-    Site, SiteError, Software, Step, Target, Version,
+use hamster_node::changes::destination::{
+    Action, Connector, Fault, KeyPage, Message, Replica, ReplicaKind, Sink, SinkError, Site,
+    SiteError, Software, Step, Target,
 };
+use hamster_node::changes::versions::{History, Version};
 use raft::state::record::{Bytes16, VersionRecord, VersionSummary};
 
 /// The copy of a version.
@@ -96,7 +97,7 @@ impl Destinations {
             .iter()
             .rposition(|copy| copy.version.version_id == id);
         if self.keeps_arrival_order {
-            // The rules of `src/outbound/other.rs`.
+            // The rules of `src/outbound/replica/generic.rs`.
             let last_object = copies
                 .iter()
                 .rfind(|copy| !copy.version.is_delete_marker)

@@ -10,8 +10,7 @@ use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, NodeId};
 use engine::io::{ALIGNMENT, read_small_file};
 use engine::placement::DriveId;
-use hamster::data_dir::drives::MARKER_FILE;
-use hamster::data_dir::drives::{DriveSource, FoundDrive};
+use hamster_node::data_dir::drives::{DriveSource, FoundDrive, MARKER_FILE};
 use raft::state::record::DriveRecord;
 
 use crate::machine::DATA_DIR;
@@ -190,7 +189,7 @@ impl DriveSource for Mounts {
         old: &DriveConfig,
         _: &[u16],
         _: &[u32],
-    ) -> hamster::error::Result<FoundDrive> {
+    ) -> hamster_node::error::Result<FoundDrive> {
         let disk = DiskSpace::new(old.disk.path());
         disk.expect_marker(MARKER_FILE, vec![old.number as u8; ALIGNMENT]);
         if !self.is_mounted(old) {

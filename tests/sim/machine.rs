@@ -16,15 +16,16 @@ use engine::io::sim::{NodeId, Random};
 use engine::io::{Executors, run_executors, sleep};
 use engine::placement::DriveId;
 use engine::segment::Sizes;
-use hamster::cluster::LocalNode;
-use hamster::cluster::tls::ClusterKeys;
-use hamster::config::Config;
-use hamster::data_dir::Addresses;
-use hamster::health::{Need, NodeHealth};
-use hamster::identity::{Ca, Identity, NodeRecord};
-use hamster::latch::{self, Opener};
-use hamster::node::{self, NodeContext, Plan, core, on_fatal};
-use hamster::telemetry::metrics::StatsRegistry;
+use hamster_node::cluster::LocalNode;
+use hamster_node::cluster::tls::ClusterKeys;
+use hamster_node::config::Config;
+use hamster_node::data_dir::Addresses;
+use hamster_node::health::{Need, NodeHealth};
+use hamster_node::identity::{Ca, Identity, NodeRecord};
+use hamster_node::latch::Opener;
+use hamster_node::startup::{NodeContext, Plan, core, on_fatal};
+use hamster_node::telemetry::metrics::StatsRegistry;
+use hamster_node::{latch, startup};
 use raft::GroupConfig;
 use raft::state::generation::GENERATION;
 use raft::state::kv::MemoryKv;
@@ -508,8 +509,8 @@ impl Machine {
             operator::both_keys()
         };
         let addresses = self.addresses();
-        let member = node::member_record(&identity.record, &addresses, self.cores.get());
-        let mut launch = node::Launch::new(Box::new(move |_: &Addresses| {
+        let member = startup::member_record(&identity.record, &addresses, self.cores.get());
+        let mut launch = startup::Launch::new(Box::new(move |_: &Addresses| {
             is_ready.store(true, Ordering::Relaxed)
         }));
         if self.number == 1 {
@@ -520,21 +521,24 @@ impl Machine {
             config: self.config(),
             identity,
             keys,
-            sizing: node::Sizing {
+            sizing: startup::Sizing {
                 connections_per_core: 1000,
                 open_segments: engine::limits::DEFAULT_OPEN_FILES,
                 segments: self.setup.sizes,
                 core_memory: Default::default(),
             },
-            ports: node::Ports {
+            ports: startup::Ports {
                 addresses,
                 credentials: Some(credentials),
                 s3_tls: None,
                 website_tls: None,
-                gateway: Default::default(),
-                connector: Arc::new(crate::destinations::Model),
             },
-            telemetry: node::Telemetry {
+            outside: startup::Outside {
+                admin_port: None,
+                connector: Arc::new(crate::destinations::Model),
+                fetch_issuer_keys: |_, _| Err("the simulator has no issuers".to_owned()),
+            },
+            telemetry: startup::Telemetry {
                 registry: board.clone(),
                 health: health.clone(),
                 access_log: None,

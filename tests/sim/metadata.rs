@@ -14,7 +14,7 @@ use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
-use hamster::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
+use hamster_node::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
 use raft::offline::{self, DriveSurvey, Sources, Terms};
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};

@@ -9,8 +9,8 @@ use engine::crypto::{KEY_BYTES, KeyRing, WrappingKey};
 use engine::io::sim::{Random, control};
 use engine::io::{Stream, now, sleep, timeout};
 use engine::transport::wire;
-use hamster::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
-use hamster::cluster::{
+use hamster_node::admin::api::{ChangeEncryption, EncryptionRequest, Operation};
+use hamster_node::cluster::{
     ErrorCode, Hello, PURPOSE_CONTROL, RpcError, RpcKind, RpcResult, encode, tls,
 };
 use prost::Message;

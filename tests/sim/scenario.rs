@@ -13,7 +13,7 @@ use engine::limits::{
     EXTENT_BYTES, EXTENT_SEGMENT_BYTES, KEPT_FREE_EXTENT_BYTES, LOG_SEGMENT_BYTES,
 };
 use engine::segment::Sizes;
-use hamster::node::core::DRAIN_TIMEOUT;
+use hamster_node::startup::core::DRAIN_TIMEOUT;
 
 use crate::check::blobs::StopState;
 use crate::client::{SABOTAGE_ONE_IN, SLOW_ONE_IN};

@@ -42,7 +42,7 @@ def test_clippy(succeeds, linted_rust):
 
 @pytest.mark.ci
 def test_clippy_on_the_simulator(succeeds, linted_rust):
-    succeeds("cargo", "clippy", "--package=hamster-sim", "--", "-Dwarnings", "--cfg=sim")
+    succeeds("cargo", "clippy", "-p=hamster", "-p=hamster-sim", "--bin=hamster-sim", "--", "-Dwarnings", "--cfg=sim")
 
 
 def test_rustdoc(succeeds):

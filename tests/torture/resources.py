@@ -33,7 +33,7 @@ ALLOWED_GROWTH = Sample(
 )
 LEAST_SAMPLES = 6
 
-# The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and src/outbound/site.rs.
+# The limits of the pools, by the first 15 bytes of their threads' names. See engine/io/host/isolation.rs and src/outbound/replica/mod.rs.
 THREADS_OF_A_DISK = {"file-read": 16, "file-commit": 32, "file-write": 16, "file-change": 4}
 THREADS_OF_A_TARGET = {"replicate": 48, "replicate-large": 8, "replicate-probe": 4}
 # The kernel starts and ends these for io_uring.

@@ -2,11 +2,13 @@
 
 use clap::Args;
 
-use crate::cli::remote::Connection;
-use crate::cli::{
-    Verb, can_stop, damaged, drive, flags, jobs, metrics, profile, quota, status, topology, trace,
-    tune,
+use crate::cli::access::quota;
+use crate::cli::cluster::{
+    can_stop, damaged, jobs, metrics, profile, status, topology, trace, tune,
 };
+use crate::cli::node::drive;
+use crate::cli::remote::Connection;
+use crate::cli::{Verb, flags};
 
 /// The verbs of the groups `observe` and `operate`.
 pub const VERBS: [Verb; 15] = [

@@ -2,7 +2,9 @@
 
 use clap::Args;
 
-use crate::cli::{Verb, backup, flags, import, recover, replication, target, watch};
+use crate::cli::data::{import, replication, target, watch};
+use crate::cli::node::{backup, recover};
+use crate::cli::{Verb, flags};
 
 /// The verbs of the group `data`.
 pub const VERBS: [Verb; 6] = [

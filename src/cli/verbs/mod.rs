@@ -5,11 +5,11 @@ mod data;
 
 use clap::Args;
 
+use super::access::key;
+use super::cluster::{encrypt, rotate_ca, rotate_key, token};
+use super::node::{init, join, quickstart, serve};
 use super::remote::Connection;
-use super::{
-    Verb, encrypt, flags, help, init, join, key, manual, quickstart, rotate_ca, rotate_key, serve,
-    token, version,
-};
+use super::{Verb, flags, help, manual, version};
 
 /// The groups of verbs, in the order that help lists them.
 pub const GROUPS: [&str; 6] = ["run", "observe", "operate", "security", "data", "other"];

@@ -11,6 +11,8 @@ use std::time::Duration;
 
 use engine::io::{spawn_thread, timeout};
 use futures_lite::future::BoxedLocal;
+use hamster_client::net::replies;
+use hamster_node::changes::destination::{Message, Sink, SinkError, Target};
 use raft::state::record::KafkaServer;
 
 use self::process::Process;
@@ -18,8 +20,6 @@ pub use self::producer::run_if_kafka_producer;
 use self::producer::{Entry, Settings};
 use super::pool::Pool;
 use super::records_document;
-use crate::jobs::consumers::destination::{Message, Sink, SinkError, Target};
-use crate::net::replies;
 
 /// A target runs one producer at a time for each such part of the memory for replies, bytes.
 const BYTES_PER_THREAD: usize = 10 << 20;

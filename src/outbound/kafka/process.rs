@@ -8,14 +8,14 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use engine::io::{Instant, now};
+use hamster_client::net::replies;
+use hamster_node::changes::destination::SinkError;
+use hamster_node::fatal;
 use serde::Serialize;
 use signal_hook::consts::{SIGABRT, SIGSEGV};
 
 use super::producer::{ARGUMENT, Answer, PANIC_CODE, Settings};
 use super::{CALL_TIMEOUT, CONNECTION_TTL, no_response};
-use crate::fatal;
-use crate::jobs::consumers::destination::SinkError;
-use crate::net::replies;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The least charge for a process, bytes. It is about what a healthy one takes, so that no more of them start than can finish.
@@ -157,7 +157,7 @@ impl Process {
             Ok(status) => status,
             Err(error) => return unreachable_producer(error),
         };
-        let output = crate::text::storable(&String::from_utf8_lossy(output));
+        let output = hamster_node::text::storable(&String::from_utf8_lossy(output));
         if status.code() == Some(PANIC_CODE) || matches!(status.signal(), Some(SIGABRT | SIGSEGV)) {
             fatal::report_contained(&format!("{output} ({status})"));
             return fatal::PANICKED.to_owned();

@@ -14,6 +14,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use engine::io::{spawn_thread, unix_ms};
+use hamster_client::net::tls_client;
+use hamster_node::changes::destination::{Fault, SinkError};
+use hamster_node::text::storable;
 use raft::state::record::SaslMechanism;
 use rskafka::client::error::{Error, ProtocolError};
 use rskafka::client::partition::{Compression, PartitionClient, UnknownTopicHandling};
@@ -25,9 +28,6 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 
 use super::CALL_TIMEOUT;
-use crate::jobs::consumers::destination::{Fault, SinkError};
-use crate::net::tls_client;
-use crate::text::storable;
 
 /// The first argument of a producer's process.
 pub(super) const ARGUMENT: &str = "--internal-kafka-producer";

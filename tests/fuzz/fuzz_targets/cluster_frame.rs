@@ -5,9 +5,9 @@
 use std::path::Path;
 
 use engine::transport::wire::{self, Fault, HEAD_BYTES, Head};
-use hamster::cluster::{CALL_BYTES_MAX, Hello, MemberList, RpcError, RpcKind, encode};
-use hamster::data_dir::record;
 use hamster_fuzz::{Source, bounded, crc32c, put_u32};
+use hamster_node::cluster::{CALL_BYTES_MAX, Hello, MemberList, RpcError, RpcKind, encode};
+use hamster_node::data_dir::record;
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 

@@ -333,6 +333,9 @@ fn wrong_imports(source: &Source) -> Vec<String> {
         ],
         "raft" => &["s3::", "hamster::", "io_uring"],
         "s3" => &["hamster::", "io_uring", "openraft", "fjall", "lsm_tree"],
+        "src" if source.path.starts_with("src/node/") => {
+            &["openraft", "fjall", "lsm_tree", "axum", "ureq", "rskafka"]
+        }
         "src" => &["openraft", "fjall", "lsm_tree"],
         _ => return Vec::new(),
     };
@@ -481,6 +484,8 @@ fn is_crate_root(path: &str) -> bool {
     let crates = [
         "src/main.rs",
         "src/lib.rs",
+        "src/client/lib.rs",
+        "src/node/lib.rs",
         "engine/lib.rs",
         "engine/kernels/lib.rs",
         "raft/lib.rs",

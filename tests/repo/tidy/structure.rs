@@ -85,13 +85,23 @@ fn simulator_branches(source: &Source) -> Vec<String> {
 fn only_limits_and_io_differ_in_the_simulator() {
     check_all(simulator_branches);
     let found = |path| simulator_branches(&Source::new(path, "cfg!(sim) || is_member()")).len();
-    assert_eq!(["src/cluster/tls/mod.rs", "src/limits.rs"].map(found), [1, 0]);
+    assert_eq!(
+        ["src/node/cluster/tls/mod.rs", "src/node/limits.rs"].map(found),
+        [1, 0]
+    );
 }
 
 #[test]
 fn modules_have_no_import_cycles() {
     let sources = rust_sources();
-    for directory in ["engine/", "raft/", "s3/", "src/"] {
+    for directory in [
+        "engine/",
+        "raft/",
+        "s3/",
+        "src/",
+        "src/client/",
+        "src/node/",
+    ] {
         assert_none(modules_in_cycles(&sources, directory));
     }
 }

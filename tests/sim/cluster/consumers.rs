@@ -1,8 +1,8 @@
 //! Lets notifications and replication catch up once the faults have ended, and checks what their destinations have got.
 
 use engine::io::sim::Random;
-use hamster::admin::api::{AcknowledgeGaps, GapRequest, ListRules, RulesRequest};
-use hamster::health::report::{Rule, RuleState};
+use hamster_node::admin::api::{AcknowledgeGaps, GapRequest, ListRules, RulesRequest};
+use hamster_node::health::report::{Rule, RuleState};
 use raft::state::changes::read;
 use raft::state::kv::Kv;
 

@@ -3,7 +3,7 @@
 use engine::io::sim::Random;
 use engine::io::sim::control::Attachment;
 use engine::placement::DriveId;
-use hamster::admin::api::{ChangeRequest, Remove, Tune, TuneRequest};
+use hamster_node::admin::api::{ChangeRequest, Remove, Tune, TuneRequest};
 use raft::state::kv::Kv;
 use raft::state::record::BlobRecord;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
-use hamster::health::Need;
+use hamster_node::health::Need;
 use raft::state::kv::MemoryKv;
 use raft::state::record::{BlobRecord, DriveState, Member, MemberState};
 

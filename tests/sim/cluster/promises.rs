@@ -10,9 +10,9 @@ use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, timeout};
 use engine::placement::DriveId;
-use hamster::admin::api::{CanStop, CanStopRequest, GetStatus, StatusRequest};
-use hamster::health::report::Status;
-use hamster::health::{Check, Severity};
+use hamster_node::admin::api::{CanStop, CanStopRequest, GetStatus, StatusRequest};
+use hamster_node::health::report::Status;
+use hamster_node::health::{Check, Severity};
 use raft::state::record::BlobRecord;
 
 use super::faults::up_to;
@@ -312,7 +312,7 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     let totals = census::check(&rows)?.totals;
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
-    let encryption_off = hamster::health::CheckKind::EncryptionOff.name();
+    let encryption_off = hamster_node::health::CheckKind::EncryptionOff.name();
     let is_problem =
         |check: &&Check| check.status() != Severity::Ok && check.name != encryption_off;
     let problem = status.health.checks.iter().find(is_problem);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{sleep, timeout};
-use hamster::admin::api::{ConfirmRecovery, ConfirmRequest};
+use hamster_node::admin::api::{ConfirmRecovery, ConfirmRequest};
 use raft::offline::{self, Sources, Terms};
 use raft::state::command::Join;
 use raft::state::kv::{Kv, MemoryKv};

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use engine::io::sim::{Fault, control};
 use engine::io::sleep;
-use hamster::admin::api::{JobAction, RotateCa};
+use hamster_node::admin::api::{JobAction, RotateCa};
 use raft::state::kv::Kv;
 use raft::state::record::MemberState;
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, spawn, timeout};
 use futures_lite::future::zip;
-use hamster::admin::api::{ChangeEncryption, EncryptionRequest};
+use hamster_node::admin::api::{ChangeEncryption, EncryptionRequest};
 
 use super::mistakes::{self, LogLoss};
 use super::{Cluster, Node, links};

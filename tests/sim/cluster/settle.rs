@@ -7,7 +7,7 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep};
 use engine::placement::DriveId;
-use hamster::admin::api::{
+use hamster_node::admin::api::{
     ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub, ScrubReport,
 };
 

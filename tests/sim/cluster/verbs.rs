@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep};
-use hamster::admin::api::{
+use hamster_node::admin::api::{
     ChangeProfile, ChangeRequest, Drain, GetRemovalProgress, JobAction, JobRequest, Operation,
     Optimize, ProfileRequest, ProgressState, Remove, Scrub, Target, Tune, TuneRequest, Undrain,
 };
-use hamster::cluster::{ErrorCode, RpcResult};
+use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::state::record::{DriveState, MemberState};
 
 use super::faults::up_to;

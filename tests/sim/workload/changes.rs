@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{now, sleep, spawn};
-use hamster::admin::api::{
+use hamster_node::admin::api::{
     AddTarget, ChangesRequest, ReadChanges, S3Settings, TargetRequest, Tune, TuneRequest,
     UpdateTarget, VerifyReplicas, VerifyRequest, WebhookSettings,
 };
-use hamster::cluster::ErrorCode;
+use hamster_node::cluster::ErrorCode;
 use raft::state::record::Bytes16;
 
 use super::tenants::{Tenants, VERSIONING};

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use engine::io::sim::{Random, control};
 use engine::io::{Instant, now, sleep, spawn};
-use hamster::admin::api::{
+use hamster_node::admin::api::{
     ChangeQuota, CreateKey, KeyName, KeyRequest, Operation, Pair, Permissions, QuotaRequest,
     RevokeKey, RotateAccessKey, RotateRequest,
 };
-use hamster::cluster::{ErrorCode, RpcResult};
+use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
 
 use super::{Expected, NO_CONTENT, NO_PART, NO_UPLOAD, OK, Outcome, Shared, Worker};

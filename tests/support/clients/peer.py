@@ -1,4 +1,4 @@
-"""Speaks the cluster port's protocol, to play a faulty or hostile peer. See src/cluster/mod.rs and engine/transport/link/frame.rs."""
+"""Speaks the cluster port's protocol, to play a faulty or hostile peer. See src/node/cluster/mod.rs and engine/transport/link/frame.rs."""
 
 import base64
 import socket

@@ -43,7 +43,7 @@ EDITS = [
     ("raft/state/command/mod.rs", r"\Z", COMMAND),
     ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
     (
-        "src/jobs/topology.rs",
+        "src/node/jobs/topology.rs",
         r"(let members = metadata.members\(\);)",
         rf'if metadata.commit(CommandKind::Next(Default::default())).await.is_ok() {{ tracing::info!("{EXECUTED}"); }} \1',
     ),

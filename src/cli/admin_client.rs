@@ -1,0 +1,147 @@
+//! Calls admin operations from the CLI, either with the certificate and the address in a node's
+//! data directory, or over the admin API with an admin key.
+
+use std::path::Path;
+use std::time::Duration;
+
+use engine::transport::wire;
+use hamster_client::net::http::{Signer, Signing, may_have_arrived};
+use hamster_node::admin::api;
+use hamster_node::admin::api::{Level, Operation, PROTOBUF, SERVICE};
+use hamster_node::cluster::REPLY_BYTES_MAX;
+use hamster_node::cluster::client::{Effect, call_at, is_closed};
+use hamster_node::endpoint::Endpoint;
+use hamster_node::error::{Error, Result};
+use hamster_node::{data_dir, identity};
+use prost::Message;
+
+/// The time limit of a request to the admin API.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs an operation at the node that serves `data_dir`. Blocks.
+///
+/// # Errors
+/// The directory holds no node, the node does not respond, or the operation fails.
+pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Response> {
+    // The advice of `identity::load` is to found a cluster, which is not what the user of a running one needs.
+    if identity::is_absent(data_dir) {
+        return Err(Error::refused(format!(
+            "no node in {}: give the --data-dir of a running node, or the --endpoint of its admin port. If the node \
+             was started with --peer, its log says what it is waiting for",
+            data_dir.display()
+        )));
+    }
+    let identity = identity::load(data_dir)?;
+    let listening = data_dir::addresses(data_dir)?.map(|addresses| addresses.listen);
+    let address = listening.unwrap_or(identity.record.listen_address());
+    let effect = effect_of::<O>(request);
+    let request = wire::encode(O::KIND, |out| request.encode_raw(out));
+    call_at(
+        &identity,
+        address,
+        &request,
+        O::KIND + 1,
+        O::TIMEOUT + raft::limits::ABANDON_WAIT,
+        effect,
+    )
+}
+
+/// Whether no process listens at the address of the node in `data_dir`.
+pub fn is_stopped(data_dir: &Path) -> bool {
+    data_dir::addresses(data_dir)
+        .is_ok_and(|addresses| addresses.is_none_or(|addresses| is_closed(addresses.listen)))
+}
+
+fn effect_of<O: Operation>(request: &O::Request) -> Effect {
+    match O::requirement(request).level {
+        Level::Observe => Effect::ReadOnly,
+        Level::Operate | Level::Local => Effect::MayChange,
+    }
+}
+
+fn no_response(endpoint: &Endpoint, error: &ureq::Error, effect: Effect) -> Error {
+    let advice = if may_have_arrived(error) {
+        effect.advice()
+    } else {
+        "check --endpoint and --ca"
+    };
+    Error::refused(format!("no response from {endpoint} ({error}): {advice}"))
+}
+
+/// A client of one node's admin API.
+pub struct HttpClient {
+    /// The URL of the admin port.
+    pub endpoint: Endpoint,
+    /// Sends the requests.
+    pub agent: ureq::Agent,
+    /// Signs the requests.
+    pub signer: Signer,
+}
+
+impl HttpClient {
+    /// Runs an operation. Blocks.
+    ///
+    /// # Errors
+    /// As [`call_at`]. A refused credential is `Error::Failed`.
+    pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {
+        let response = self.post(
+            &api::path(O::NAME),
+            &request.encode_to_vec(),
+            effect_of::<O>(request),
+        )?;
+        O::Response::decode(&response[..]).map_err(|error| {
+            Error::failed(format!(
+                "cannot decode the response of {}: {error}",
+                self.endpoint
+            ))
+        })
+    }
+
+    fn post(&self, path: &str, body: &[u8], effect: Effect) -> Result<Vec<u8>> {
+        let endpoint = &self.endpoint;
+        let request = endpoint
+            .request("POST", path)
+            .header("content-type", PROTOBUF)
+            .body(body);
+        let mut request = request.map_err(|error| Error::usage(error.to_string()))?;
+        self.signer
+            .sign(&mut request, Signing::Service(SERVICE, body))
+            .map_err(Error::usage)?;
+        let request = self
+            .agent
+            .configure_request(request)
+            .timeout_global(Some(HTTP_TIMEOUT))
+            .build();
+        let unreachable = |error| no_response(endpoint, &error, effect);
+        let mut response = self.agent.run(request).map_err(unreachable)?;
+        let body = response
+            .body_mut()
+            .with_config()
+            .limit(REPLY_BYTES_MAX as u64)
+            .read_to_vec()
+            .map_err(|error| {
+                Error::refused(format!(
+                    "incomplete response from {endpoint} ({error}): {}",
+                    effect.advice()
+                ))
+            })?;
+        let status = response.status().as_u16();
+        let content_type = response.headers().get("content-type");
+        if status == 200 && content_type.is_some_and(|content_type| content_type == PROTOBUF) {
+            return Ok(body);
+        }
+        let error: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let message = error["message"].as_str();
+        let message = message
+            .map(|text| text.replace(|letter: char| letter.is_control() && letter != '\n', " "));
+        Err(match (message, status) {
+            (None, _) => Error::refused(format!(
+                "{endpoint} responded with {status}: check that --endpoint is the admin port of \
+                 an up-to-date Hamster node"
+            )),
+            (Some(message), 400 | 404) => Error::usage(message),
+            (Some(message), 503) => Error::refused(message),
+            (Some(message), _) => Error::failed(message),
+        })
+    }
+}

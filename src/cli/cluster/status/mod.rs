@@ -1,0 +1,138 @@
+//! `hamster status`: prints the cluster's status, fetched from a running node.
+
+pub mod page;
+pub mod rules;
+pub mod table;
+
+use std::io::IsTerminal;
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use engine::io::unix_ms;
+use hamster_node::admin::api;
+use hamster_node::error::{Error, Result};
+use hamster_node::health::report::Status;
+use s3::http::time::iso8601_string;
+
+use self::page::{Page, WIDTH};
+use self::table::ListedDrives;
+use crate::cli::Out;
+use crate::cli::environment::environment;
+use crate::cli::remote::Remote;
+
+/// The interval at which `--watch` refreshes.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The flags of `status`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Refresh every second until Ctrl-C; with --json, print one line per refresh
+    #[arg(long)]
+    watch: bool,
+}
+
+/// Shows the status.
+pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
+    let request = api::StatusRequest::default();
+    let status = remote.call::<api::GetStatus>(&request)?;
+    if !watch {
+        return remote.print(
+            out,
+            &status,
+            &render(&status, Window::of_output(), ListedDrives::All),
+        );
+    }
+    let mut latest = Ok(status);
+    loop {
+        // The window may have been resized.
+        let window = Window::of_output();
+        let listed = if window.is_some() {
+            ListedDrives::Faulty
+        } else {
+            ListedDrives::All
+        };
+        let text = match latest {
+            Ok(status) if remote.json => serde_json::json!(status).to_string(),
+            Ok(status) => frame(&render(&status, window, listed), window),
+            // Show the failure: the previous status might look healthier than the cluster is.
+            Err(Error::Refused(cause)) if remote.json => {
+                serde_json::json!({ "error": cause }).to_string()
+            }
+            Err(Error::Refused(cause)) => {
+                let mut page = page_for(window);
+                page.paragraph("", &format!("no status: {cause}"));
+                frame(page.text.trim_start(), window)
+            }
+            Err(error) => return Err(error),
+        };
+        if !crate::cli::write_unless_closed(out, &format!("{text}\n"))? {
+            return Ok(());
+        }
+        park_timeout(WATCH_INTERVAL);
+        latest = remote.call::<api::GetStatus>(&request);
+    }
+}
+
+/// The size of a terminal, in characters.
+#[derive(Clone, Copy)]
+struct Window {
+    rows: usize,
+    columns: usize,
+}
+
+impl Window {
+    /// Returns the window of the standard output, if that is a terminal.
+    fn of_output() -> Option<Window> {
+        let output = std::io::stdout();
+        if !output.is_terminal() {
+            return None;
+        }
+        Some(match rustix::termios::tcgetwinsize(&output) {
+            Ok(size) if size.ws_row > 2 && size.ws_col > 1 => Window {
+                rows: size.ws_row.into(),
+                columns: size.ws_col.into(),
+            },
+            _ => Window {
+                rows: usize::MAX,
+                columns: usize::MAX,
+            },
+        })
+    }
+}
+
+fn page_for(window: Option<Window>) -> Page {
+    // Erasing the rest of a line would take a character in the last column with it.
+    Page::with_width(window.map_or(WIDTH, |window| window.columns - 1))
+}
+
+/// Formats the status. A terminal gets colours, unless the user has declined them (<https://no-color.org>).
+fn render(status: &Status, window: Option<Window>, listed: ListedDrives) -> String {
+    let mut page = page_for(window);
+    table::write_status(&mut page, status, listed);
+    let is_declined =
+        environment("NO_COLOR").is_some() || environment("TERM").as_deref() == Some("dumb");
+    if window.is_some() && !is_declined {
+        page.coloured()
+    } else {
+        page.text
+    }
+}
+
+/// Adds the time to a text. For a terminal, cuts it to the window and makes it overwrite the
+/// previous one.
+fn frame(text: &str, window: Option<Window>) -> String {
+    let text = format!("{}\n{}", iso8601_string(unix_ms()), text.trim_end());
+    let Some(window) = window else {
+        return format!("{text}\n");
+    };
+    let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
+    // The cursor takes the last row.
+    if lines.len() >= window.rows {
+        let hidden = lines.split_off(window.rows - 2).len();
+        lines.push(format!("({hidden} more lines without --watch)"));
+    }
+    // Go to the top, and do not wrap lines. Erase the rest of each line, and of the screen.
+    format!("\x1b[H\x1b[?7l{}\x1b[J\x1b[?7h", lines.join("\x1b[K\n"))
+}

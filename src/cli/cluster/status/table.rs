@@ -1,0 +1,698 @@
+//! Formats the status report as text.
+
+use std::time::Duration;
+
+use hamster_node::health::report::{
+    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, WritePath, json_name,
+};
+use hamster_node::health::{Check, RECENT_ERROR, Severity};
+use hamster_node::telemetry::metrics::REPAIR_JOB;
+use hamster_node::text::{bytes, counted, duration};
+
+use super::page::Page;
+use super::rules::{self, write_rules};
+
+const MEMBER_HEADS: [&str; 10] = [
+    "member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity",
+];
+const LOAD_HEADS: [&str; 8] = [
+    "node",
+    "cluster port",
+    "version",
+    "lag",
+    "req/s",
+    "GB/s in",
+    "GB/s out",
+    "busy",
+];
+const CORE_HEADS: [&str; 11] = [
+    "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queued", "live",
+    "dead",
+];
+const JOB_HEADS: [&str; 7] = ["job", "state", "done", "left", "rate", "ETA", "errors"];
+const DRIVE_HEADS: [&str; 8] = [
+    "node", "drive", "path", "state", "shards", "used", "free", "capacity",
+];
+
+/// Which drives and rules `status` lists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ListedDrives {
+    All,
+    /// Only those with a problem of their own, to save room.
+    Faulty,
+}
+
+/// Writes the status: the verdict, the data, the members and their drives, the jobs, and this
+/// node's cores.
+pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
+    write_health(page, status);
+    page.text.push('\n');
+    write_data(page, status);
+    write_cluster(page, status);
+    write_write_paths(page, status);
+    write_keys(page, status);
+    let members = &status.members;
+    let member_rows = members.iter().map(|member| {
+        let is_faulty = !member.reachable || member.disk_fault.is_some();
+        (
+            member_row(status, member),
+            is_faulty.then_some(Severity::Error),
+        )
+    });
+    page.marked_table(MEMBER_HEADS, member_rows);
+    if members.iter().any(has_notable_drives) {
+        write_drives(page, members, listed);
+    }
+    write_drive_counts(page, members, |drive| {
+        drive.slow || drive.counts.is_some_and(|counts| counts.has_faults())
+    });
+    write_rules(
+        page,
+        status
+            .rules
+            .iter()
+            .filter(|rule| listed == ListedDrives::All || rules::has_problem(rule)),
+    );
+    let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
+    write_jobs(page, status, &notable_jobs);
+    page.table(
+        LOAD_HEADS,
+        members.iter().map(|member| load_row(status, member)),
+    );
+    page.table(CORE_HEADS, status.cores.iter().map(core_row));
+}
+
+fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
+    let mut rows = Vec::new();
+    for member in members {
+        for (drive, row) in member.drives.iter().zip(drive_rows(member)) {
+            if drive.fault.is_some() || drive.corrupting {
+                rows.push((row, Some(Severity::Error)));
+            } else if has_problem(drive) {
+                rows.push((row, Some(Severity::Warn)));
+            } else if listed == ListedDrives::All {
+                rows.push((row, None));
+            }
+        }
+    }
+    if !rows.is_empty() {
+        page.marked_table(DRIVE_HEADS, rows);
+    }
+}
+
+/// Whether the table of drives would add anything to the member's own row.
+fn has_notable_drives(member: &Member) -> bool {
+    member.drives.len() > 1 || member.drives.iter().any(has_problem)
+}
+
+fn has_problem(drive: &Drive) -> bool {
+    drive.fault.is_some()
+        || drive.full
+        || drive.slow
+        || drive.unstable
+        || drive.corrupting
+        || drive.state() != DriveState::Active
+}
+
+/// Whether `status` lists the job: it is running, or has failed recently.
+fn is_notable(job: &Job) -> bool {
+    // The planner runs whenever one of its jobs does, so its row would add nothing.
+    let is_working = job.running && job.name != REPAIR_JOB;
+    is_working || job.error_within(RECENT_ERROR).is_some()
+}
+
+/// Formats the drives of one member, with their counts and serial numbers.
+pub fn drives_of(member: &Member) -> String {
+    let mut page = Page::default();
+    page.table(DRIVE_HEADS, drive_rows(member));
+    write_drive_counts(&mut page, std::slice::from_ref(member), |_| true);
+    for drive in &member.drives {
+        let label = format!("drive {}", drive.number);
+        if let Some(serial) = &drive.serial {
+            page.paragraph(&label, &format!("serial number {serial}"));
+        }
+        if let Some(cause) = &drive.cause {
+            page.paragraph(&label, cause);
+        }
+    }
+    page.text.trim_start().to_owned()
+}
+
+/// Formats the jobs, each with its last error. A job that is idle and has nothing to report is listed only if `shows_idle`.
+pub fn jobs(status: &Status, shows_idle: bool) -> String {
+    let mut page = Page::default();
+    let has_work_left = |job: &Job| {
+        let mut pending = status.data.pending.by_reason();
+        pending.any(|(reason, count)| reason == job.name && count.blobs > 0)
+    };
+    let (listed, idle): (Vec<&Job>, Vec<&Job>) = status
+        .jobs
+        .iter()
+        .partition(|job| shows_idle || job.running || job.errors > 0 || has_work_left(job));
+    write_jobs(&mut page, status, &listed);
+    if !idle.is_empty() {
+        page.text.push('\n');
+        page.paragraph(
+            "idle",
+            &format!("{}, which --all lists", counted(idle.len() as u64, "job")),
+        );
+    }
+    for job in &status.jobs {
+        if let (Some(error), Some(age_ms)) = (&job.last_error, job.last_error_age_ms) {
+            let age = duration(Duration::from_millis(age_ms));
+            page.paragraph("error", &format!("{}, {age} ago: {error}", job.name));
+        }
+    }
+    for member in &status.members {
+        if member.is_counted() && status.of(member).is_none() {
+            let note = format!(
+                "{} did not respond, so its jobs are not counted",
+                member.name
+            );
+            page.paragraph("note", &note);
+        }
+    }
+    page.text.trim_start().to_owned()
+}
+
+/// The most findings of one kind that are shown in a row. Many faulty drives must not push an error off the screen.
+const FINDINGS_PER_KIND: usize = 3;
+
+fn write_health(page: &mut Page, status: &Status) {
+    let verdict = status.health.status();
+    let start = page.text.len();
+    page.paragraph("health", &json_name(verdict));
+    page.highlight(start, &json_name(verdict), verdict);
+    let checks = &status.health.checks;
+    for same_kind in checks.chunk_by(|first, second| first.name == second.name) {
+        for check in same_kind.iter().take(FINDINGS_PER_KIND) {
+            write_check(page, check);
+        }
+        if same_kind.len() > FINDINGS_PER_KIND {
+            let hidden = same_kind.len() - FINDINGS_PER_KIND;
+            page.paragraph(
+                "",
+                &format!("and {hidden} more of this kind, which --json lists"),
+            );
+        }
+    }
+}
+
+fn write_check(page: &mut Page, check: &Check) {
+    let start = page.text.len();
+    if check.status() == Severity::Ok {
+        page.paragraph("  note", &check.message);
+    } else {
+        let label = json_name(check.status());
+        page.paragraph(&format!("  {label}"), &check.message);
+        page.highlight(start, &label, check.status());
+    }
+    page.paragraph("", &format!("next: {}", check.next_step));
+}
+
+/// Writes where the metadata is, and the age of the oldest of the nodes' latest checks.
+fn write_metadata(page: &mut Page, status: &Status) {
+    let reports = status.members.iter().filter_map(|member| status.of(member));
+    let nodes: Vec<_> = reports
+        .filter_map(|report| report.metadata.as_ref())
+        .collect();
+    let mut text = match nodes.len() {
+        0 => return,
+        1 => "in 1 data directory".to_owned(),
+        count => format!("in {count} data directories"),
+    };
+    let drives: usize = nodes.iter().map(|node| node.copies.len()).sum();
+    if drives > 0 {
+        text += &format!(" and on {}", counted(drives as u64, "drive"));
+    }
+    let ages: Option<Vec<u64>> = nodes.iter().map(|node| node.check_age_ms).collect();
+    match ages.and_then(|ages| ages.into_iter().max()) {
+        Some(ms) => text += &format!(", checked {} ago", duration(Duration::from_secs(ms / 1000))),
+        None => text += ", not checked yet",
+    }
+    page.paragraph("metadata", &text);
+}
+
+fn write_data(page: &mut Page, status: &Status) {
+    let data = &status.data;
+    page.paragraph("tolerates", &data.tolerates.to_string());
+    write_metadata(page, status);
+    let used = bytes(data.used_bytes);
+    let free = bytes(data.free_bytes);
+    let usable = bytes(data.usable_bytes);
+    page.paragraph(
+        "space",
+        &format!(
+            "{used} used, {free} free, room for {usable} of objects, profile {}",
+            data.profile
+        ),
+    );
+    let buckets = counted(data.buckets, "bucket");
+    let objects = counted(data.objects, "object");
+    page.paragraph(
+        "data",
+        &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)),
+    );
+    let states = data.by_state().filter(|(_, count)| count.blobs > 0);
+    let states: Vec<String> = states
+        .map(|(state, count)| format!("{} {state}", count.blobs))
+        .collect();
+    if !states.is_empty() {
+        page.paragraph("blobs", &states.join(", "));
+    }
+}
+
+fn write_cluster(page: &mut Page, status: &Status) {
+    page.paragraph(
+        "cluster",
+        &format!(
+            "{} ({}), generation {}",
+            status.cluster_name, status.cluster_id, status.generation
+        ),
+    );
+    let own_member = status.member(status.number);
+    let name = own_member.map_or("", |member| &member.name);
+    let io = json_name(status.io());
+    let ready = if status.waits_for.is_empty() {
+        "ready"
+    } else {
+        "not ready"
+    };
+    let uptime = duration(Duration::from_millis(status.uptime_ms));
+    page.paragraph(
+        "node",
+        &format!(
+            "{name}, hamster {} on {io}, {ready}, up {uptime}",
+            status.version
+        ),
+    );
+    if let Some(raft) = &status.raft {
+        let role = json_name(raft.state());
+        let term = raft.term;
+        let log = format!(
+            "log {}, committed {}, applied {}",
+            raft.last_log, raft.committed, raft.applied
+        );
+        page.paragraph(
+            "raft",
+            &format!("{role} in term {term}, {log}, snapshot {}", raft.snapshot),
+        );
+    }
+}
+
+/// The most drives that are named as using threads.
+const NAMED_DRIVES_MAX: usize = 3;
+
+/// Says how the drives are written. If they differ, it names those that use threads.
+fn write_write_paths(page: &mut Page, status: &Status) {
+    let mut on_ring = 0_u64;
+    let mut on_threads = Vec::new();
+    for member in &status.members {
+        for drive in &member.drives {
+            match drive.write_path.map(WritePath::try_from) {
+                Some(Ok(WritePath::IoUring)) => on_ring += 1,
+                Some(Ok(WritePath::Threads)) => {
+                    on_threads.push(format!("drive {} of {}", drive.number, member.name));
+                }
+                Some(Err(_)) | None => {}
+            }
+        }
+    }
+    let ring = format!("through io_uring on {}", counted(on_ring, "drive"));
+    let text = match (on_ring, on_threads.len()) {
+        (0, 0) => return,
+        (_, 0) => ring,
+        (0, count) => format!("through threads on {}", counted(count as u64, "drive")),
+        (_, count) if count <= NAMED_DRIVES_MAX => {
+            format!("{ring}, through threads on {}", on_threads.join(", "))
+        }
+        (_, count) => format!("{ring}, through threads on {count}, which --json names"),
+    };
+    page.paragraph("writes", &text);
+}
+
+/// Writes the encryption state, and the nodes that lack a required master key.
+fn write_keys(page: &mut Page, status: &Status) {
+    let Some(Encryption {
+        master_key: master,
+        retiring_key: retiring,
+        ..
+    }) = &status.encryption
+    else {
+        return;
+    };
+    let mut text = format!("AES-256-GCM, master key {master}");
+    if !retiring.is_empty() {
+        text.push_str(&format!(
+            ", replaces {retiring}: {} blobs left",
+            status.keys_left()
+        ));
+    }
+    page.paragraph("keys", &text);
+    for member in &status.members {
+        let Some(report) = status.of(member) else {
+            continue;
+        };
+        for key in [master, retiring] {
+            if !key.is_empty() && !report.master_keys.contains(key) {
+                let name = &member.name;
+                page.paragraph(
+                    "keys",
+                    &format!("{name} LACKS the master key {key}: start it with that key"),
+                );
+            }
+        }
+    }
+}
+
+fn member_row(status: &Status, member: &Member) -> [String; 10] {
+    [
+        member.number.to_string(),
+        member.name.clone(),
+        member.host.clone(),
+        member.zone.clone(),
+        json_name(member.role()),
+        member_state(member),
+        seen_by(status, member),
+        last_contact(member),
+        bytes(member.drives.iter().map(|drive| drive.used_bytes).sum()),
+        bytes(member.capacity_bytes),
+    ]
+}
+
+fn member_state(member: &Member) -> String {
+    if member.detached {
+        "detached".to_owned()
+    } else if member.disk_fault.is_some() {
+        format!("disk {}", json_name(member.disk_fault()))
+    } else if !member.reachable && member.state() == MemberState::Active {
+        "down".to_owned()
+    } else {
+        json_name(member.state())
+    }
+}
+
+/// Says how many of the other responding nodes can reach the member.
+fn seen_by(status: &Status, member: &Member) -> String {
+    let mut observers = 0;
+    let mut reaching = 0;
+    for observer in status.all().filter(|other| other.number != member.number) {
+        observers += 1;
+        if observer
+            .members
+            .iter()
+            .any(|seen| seen.number == member.number && seen.reachable)
+        {
+            reaching += 1;
+        }
+    }
+    if observers == 0 {
+        return "-".to_owned();
+    }
+    format!("{reaching} of {observers}")
+}
+
+fn last_contact(member: &Member) -> String {
+    if member.reachable {
+        return "now".to_owned();
+    }
+    match member.last_contact_ms {
+        Some(ms) => format!("{} ago", duration(Duration::from_millis(ms))),
+        None => "-".to_owned(),
+    }
+}
+
+fn drive_rows(member: &Member) -> impl Iterator<Item = [String; 8]> {
+    member.drives.iter().map(|drive| {
+        [
+            member.name.clone(),
+            drive.number.to_string(),
+            drive.path.clone(),
+            drive_state(member, drive),
+            drive.shards.to_string(),
+            bytes(drive.used_bytes),
+            drive.free_bytes.map_or("-".to_owned(), bytes),
+            bytes(drive.capacity_bytes),
+        ]
+    })
+}
+
+fn drive_state(member: &Member, drive: &Drive) -> String {
+    match (drive.state(), worst_condition(member, drive)) {
+        (DriveState::Active, Some(condition)) => condition,
+        (state, Some(condition)) => format!("{}, {condition}", json_name(state)),
+        (state, None) => json_name(state),
+    }
+}
+
+/// Names the most serious problem of a drive, if it has any.
+fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
+    let condition = if !member.reachable {
+        "down"
+    } else if drive.fault.is_some() {
+        return Some(json_name(drive.fault()));
+    } else if drive.corrupting {
+        "corrupting"
+    } else if !drive.verified {
+        "unverified"
+    } else if drive.unstable {
+        "unstable"
+    } else if drive.slow {
+        "slow"
+    } else if drive.full {
+        "full"
+    } else {
+        return None;
+    };
+    Some(condition.to_owned())
+}
+
+/// Lists the fault counts and the latency of the drives that `is_shown` selects.
+fn write_drive_counts(page: &mut Page, members: &[Member], is_shown: impl Fn(&Drive) -> bool) {
+    let mut rows = Vec::new();
+    for member in members {
+        for drive in member.drives.iter().filter(|drive| is_shown(drive)) {
+            let Some(counts) = drive.counts else {
+                continue;
+            };
+            rows.push([
+                member.name.clone(),
+                drive.number.to_string(),
+                drive.device.clone().unwrap_or("-".to_owned()),
+                (counts.read_errors + counts.write_errors).to_string(),
+                counts.corrupt_shards.to_string(),
+                counts.hangs.to_string(),
+                counts.slow_operations.to_string(),
+                millis(counts.read_latency_us),
+                millis(counts.write_latency_us),
+            ]);
+        }
+    }
+    if !rows.is_empty() {
+        let heads = [
+            "node", "drive", "device", "errors", "corrupt", "hangs", "slow", "read ms", "write ms",
+        ];
+        page.table(heads, rows);
+    }
+}
+
+fn millis(micros: Option<u64>) -> String {
+    match micros {
+        Some(micros) => format!("{:.1}", micros as f64 / 1e3),
+        None => "-".to_owned(),
+    }
+}
+
+fn write_jobs(page: &mut Page, status: &Status, jobs: &[&Job]) {
+    if !jobs.is_empty() {
+        page.table(JOB_HEADS, jobs.iter().map(|job| job_row(status, job)));
+    }
+}
+
+fn job_row(status: &Status, job: &Job) -> [String; 7] {
+    let state = if job.running { "running" } else { "idle" };
+    let pending = status
+        .data
+        .pending
+        .by_reason()
+        .find(|(reason, _)| *reason == job.name);
+    let remaining_work = match (pending, job.fraction) {
+        (Some((_, remaining_work)), _) if remaining_work.blobs > 0 => {
+            format!("{} ({})", remaining_work.blobs, bytes(remaining_work.bytes))
+        }
+        (_, Some(fraction)) if job.running || fraction > 0.0 => {
+            format!("{:.0} %", 100.0 * (1.0 - fraction))
+        }
+        _ => "-".to_owned(),
+    };
+    [
+        job.name.clone(),
+        state.to_owned(),
+        format!("{} ({})", job.done_blobs, bytes(job.done_bytes)),
+        remaining_work,
+        format!("{}/s", bytes(job.bytes_per_second as u64)),
+        job.eta_seconds
+            .map_or("-".to_owned(), |eta| duration(Duration::from_secs(eta))),
+        job.errors.to_string(),
+    ]
+}
+
+fn load_row(status: &Status, member: &Member) -> [String; 8] {
+    let [lag, requests, received, sent, busy] = match status.of(member) {
+        Some(report) => load_cells(status, report),
+        None => ["-"; 5].map(str::to_owned),
+    };
+    [
+        member.name.clone(),
+        member.listen.clone(),
+        member.version.clone(),
+        lag,
+        requests,
+        received,
+        sent,
+        busy,
+    ]
+}
+
+/// Formats the lag and the load of the node that sent `report`.
+fn load_cells(status: &Status, report: &Status) -> [String; 5] {
+    let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
+    let applied = report.raft.as_ref().map_or(0, |raft| raft.applied);
+    let cores = &report.cores;
+    let busy_percent = 100.0 * total(cores, |core| core.utilization) / cores.len().max(1) as f64;
+    [
+        committed.saturating_sub(applied).to_string(),
+        format!("{:.0}", total(cores, |core| core.requests_per_second)),
+        format!("{:.3}", total(cores, |core| core.bytes_in_per_second / 1e9)),
+        format!(
+            "{:.3}",
+            total(cores, |core| core.bytes_out_per_second / 1e9)
+        ),
+        format!("{busy_percent:.0} %"),
+    ]
+}
+
+fn total(cores: &[Core], value: fn(&Core) -> f64) -> f64 {
+    // `sum` would return -0.0 for no cores, which prints as "-0".
+    cores.iter().map(value).fold(0.0, |sum, next| sum + next)
+}
+
+fn core_row(core: &Core) -> [String; 11] {
+    [
+        core.core.to_string(),
+        format!("{:.0}", core.requests_per_second),
+        format!("{:.3}", core.bytes_in_per_second / 1e9),
+        format!("{:.3}", core.bytes_out_per_second / 1e9),
+        format!("{:.2}", core.p50_us as f64 / 1e3),
+        format!("{:.2}", core.p99_us as f64 / 1e3),
+        format!("{:.0} %", core.utilization * 100.0),
+        core.connections.to_string(),
+        core.queues
+            .iter()
+            .map(|queue| queue.count)
+            .sum::<u64>()
+            .to_string(),
+        bytes(core.live_bytes),
+        bytes(core.dead_bytes),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use hamster_node::health::report::examples::{cluster, kill, report};
+    use hamster_node::health::report::{Count, DiskFault};
+    use hamster_node::health::verdict;
+
+    use super::super::page::WIDTH;
+    use super::*;
+
+    fn table(status: &Status) -> String {
+        let mut page = Page::default();
+        write_status(&mut page, status, ListedDrives::All);
+        page.text
+    }
+
+    #[test]
+    fn the_table_leads_with_the_verdict_and_shows_the_reachability_and_load_of_each_member() {
+        let mut status = cluster(3);
+        kill(&mut status, 2);
+        report(&mut status, 1).cores = vec![
+            Core {
+                requests_per_second: 200.0,
+                ..Core::default()
+            };
+            2
+        ];
+        status.data.critical = Count { blobs: 6, bytes: 6 };
+        status.health = verdict(&status);
+        let text = table(&status);
+        let row = |start: &str| {
+            text.lines()
+                .find(|line| line.starts_with(start))
+                .unwrap()
+                .to_owned()
+        };
+        assert!(
+            text.starts_with("health    ERROR\n  WARN    n3 is down")
+                && text.contains("\n  ERROR   critical: 6 blobs"),
+            "{text}"
+        );
+        assert!(
+            row("2 ").contains("1 of 1") && row("n2 ").contains(" 400 "),
+            "{text}"
+        );
+        assert!(
+            row("3 ").contains("1 of 2") && row("3 ").contains(" down "),
+            "{text}"
+        );
+        assert!(
+            text.contains(" on io_uring, ready") && !text.contains("path"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn long_names_paths_and_errors_fit_the_width() {
+        let mut status = cluster(3);
+        for member in &mut status.members {
+            member.name = "n".repeat(200) + "-end";
+            member.host = "h".repeat(200);
+            member.zone = "z".repeat(200);
+            member.drives[0].path = "/é".repeat(200);
+            member.drives[0].set_fault(DiskFault::Missing);
+        }
+        let error = Some(format!("\x1b[2J{}", "k".repeat(1000)));
+        status.jobs.push(Job {
+            last_error: error,
+            last_error_age_ms: Some(0),
+            ..Job::default()
+        });
+        status.health = verdict(&status);
+        let text = table(&status) + &jobs(&status, true);
+        assert!(
+            text.lines().all(|line| line.chars().count() <= WIDTH) && !text.contains('\x1b'),
+            "{text}"
+        );
+        assert!(
+            text.contains("n-end  h") && text.contains("  missing  "),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn many_faulty_drives_leave_room_for_the_errors() {
+        let mut status = cluster(3);
+        let drives = &mut status.members[1].drives;
+        drives[0].set_fault(DiskFault::Missing);
+        drives.resize(24, drives[0].clone());
+        status.data.accepts_writes = false;
+        status.health = hamster_node::health::verdict(&status);
+        let mut page = Page::default();
+        write_health(&mut page, &status);
+        let text = page.text;
+        assert!(
+            text.contains("and 21 more") && text.lines().count() < 24,
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,217 @@
+//! `hamster tune`: shows or changes the cluster's settings and a node's labels.
+
+use std::time::Duration;
+
+use hamster_node::admin::api::{Labels, Tune, TuneRequest};
+use hamster_node::admin::default_cors;
+use hamster_node::config;
+use hamster_node::error::{Error, Result};
+use hamster_node::text::{bytes, duration};
+
+use crate::cli::Out;
+use crate::cli::remote::Remote;
+
+/// The flags of `tune`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    repair_rate: Option<u64>,
+    /// Bytes per second that each node's scrub reads at most [default: 200MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    scrub_rate: Option<u64>,
+    /// Time in which the continuous scrub reads every shard once [default: 14d]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    scrub_interval: Option<u64>,
+    /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    out_delay: Option<u64>,
+    /// Longest time between two checkpoints of the metadata, each of which also checks it [default: 24h]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+    backup_interval: Option<u64>,
+    /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    default_acls: Option<bool>,
+    /// Allow pages from this origin to use the buckets that have no CORS rules, such as
+    /// https://app.example.com or '*'; repeatable [default: off]
+    #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
+    #[allow(rustdoc::bare_urls)]
+    default_cors: Vec<String>,
+    /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
+    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    change_log_limit: Option<u64>,
+    /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
+    #[arg(long)]
+    trust_clock: bool,
+    /// Name, number or id of the node whose labels to show or change
+    #[arg(long, value_name = "NODE", help_heading = "Labels")]
+    node: Option<String>,
+    /// Zone of that node
+    #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
+    zone: Option<String>,
+    /// Physical machine of that node
+    #[arg(long, value_name = "NAME", requires = "node", help_heading = "Labels")]
+    host: Option<String>,
+    /// Capacity of that node, which sets its share of new shards [default: the size of its drives]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        requires = "node",
+        value_parser = parse_size,
+        help_heading = "Labels"
+    )]
+    capacity: Option<u64>,
+    /// Change the labels even if the cluster then tolerates fewer failures
+    #[arg(long, requires = "node", help_heading = "Labels")]
+    yes: bool,
+}
+
+/// Applies the given settings, and prints all settings.
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let settings = flags.remote.call::<Tune>(&TuneRequest {
+        repair_rate: flags.repair_rate,
+        scrub_rate: flags.scrub_rate,
+        scrub_interval_ms: flags.scrub_interval,
+        out_delay_ms: flags.out_delay,
+        backup_interval_ms: flags.backup_interval,
+        default_acls: flags.default_acls,
+        default_cors: flags.default_cors.clone(),
+        change_log_limit: flags.change_log_limit,
+        trust_clock: flags.trust_clock,
+        node: flags.node,
+        zone: flags.zone,
+        host: flags.host,
+        capacity_bytes: flags.capacity,
+        confirmed: flags.yes,
+    })?;
+    let origins = if settings.default_cors.is_empty() {
+        default_cors::OFF.to_owned()
+    } else {
+        settings.default_cors.join(",")
+    };
+    if flags
+        .default_acls
+        .is_some_and(|acls| acls != settings.default_acls)
+    {
+        return Err(ignored_by_node("--default-acls"));
+    }
+    if !flags.default_cors.is_empty() && flags.default_cors.join(",") != origins {
+        return Err(ignored_by_node("--default-cors"));
+    }
+    if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
+        return Err(ignored_by_node("--change-log-limit"));
+    }
+    let mut lines = vec![
+        format!("repair-rate {}/s", bytes(settings.repair_rate)),
+        format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
+        format!(
+            "scrub-interval {}",
+            duration(Duration::from_millis(settings.scrub_interval_ms))
+        ),
+        format!(
+            "out-delay {}",
+            duration(Duration::from_millis(settings.out_delay_ms))
+        ),
+        format!(
+            "backup-interval {}",
+            duration(Duration::from_millis(settings.backup_interval_ms))
+        ),
+        format!(
+            "default-acls {}",
+            if settings.default_acls { "on" } else { "off" }
+        ),
+        format!("default-cors {origins}"),
+        format!("change-log-limit {}", settings.change_log_limit),
+    ];
+    if let Some(Labels {
+        name,
+        zone,
+        host,
+        capacity_bytes,
+    }) = &settings.node
+    {
+        let capacity = capacity_bytes.map_or("default".to_owned(), bytes);
+        lines.push(format!(
+            "node {name}: zone {zone}, host {host}, capacity {capacity}"
+        ));
+    }
+    if flags.trust_clock {
+        lines.push(
+            "The clock is trusted: within a minute, lifecycle resumes and its warning clears."
+                .to_owned(),
+        );
+    }
+    if !settings.is_repair_rate_set {
+        lines.push(
+            "The cluster sets no repair rate: each node has its own, and this node's is shown."
+                .to_owned(),
+        );
+    }
+    flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+fn ignored_by_node(flag: &str) -> Error {
+    Error::failed(format!(
+        "the node has not changed {flag}, because it runs an older version: finish the upgrade"
+    ))
+}
+
+pub(crate) fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" | "default" => Ok(false),
+        _ => Err("expected on or off"),
+    }
+}
+
+/// Parses a positive number, or `default` as 0.
+fn parse_count(text: &str) -> std::result::Result<u64, &'static str> {
+    match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ if text == "default" => Ok(0),
+        _ => Err("expected a positive number, or default"),
+    }
+}
+
+/// Parses a number of bytes, or `default` as 0.
+fn parse_size(text: &str) -> std::result::Result<u64, String> {
+    if text == "default" {
+        Ok(0)
+    } else {
+        config::parse_bytes(text)
+    }
+}
+
+/// Parses a duration into milliseconds, or `default` as 0.
+pub(crate) fn parse_time_ms(text: &str) -> std::result::Result<u64, &'static str> {
+    const EXPECTED: &str =
+        "expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d";
+    if text == "default" {
+        return Ok(0);
+    }
+    let time = text
+        .parse::<jiff::Span>()
+        .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()))
+        .map_err(|_| EXPECTED)?;
+    match u64::try_from(time.as_millis()) {
+        Ok(ms) if ms >= 1000 => Ok(ms),
+        _ => Err(EXPECTED),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_has_a_unit_and_is_at_least_a_second() {
+        let parsed =
+            ["default", "5s", "10m", "1h30m", "14d"].map(|text| parse_time_ms(text).unwrap());
+        assert_eq!(parsed, [0, 5000, 600_000, 5_400_000, 14 * 86_400_000]);
+        for text in ["", "5", "0s", "500ms", "-5s", "1mo"] {
+            assert!(parse_time_ms(text).is_err(), "{text}");
+        }
+    }
+}

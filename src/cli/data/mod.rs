@@ -1,0 +1,6 @@
+//! The commands that copy objects, or follow their changes.
+
+pub(super) mod import;
+pub(super) mod replication;
+pub(super) mod target;
+pub(super) mod watch;

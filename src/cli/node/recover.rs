@@ -1,0 +1,387 @@
+//! `hamster recover`: restarts the cluster from a surviving node, and confirms such a recovery.
+
+use std::path::{Path, PathBuf};
+
+use hamster_node::admin::api::{
+    ConfirmRecovery, ConfirmRequest, DeletionRequest, PreviewConfirmation,
+};
+use hamster_node::cluster::position::Position;
+use hamster_node::data_dir::{DataDir, holds_data, user};
+use hamster_node::error::{Error, Result};
+use hamster_node::identity;
+use hamster_node::startup::recovery::{
+    BackupFile, Confirmation, Recovery, RecoveryOptions, Source, Summary,
+};
+use hamster_node::text::counted;
+use raft::state::command::CommandKind;
+
+use crate::cli::remote::{Connection, ask};
+use crate::cli::{Out, how_to_start, print_line};
+
+/// The flags of `recover`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    connection: Connection,
+    /// Restore the metadata from this backup, and from the node's log as far as that continues it
+    #[arg(long, value_name = "FILE")]
+    from: Option<PathBuf>,
+    /// Go back to the time of the backup, even if the log has later writes
+    #[arg(long, requires = "from")]
+    discard_log: bool,
+    /// The history to keep, if `recover` has found several [default: the latest]
+    #[arg(long, value_name = "ID", conflicts_with_all = ["from", "confirm"])]
+    history: Option<u64>,
+    /// A surviving drive of a node whose data directory is lost; repeat it for each drive
+    #[arg(long, value_name = "DIR")]
+    drive: Vec<PathBuf>,
+    /// The member of the backup to become, if neither an identity nor a --drive is left
+    #[arg(long, value_name = "NAME", requires = "from")]
+    node: Option<String>,
+    /// Carry the recovery out; without this it is only explained
+    #[arg(long)]
+    force: bool,
+    /// At a running node: accept the result, and let the cluster delete shards again
+    #[arg(long, conflicts_with_all = ["from", "drive", "force"])]
+    confirm: bool,
+    /// Confirm without asking, even if shards are deleted or members are left out
+    #[arg(long, requires = "confirm")]
+    yes: bool,
+}
+
+/// Explains the recovery, and carries it out with `--force`.
+pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
+    if flags.confirm {
+        return confirm(flags, out);
+    }
+    if flags.connection.endpoint.is_some() {
+        return Err(Error::usage(
+            "a recovery runs on the survivor's machine: --endpoint works only with --confirm",
+        ));
+    }
+    if flags.from.is_none() && flags.drive.is_empty() && !holds_node(&flags.connection.data_dir)? {
+        // Taking the lock would create the directory.
+        identity::load(&flags.connection.data_dir)?;
+    }
+    // The backup may be readable only by root.
+    let backup = flags.from.as_deref().map(BackupFile::open).transpose()?;
+    user::become_owner(&flags.connection.data_dir, &flags.drive)?;
+    let data = DataDir::lock(&flags.connection.data_dir)?;
+    let options = RecoveryOptions {
+        from: backup.as_ref(),
+        discards_log: flags.discard_log,
+        history: flags.history,
+        drives: &flags.drive,
+        node: flags.node.as_deref(),
+    };
+    let recovery = Recovery::plan(&data, &options)?;
+    for line in explain(&recovery) {
+        print_line(out, format_args!("{line}"))?;
+    }
+    let running = recovery.running();
+    if !running.is_empty() {
+        return Err(Error::refused(format!(
+            "nothing was changed, because other members are running ({}). If they serve requests \
+             (for example after a recovery), run `hamster join --readmit` here. If they cannot \
+             form a quorum with this node, stop them first",
+            running.join(", ")
+        )));
+    }
+    if !flags.force {
+        return Err(Error::usage(
+            "nothing was changed: to run this recovery, pass --force",
+        ));
+    }
+    let result = recovery.run(Confirmation::Required)?;
+    let contents = describe_contents(&result);
+    let start = how_to_start(&flags.connection.data_dir);
+    print_line(
+        out,
+        format_args!(
+            "\nrecovered {contents}. Next:
+  1. {start}
+  2. for each other survivor, run `hamster token` here, and `hamster join --readmit --token TOKEN`
+     there. If its data directory is lost, add its --listen address and each --drive. Then start it
+  3. for each lost member, run `hamster remove --node NAME --force`
+  4. check `hamster damaged`, and then run `hamster recover --confirm`"
+        ),
+    )
+}
+
+fn holds_node(path: &Path) -> Result<bool> {
+    Ok(identity::exists(path) || holds_data(path)?)
+}
+
+fn describe_contents(summary: &Summary) -> String {
+    format!(
+        "{} and {}",
+        counted(summary.totals.buckets, "bucket"),
+        counted(summary.totals.objects, "object")
+    )
+}
+
+fn explain(recovery: &Recovery<'_>) -> Vec<String> {
+    let node = &recovery.node;
+    let position = recovery.summary.position();
+    let mut lines = vec![format!(
+        "This makes {} the only voter of the cluster {}.",
+        node.node_name, node.cluster_name
+    )];
+    let is_complete =
+        recovery.doubt().is_none() && recovery.others().is_empty() && !position.is_unconfirmed();
+    match &recovery.source {
+        Source::Backup(file, backup, end) if *end == position => {
+            let time = jiff::Timestamp::from_second((backup.taken_ms / 1000).cast_signed())
+                .unwrap_or_default();
+            lines.push(format!(
+                "- The metadata is rolled back to {time}, when {} was taken.",
+                file.path.display()
+            ));
+            lines.push(format!(
+                "  It has {}, up to {}.",
+                describe_contents(&recovery.summary),
+                position.shared_end()
+            ));
+            lines.push("- Every later write is lost. An object that was deleted or moved since is listed as damaged.".to_owned());
+            if let Some(own_position) = recovery
+                .own_position
+                .as_ref()
+                .filter(|own_position| own_position.is_ahead_of(&position))
+            {
+                lines.push(format!(
+                    "- WARNING: this node's own metadata is newer, up to {}.",
+                    own_position.shared_end()
+                ));
+                lines.push("  To use it, omit --from. Otherwise it moves to replaced/.".to_owned());
+            }
+        }
+        Source::Backup(file, _, end) => {
+            lines.push(format!(
+                "- {} ends at {}, and this node's log continues it.",
+                file.path.display(),
+                end.shared_end()
+            ));
+            lines.push(
+                "  To go back to the time of the backup instead, add --discard-log.".to_owned(),
+            );
+            lines.extend(explain_position(&position));
+        }
+        Source::Local if is_complete => {
+            lines.push(format!(
+                "- The metadata has every acknowledged write, up to {}.",
+                position.end
+            ));
+        }
+        Source::Local => lines.extend(explain_position(&position)),
+    }
+    lines.extend(explain_findings(recovery));
+    lines.extend(explain_drives(recovery));
+    let others: Vec<String> = recovery
+        .others()
+        .into_iter()
+        .map(|member| member.name)
+        .collect();
+    if !others.is_empty() {
+        lines.push(format!(
+            "- These members are left out until they are readmitted: {}.",
+            others.join(", ")
+        ));
+        lines.push(
+            "  If they form a quorum without this node, there are two clusters. Keep them stopped."
+                .to_owned(),
+        );
+    }
+    lines.push(
+        "- Keys, policies and lifecycle rules are rolled back too: repeat every later revocation \
+         and change."
+            .to_owned(),
+    );
+    lines.push("- The node needs the root credential of that time.".to_owned());
+    lines.push("- No shard is deleted before `hamster recover --confirm`.".to_owned());
+    lines
+}
+
+fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
+    let findings = &recovery.findings;
+    let mut lines = Vec::new();
+    for damage in &findings.damage {
+        lines.push(format!("- Only the intact part of it is used: {damage}."));
+    }
+    if matches!(recovery.source, Source::Local)
+        && let Some(doubt) = recovery.doubt_of_drives()
+    {
+        lines.push(format!("- WARNING: writes may be lost, because {doubt}."));
+    }
+    if let Some(own_position) = &recovery.own_position
+        && own_position.recoveries != recovery.summary.recoveries
+    {
+        lines.push(
+            "- WARNING: this node went through other recoveries than the backup. What it has written \
+             since is lost."
+                .to_owned(),
+        );
+    }
+    for (history, summary) in &recovery.rivals {
+        lines.push(format!(
+            "- WARNING: the disks hold another history too. It has {}; this one has {}.",
+            describe_contents(summary),
+            describe_contents(&recovery.summary)
+        ));
+        lines.push(format!(
+            "  The writes that only it has are lost. To keep it instead, add --history {history}."
+        ));
+    }
+    if let Some(why) = &findings.inconsistency {
+        lines.push(format!("- WARNING: the metadata is inconsistent: {why}."));
+        lines.push(
+            "  The objects that it still names are kept. Another member or a backup may have more."
+                .to_owned(),
+        );
+    }
+    if recovery.was_interrupted {
+        lines.push(
+            "- An earlier recovery was interrupted. Any requests that it listed take effect, even \
+             if they are not listed again."
+                .to_owned(),
+        );
+    }
+    let revived: Vec<String> = findings
+        .revived
+        .iter()
+        .filter_map(CommandKind::describe)
+        .collect();
+    if !revived.is_empty() {
+        lines.push(
+            "- These requests take effect, although their clients may have received an error:"
+                .to_owned(),
+        );
+        lines.extend(
+            revived
+                .iter()
+                .map(|line| format!("    {}", line.escape_debug())),
+        );
+    }
+    lines
+}
+
+/// Says how far the node's own metadata reaches, so that the operator can compare the survivors.
+fn explain_position(position: &Position) -> Vec<String> {
+    let mut lines = vec![
+        format!(
+            "- The metadata is this node's, up to {}.",
+            position.shared_end()
+        ),
+        "  Any later write is lost, so use the survivor with the highest term, then the highest \
+         entry."
+            .to_owned(),
+    ];
+    let Some(fork) = position.fork else {
+        return lines;
+    };
+    let later_forks = position.later_forks();
+    if fork.is_confirmed {
+        lines.push(format!(
+            "  It went through a confirmed recovery from {}. A survivor that",
+            fork.kept
+        ));
+        lines.push(
+            "  does not say the same has another history: compare its entry with that one instead."
+                .to_owned(),
+        );
+        if later_forks.is_empty() {
+            return lines;
+        }
+    } else {
+        lines.push(
+            "  It also keeps what was written since an unconfirmed recovery from that entry."
+                .to_owned(),
+        );
+    }
+    lines.push(
+        "  If those entries are equal, the first line that differs in this list decides:"
+            .to_owned(),
+    );
+    for recovery_point in later_forks {
+        lines.push(format!(
+            "    {recovery_point}, from which it was recovered again"
+        ));
+    }
+    lines.push(format!("    {}, its end", position.end));
+    lines
+}
+
+fn explain_drives(recovery: &Recovery<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    let claimed = recovery.claimed_drives();
+    if !claimed.is_empty() {
+        lines.push(format!(
+            "- This data directory takes over these drives: {}.",
+            join_paths(&claimed)
+        ));
+        lines.push(
+            "  No other data directory can start with them afterwards, and the confirmation \
+             deletes every"
+                .to_owned(),
+        );
+        lines.push(
+            "  shard on them that this metadata does not name. For a test, use copies on another \
+             machine."
+                .to_owned(),
+        );
+    }
+    let unclaimed = recovery.unclaimed_drives();
+    if !unclaimed.is_empty() {
+        lines.push(format!(
+            "- These drives are left untouched, and count as missing: {}.",
+            join_paths(&unclaimed)
+        ));
+        lines.push(
+            "  `hamster serve` does not use them, even with --drive. Unless this is a test, mount \
+             and name them here."
+                .to_owned(),
+        );
+    }
+    lines
+}
+
+fn join_paths(paths: &[PathBuf]) -> String {
+    paths
+        .iter()
+        .map(|path| path.display().to_string())
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn confirm(flags: &Flags, out: Out<'_>) -> Result<()> {
+    let deletion = flags
+        .connection
+        .call::<PreviewConfirmation>(&DeletionRequest::default())?;
+    if deletion.needs_consent() {
+        for line in deletion.consequences() {
+            print_line(out, format_args!("{line}"))?;
+        }
+        if !flags.yes {
+            ask("Confirm the recovery?")?;
+        }
+    }
+    let request = ConfirmRequest {
+        confirmed: flags.yes || deletion.needs_consent(),
+    };
+    let confirmed = flags.connection.call::<ConfirmRecovery>(&request)?;
+    let result = if confirmed.was_recovering {
+        "the recovery is confirmed: garbage collection resumes"
+    } else {
+        "no recovery is waiting for confirmation"
+    };
+    print_line(out, format_args!("{result}"))?;
+    if confirmed.detached.is_empty() {
+        return Ok(());
+    }
+    print_line(
+        out,
+        format_args!(
+            "still left out: {}; readmit or remove them",
+            confirmed.detached.join(", ")
+        ),
+    )
+}

@@ -1,0 +1,517 @@
+//! `hamster serve`: runs a node until SIGTERM.
+
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hamster_node::cluster::discovery::ClusterSecret;
+use hamster_node::cluster::forming;
+use hamster_node::cluster::join_client::{Replaces, join};
+use hamster_node::config::cpus::CpuList;
+use hamster_node::config::{
+    Config, IoMode, TlsFiles, cpus, credentials, parse_address, parse_cores,
+};
+use hamster_node::data_dir::{Addresses, DataDir, drives, user};
+use hamster_node::error::{Error, Result};
+use hamster_node::identity::{NodeRecord, Token};
+use hamster_node::startup::recovery::automatic;
+use hamster_node::telemetry::access_log::{AccessLog, LogFormat};
+use hamster_node::telemetry::event_log;
+use hamster_node::{config, identity, startup};
+use s3::http::proxies::{Cidr, TrustedProxies};
+use s3::service::{ConsoleLink, Settings};
+
+use super::init::Labels;
+use super::join::JoinFlags;
+use super::master_keys::KeyFlags;
+use super::sso::SsoFlags;
+use crate::cli::environment::environment;
+use crate::cli::{Out, print_line};
+
+/// The flags of `serve`.
+#[derive(clap::Args)]
+pub struct ServeFlags {
+    #[command(flatten)]
+    serve: Flags,
+    #[command(flatten)]
+    join: JoinFlags,
+    /// Form a cluster automatically with the node at this cluster port; repeat it for every node,
+    /// including this one
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_parser = config::parse_host_port,
+        help_heading = "Joining"
+    )]
+    peer: Vec<String>,
+    #[command(flatten)]
+    labels: Labels,
+}
+
+/// The flags that `serve` and `quickstart` share.
+#[derive(clap::Args)]
+pub struct Flags {
+    /// Data directory of the node
+    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// Directory on a file system of its own that holds object data; repeat it for each drive
+    /// [default: --data-dir]
+    #[arg(long, value_name = "DIR", help_heading = "Drives")]
+    drive: Vec<PathBuf>,
+    /// Replace the drive with this number by a new, empty --drive, which may be at the same path only at the first start with this flag
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        requires = "drive",
+        help_heading = "Drives"
+    )]
+    replaces_drive: Vec<u16>,
+    /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_values_t = [config::S3_ADDRESS],
+        value_parser = parse_address,
+        help_heading = "S3"
+    )]
+    s3: Vec<SocketAddr>,
+    /// Do not serve S3; the node still stores data for the cluster
+    #[arg(
+        long,
+        conflicts_with_all = ["s3", "s3_health", "tls_cert", "tls_key", "website", "sso_issuer"],
+        help_heading = "S3"
+    )]
+    no_s3: bool,
+    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
+    #[arg(long, value_name = "PATH", help_heading = "S3")]
+    s3_health: Option<String>,
+    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the
+    /// bucket
+    #[arg(long, requires = "s3_health", help_heading = "S3")]
+    s3_health_over_bucket: bool,
+    /// Trust X-Forwarded-For and PROXY headers from this network, on all HTTP ports; repeatable
+    #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>, help_heading = "S3")]
+    trust_proxy: Vec<Cidr>,
+    /// Address of the cluster port, for traffic between nodes [default: the address given to init
+    /// or join]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Cluster")]
+    pub listen: Option<SocketAddr>,
+    /// Host name or address that other nodes connect to [default: the last one given, or --listen]
+    #[arg(
+        long,
+        value_name = "HOST:PORT",
+        value_parser = config::parse_host_port,
+        help_heading = "Cluster"
+    )]
+    advertise: Option<String>,
+    /// Address of the admin port, which serves the console, the admin API, metrics and health
+    /// checks
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_value_t = config::ADMIN_ADDRESS,
+        value_parser = parse_address,
+        help_heading = "Admin port"
+    )]
+    admin: SocketAddr,
+    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded
+    /// when the file changes
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "admin_tls_key",
+        help_heading = "Admin port"
+    )]
+    admin_tls_cert: Option<PathBuf>,
+    /// Private key for --admin-tls-cert (PEM)
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "admin_tls_cert",
+        help_heading = "Admin port"
+    )]
+    admin_tls_key: Option<PathBuf>,
+    /// URL of the console, for single sign-on and for browsers on the S3 port [default: the admin port]
+    #[arg(long, value_name = "URL", value_parser = parse_console_url, help_heading = "Admin port")]
+    console_url: Option<String>,
+    /// Region that clients must sign requests for [default: any is accepted, and buckets are in
+    /// us-east-1]
+    #[arg(long, value_name = "NAME", help_heading = "S3")]
+    region: Option<String>,
+    /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
+    #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
+    domain: Vec<String>,
+    /// Number of worker threads [default: one per available CPU, less one above 8]
+    #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
+    cores: Option<u16>,
+    /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
+    #[arg(long, value_name = "LIST", value_parser = cpus::parse, help_heading = "Performance")]
+    cpus: Option<CpuList>,
+    /// Memory for buffers and caches; the index adds up to 48 bytes per stored shard [default:
+    /// 256MiB, plus 256MiB per core, at most half of the machine]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_parser = config::parse_bytes,
+        help_heading = "Performance"
+    )]
+    memory: Option<u64>,
+    /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
+    #[arg(
+        long,
+        value_name = "MODE",
+        default_value = "auto",
+        help_heading = "Performance"
+    )]
+    io: IoMode,
+    /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core,
+    /// at most 100MiB]
+    #[arg(
+        long,
+        value_name = "SIZE",
+        value_parser = config::parse_bytes,
+        help_heading = "Performance"
+    )]
+    repair_rate: Option<u64>,
+    /// Serve HTTPS with this certificate chain (PEM); reloaded when the file changes
+    #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "S3")]
+    tls_cert: Option<PathBuf>,
+    /// Private key for --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = "S3")]
+    tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    sso: SsoFlags,
+    #[command(flatten)]
+    website: WebsiteFlags,
+    #[command(flatten)]
+    keys: KeyFlags,
+    /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
+    #[arg(long, help_heading = "Encryption")]
+    sse_c_without_tls: bool,
+    /// Address of an extra port that serves only metrics and health checks, so that --admin can
+    /// stay private
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        value_parser = parse_address,
+        help_heading = "Logs and metrics"
+    )]
+    metrics: Option<SocketAddr>,
+    /// Format of the event log, which goes to standard error
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "text",
+        help_heading = "Logs and metrics"
+    )]
+    log_format: event_log::Format,
+    /// Log level (error, warn, info, debug), optionally per module, such as warn,raft=debug
+    #[arg(
+        long,
+        value_name = "FILTER",
+        default_value = "info",
+        value_parser = event_log::parse_filter,
+        help_heading = "Logs and metrics"
+    )]
+    log_filter: event_log::Filter,
+    /// Format of the access log, which has one line per request
+    #[arg(
+        long,
+        value_name = "FORMAT",
+        default_value = "off",
+        help_heading = "Logs and metrics"
+    )]
+    access_log: LogFormat,
+    /// Append the access log to this file [default: standard output]
+    #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
+    access_log_file: Option<PathBuf>,
+}
+
+/// The flags of the website port.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Websites")]
+struct WebsiteFlags {
+    /// Address of a port that serves the public objects of buckets as websites; repeatable
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    website: Vec<SocketAddr>,
+    /// Serve each bucket at BUCKET.DOMAIN; repeatable. Any other host name is the name of a bucket
+    #[arg(long, value_name = "DOMAIN", requires = "website")]
+    website_domain: Vec<String>,
+    /// Serve websites over HTTPS with this certificate chain (PEM); reloaded when the file changes
+    #[arg(long, value_name = "FILE", requires_all = ["website", "website_tls_key"])]
+    website_tls_cert: Option<PathBuf>,
+    /// Private key for --website-tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "website_tls_cert")]
+    website_tls_key: Option<PathBuf>,
+}
+
+/// Runs the node.
+pub fn run(flags: ServeFlags, out: Out<'_>) -> Result<()> {
+    let ServeFlags {
+        serve,
+        join: join_flags,
+        peer: peers,
+        labels,
+    } = flags;
+    join_flags.check_force()?;
+    let secret = credentials::variable_or_file(&environment, "HAMSTER_CLUSTER_SECRET")?;
+    let secret = secret
+        .map(|secret| ClusterSecret::new(&secret))
+        .transpose()?;
+    if !peers.is_empty() && secret.is_none() {
+        return Err(Error::usage(
+            "--peer needs a secret that all nodes share: set HAMSTER_CLUSTER_SECRET",
+        ));
+    }
+    // A lost data directory gets its labels back from the drives.
+    let is_lost = identity::is_absent(&serve.data_dir) && drives::owner(&serve.drive)?.is_some();
+    let token = match join_flags.token.read() {
+        Ok(None)
+            if peers.is_empty()
+                && (join_flags.replaces.is_some()
+                    || !(is_lost || labels_match_node(&labels, &serve.data_dir))) =>
+        {
+            return Err(Error::usage(
+                "--node, --host, --zone, --capacity and --replaces describe a new node: add \
+                 --token",
+            ));
+        }
+        Ok(token) => token,
+        // The token file may have been deleted after the join.
+        Err(_) if identity::exists(&serve.data_dir) => None,
+        Err(error) => return Err(error),
+    };
+    let config = config(serve)?;
+    startup::begin(&config)?;
+    let credentials = match credentials::from_environment(environment)? {
+        Some(root) => credentials::accepted(root, environment)?,
+        None if config.s3.is_empty() => Vec::new(),
+        None => return Err(credentials::missing()),
+    };
+    if token.is_none() {
+        automatic::restore_if_lost(&config)?;
+    }
+    // Validate the token or identity before taking the lock, which would create the directory.
+    let forms_cluster = token.is_none() && !peers.is_empty() && !identity::exists(&config.data_dir);
+    let pending_join = if forms_cluster {
+        None
+    } else {
+        prepare_join(token, &labels, &config)?
+    };
+    let replaces = if forms_cluster {
+        join_flags.replaces_former_self()?
+    } else {
+        Replaces::Nobody
+    };
+    user::refuse_root(&config.data_dir, &config.drives)?;
+    let data = DataDir::lock(&config.data_dir)?;
+    if let Some((token, record)) = pending_join {
+        join(&data, &token, &record, join_flags.replaces())?;
+    }
+    if forms_cluster && let Some(secret) = &secret {
+        let record = labels.record(
+            config.listen.unwrap_or(config::LISTEN_ADDRESS),
+            config.advertise.as_deref(),
+        )?;
+        let shutdown = startup::signals::watch()?;
+        let is_formed = forming::form(
+            &data,
+            record,
+            (&peers, secret),
+            &config.drives,
+            replaces,
+            || shutdown.is_open(),
+        )?;
+        if !is_formed {
+            return Ok(());
+        }
+    }
+    let on_ready = Box::new(|addresses: &Addresses| {
+        let _ = writeln!(std::io::stdout(), "{}", ready_line(addresses));
+    });
+    print_line(
+        out,
+        format_args!(
+            "hamster {} is starting in {}",
+            env!("CARGO_PKG_VERSION"),
+            data.path().display()
+        ),
+    )?;
+    let mut launch = super::launch(on_ready);
+    launch.cluster_secret = secret;
+    super::run(config, data, credentials, launch)
+}
+
+/// Whether the labels are absent, or match the existing node's labels, as when `init` and `serve`
+/// share an environment.
+fn labels_match_node(labels: &Labels, data_dir: &Path) -> bool {
+    *labels == Labels::default()
+        || matches!(identity::salvage(data_dir), Ok(Some(identity)) if labels.matches(&identity.record))
+}
+
+/// Returns the token and the record with which a new node joins; `None` if the data directory
+/// already holds a node.
+fn prepare_join(
+    token: Option<String>,
+    labels: &Labels,
+    config: &Config,
+) -> Result<Option<(String, NodeRecord)>> {
+    let data_dir = &config.data_dir;
+    let Some(token) = token else {
+        if identity::is_absent(data_dir) && drives::owner(&config.drives)?.is_some() {
+            return Err(Error::refused(format!(
+                "{} holds no node, but its drives do: mount its disk. If that is lost, run \
+                 `hamster join --readmit` while the other members have a quorum, and otherwise \
+                 `hamster recover`, with the same --data-dir and --drive flags",
+                data_dir.display()
+            )));
+        }
+        return identity::load(data_dir).map(|_| None);
+    };
+    if !identity::exists(data_dir) {
+        Token::parse(&token)?;
+        let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
+        return Ok(Some((
+            token,
+            labels.record(listen, config.advertise.as_deref())?,
+        )));
+    }
+    let record = identity::load(data_dir)?.record;
+    if Token::parse(&token).is_ok_and(|token| token.cluster != record.cluster) {
+        return Err(Error::refused(format!(
+            "{} holds a node, but the token belongs to another cluster: use another --data-dir, \
+             or omit --token",
+            data_dir.display()
+        )));
+    }
+    tracing::info!(
+        "this node is already a member of {}: --token is ignored",
+        record.cluster_name
+    );
+    Ok(None)
+}
+
+/// Validates the flags of `serve` and `quickstart`, and builds the configuration.
+pub fn config(flags: Flags) -> Result<Config> {
+    let accepts_any_region = flags.region.is_none();
+    let region = flags.region.unwrap_or_else(|| config::REGION.to_owned());
+    config::check_region(&region)?;
+    let sso = flags.sso.config(flags.console_url.as_deref())?;
+    let console = match flags.console_url {
+        Some(url) => ConsoleLink::Url(url),
+        None => ConsoleLink::Port {
+            address: flags.admin,
+            is_tls: flags.admin_tls_cert.is_some(),
+        },
+    };
+    if flags.access_log == LogFormat::Off && flags.access_log_file.is_some() {
+        return Err(Error::usage(
+            "--access-log-file needs --access-log text or --access-log json",
+        ));
+    }
+    let health = flags.s3_health.as_deref();
+    let health = health
+        .map(|path| config::check_health(path, flags.s3_health_over_bucket))
+        .transpose()?;
+    let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
+    let website = flags.website;
+    let mut ports: Vec<_> = s3.iter().map(|address| ("--s3", *address)).collect();
+    ports.extend(
+        website
+            .website
+            .iter()
+            .map(|address| ("--website", *address)),
+    );
+    ports.push(("--admin", flags.admin));
+    ports.extend(flags.metrics.map(|address| ("--metrics", address)));
+    ports.extend(flags.listen.map(|address| ("--listen", address)));
+    config::check_ports(ports.into_iter())?;
+    let proxies = TrustedProxies::new(flags.trust_proxy);
+    Ok(Config {
+        data_dir: flags.data_dir,
+        drives: flags.drive,
+        replaces_drives: flags.replaces_drive,
+        s3,
+        website: website.website,
+        listen: flags.listen,
+        advertise: flags.advertise,
+        admin: flags.admin,
+        metrics: flags.metrics,
+        sso,
+        settings: Arc::new(Settings {
+            region,
+            accepts_any_region,
+            console,
+            domains: checked_domains("--domain", &flags.domain)?,
+            website_domains: checked_domains("--website-domain", &website.website_domain)?,
+            proxies,
+            health,
+            sse_c_without_tls: flags.sse_c_without_tls,
+        }),
+        cores: flags.cores,
+        cpus: flags.cpus,
+        io: flags.io,
+        tls: tls_files(flags.tls_cert, flags.tls_key),
+        website_tls: tls_files(website.website_tls_cert, website.website_tls_key),
+        admin_tls: tls_files(flags.admin_tls_cert, flags.admin_tls_key),
+        access_log: AccessLog {
+            format: flags.access_log,
+            file: flags.access_log_file,
+        },
+        event_log: event_log::Settings {
+            format: flags.log_format,
+            filter: flags.log_filter,
+        },
+        memory: flags.memory,
+        repair_rate: flags.repair_rate,
+        keys: flags.keys.sources(),
+    })
+}
+
+fn checked_domains(flag: &str, domains: &[String]) -> Result<Vec<String>> {
+    domains
+        .iter()
+        .map(|domain| config::check_domain(flag, domain))
+        .collect()
+}
+
+fn tls_files(certificate: Option<PathBuf>, key: Option<PathBuf>) -> Option<TlsFiles> {
+    Some(TlsFiles {
+        certificate: certificate?,
+        key: key?,
+    })
+}
+
+fn parse_console_url(text: &str) -> std::result::Result<String, &'static str> {
+    let has_scheme = text.starts_with("http://") || text.starts_with("https://");
+    if has_scheme && text.parse::<ureq::http::Uri>().is_ok() {
+        Ok(text.to_owned())
+    } else {
+        Err("expected a URL that begins with http:// or https://")
+    }
+}
+
+fn ready_line(addresses: &Addresses) -> String {
+    let s3 = match addresses.s3.as_slice() {
+        [] => "off".to_owned(),
+        s3 => s3
+            .iter()
+            .map(SocketAddr::to_string)
+            .collect::<Vec<_>>()
+            .join(" "),
+    };
+    let metrics = addresses
+        .metrics
+        .map(|address| format!(", metrics {address}"))
+        .unwrap_or_default();
+    let websites: String = addresses
+        .website
+        .iter()
+        .map(|address| format!(", website {address}"))
+        .collect();
+    format!(
+        "ready: s3 {s3}, cluster {}, admin {}{metrics}{websites}",
+        addresses.listen, addresses.admin
+    )
+}

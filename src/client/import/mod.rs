@@ -1,0 +1,494 @@
+//! Copies buckets from another S3 server to Hamster, with their history. It is a client of both, and keeps no state: each run
+//! compares the two sides key by key, so the same command resumes and catches up.
+//!
+//! Guarantees: the source is only read. A version is committed only if it follows the version that the comparison has seen, so
+//! no version is copied twice. Without `deletes`, no version that is newer than the source's is replaced or covered.
+
+mod compare;
+mod key;
+mod lifecycle;
+pub mod minio;
+mod report;
+mod server;
+mod settings;
+mod target;
+
+use std::collections::BTreeSet;
+use std::hash::BuildHasher;
+use std::iter::Peekable;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock, PoisonError};
+
+use engine::FixedState;
+use hamster_node::changes::versions::{History, Version};
+use hamster_node::error::{Error, Result};
+pub use report::{Event, Summary};
+use report::{Finding, Severity};
+
+pub use crate::copier::client::Client;
+use crate::copier::client::{Call, Failure, Observer, Outcome};
+use crate::copier::listing;
+use crate::copier::listing::{Lister, ServerKind};
+use crate::copier::remote::RemoteBucket;
+
+/// What to import, and how.
+pub struct Options {
+    /// The names of the source's buckets; empty for all.
+    pub buckets: Vec<String>,
+    /// The name in Hamster of the only bucket, if it changes.
+    pub new_name: Option<String>,
+    /// Only the keys that begin with this are compared, copied and deleted.
+    pub prefix: String,
+    /// The number of keys that are copied at the same time.
+    pub jobs: usize,
+    /// Whether versions and settings that the source lacks are deleted.
+    pub deletes: bool,
+    /// Whether the objects are added to a bucket that has objects or settings of its own, whose settings then stay.
+    pub merges: bool,
+    /// Whether a version is taken as unchanged if the listings show no difference, although they lack its tags or its lock.
+    pub is_quick: bool,
+    /// Whether changes are only reported.
+    pub is_dry_run: bool,
+    /// Whether the source is listed a second time, to count its versions in advance.
+    pub counts_first: bool,
+}
+
+/// One run of an import.
+pub struct Importer {
+    /// The server that is read.
+    source: Client,
+    /// Hamster.
+    target: Client,
+    options: Options,
+    /// Receives the progress and the findings.
+    events: flume::Sender<Event>,
+    /// The sentences that are said only once in a run.
+    said: Mutex<BTreeSet<&'static str>>,
+}
+
+/// The import of one bucket.
+struct Bucket<'a> {
+    importer: &'a Importer,
+    /// The bucket's name at the source, and in Hamster.
+    name: &'a str,
+    target_name: &'a str,
+    source_kind: ServerKind,
+    /// False in a dry run that would create the bucket.
+    exists_in_target: bool,
+    /// The bucket in Hamster had objects before this run.
+    had_objects: bool,
+    /// Whether the source's bucket keeps or kept versions, and whether it has Object Lock.
+    is_versioned: bool,
+    has_lock: bool,
+    /// Set if a version is missing that a later run may copy.
+    is_incomplete: AtomicBool,
+    /// The failure that stops the import, once a server no longer responds.
+    outage: OnceLock<String>,
+    /// Set if Hamster keeps a version that the source lacks.
+    has_own_versions: AtomicBool,
+    /// Set once the loss of encryption was reported.
+    has_reported_encryption: AtomicBool,
+    /// Set once the source has shown an ETag that looks like an MD5, but is none.
+    has_opaque_etags: AtomicBool,
+}
+
+/// One of the two servers.
+#[derive(Clone, Copy)]
+enum Side {
+    Source,
+    Target,
+}
+
+impl Importer {
+    /// Prepares an import from `source` to `target`, which is Hamster.
+    pub fn new(
+        source: Client,
+        mut target: Client,
+        options: Options,
+        events: flume::Sender<Event>,
+    ) -> Importer {
+        if !options.is_dry_run {
+            target.allow_writes();
+        }
+        Importer {
+            source: source.observed_by(observer(events.clone())),
+            target: target.observed_by(observer(events.clone())),
+            options,
+            events,
+            said: Mutex::default(),
+        }
+    }
+
+    /// Imports the buckets. Blocks.
+    ///
+    /// # Errors
+    /// A server does not respond, or the source does not list its buckets. Every other failure is a [`Finding`].
+    pub fn run(self) -> Result<()> {
+        let names = if self.options.buckets.is_empty() {
+            listing::buckets(&self.source)
+                .map_err(|why| Error::refused(format!("cannot list the buckets: {why}")))?
+        } else {
+            self.options.buckets.clone()
+        };
+        let has_ended = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            if self.options.counts_first {
+                scope.spawn(|| self.count(&names, &has_ended));
+            }
+            let result = names.iter().try_for_each(|name| self.import_bucket(name));
+            has_ended.store(true, Ordering::Relaxed);
+            result
+        })?;
+        if self.options.buckets.is_empty() {
+            self.note_other_buckets(&names);
+        }
+        Ok(())
+    }
+
+    /// Names the buckets that only Hamster has, which no run deletes.
+    fn note_other_buckets(&self, imported: &[String]) {
+        let note = match listing::buckets(&self.target) {
+            Ok(mut names) => {
+                let imported: BTreeSet<&String> = imported.iter().collect();
+                names.retain(|name| !imported.contains(name));
+                if names.is_empty() {
+                    return;
+                }
+                format!(
+                    "the source's key does not see these buckets of Hamster, which stay as they are: {}",
+                    names.join(", ")
+                )
+            }
+            Err(why) => format!("cannot list the buckets of Hamster: {why}"),
+        };
+        self.send(Event::Note(note));
+    }
+
+    /// Counts the source's versions, for the progress bar. If that fails, the bar only lacks its total: the import reports the
+    /// same failure when it reaches the bucket.
+    fn count(&self, names: &[String], has_ended: &AtomicBool) {
+        for name in names {
+            let mut bucket = Bucket::new(self, name);
+            if bucket.read_versioning().is_err() {
+                return;
+            }
+            for history in bucket.list_source() {
+                let Ok(History { versions, .. }) = history else {
+                    return;
+                };
+                if has_ended.load(Ordering::Relaxed) {
+                    return;
+                }
+                self.send(Event::Counted {
+                    versions: versions.len() as u64,
+                    bytes: total_bytes(&versions),
+                });
+            }
+        }
+        self.send(Event::CountEnded);
+    }
+
+    fn import_bucket(&self, name: &str) -> Result<()> {
+        self.send(Event::Bucket(name.to_owned()));
+        let mut bucket = Bucket::new(self, name);
+        match bucket.prepare().and_then(|()| bucket.import()) {
+            Err(why) if why.is_transient() => {
+                return Err(Error::failed(format!(
+                    "the import of {name} has stopped ({why}): run it again to resume"
+                )));
+            }
+            Err(why) => bucket.report(
+                Severity::Failed,
+                None,
+                format!("cannot import the bucket: {why}"),
+            ),
+            Ok(()) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns true the first time that it is called with a sentence.
+    fn is_first_mention(&self, sentence: &'static str) -> bool {
+        self.said
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(sentence)
+    }
+
+    fn note_once(&self, sentence: &'static str) {
+        if self.is_first_mention(sentence) {
+            self.send(Event::Note(sentence.to_owned()));
+        }
+    }
+
+    fn send(&self, event: Event) {
+        // The receiver is gone only when the process is ending.
+        let _ = self.events.send(event);
+    }
+}
+
+/// Passes a client's responses on as events.
+fn observer(events: flume::Sender<Event>) -> Observer {
+    Box::new(move |failure| {
+        let event = failure.map_or(Event::Responded, |failure| {
+            Event::Retrying(failure.to_string())
+        });
+        // The receiver is gone only when the process is ending.
+        let _ = events.send(event);
+    })
+}
+
+fn total_bytes(versions: &[Version]) -> u64 {
+    versions
+        .iter()
+        .fold(0, |sum, version| sum.saturating_add(version.size))
+}
+
+/// Reads Hamster's listing alongside the source's, so that an unchanged key costs no request of its own.
+///
+/// If the source lists its keys in another order, some copies are not found here. Those keys are then compared one by one.
+struct Copies<'a> {
+    listing: Peekable<Lister<'a>>,
+    /// Set if Hamster has a key that the source had not listed at that point.
+    has_passed_keys: bool,
+}
+
+impl Copies<'_> {
+    /// Returns the versions of a key; none if the listing does not have it next.
+    fn take(&mut self, key: &str) -> Outcome<Vec<Version>> {
+        let is_due = |listed: &Outcome<History>| {
+            !listed
+                .as_ref()
+                .is_ok_and(|history| history.key.as_str() > key)
+        };
+        while let Some(listed) = self.listing.next_if(is_due) {
+            let history = listed?;
+            if history.key == key {
+                return Ok(history.versions);
+            }
+            self.has_passed_keys = true;
+        }
+        Ok(Vec::new())
+    }
+
+    fn may_have_other_keys(mut self) -> bool {
+        self.has_passed_keys || self.listing.next().is_some()
+    }
+}
+
+impl<'a> Bucket<'a> {
+    fn new(importer: &'a Importer, name: &'a str) -> Bucket<'a> {
+        Bucket {
+            importer,
+            name,
+            target_name: importer.options.new_name.as_deref().unwrap_or(name),
+            source_kind: ServerKind::Other,
+            exists_in_target: true,
+            had_objects: false,
+            is_versioned: false,
+            has_lock: false,
+            is_incomplete: AtomicBool::new(false),
+            outage: OnceLock::new(),
+            has_own_versions: AtomicBool::new(false),
+            has_reported_encryption: AtomicBool::new(false),
+            has_opaque_etags: AtomicBool::new(false),
+        }
+    }
+
+    /// Begins a request to the bucket, or to one of its keys.
+    fn call(
+        &self,
+        side: Side,
+        method: &'static str,
+        key: &str,
+        query: &[(&str, &str)],
+    ) -> Call<'a> {
+        self.remote(side).call(method, key, query)
+    }
+
+    fn remote(&self, side: Side) -> RemoteBucket<'a> {
+        let (client, name) = match side {
+            Side::Source => (&self.importer.source, self.name),
+            Side::Target => (&self.importer.target, self.target_name),
+        };
+        RemoteBucket {
+            identity: None,
+            client,
+            name,
+            is_versioned: self.is_versioned,
+            has_lock: self.has_lock,
+        }
+    }
+
+    fn list_source(&self) -> Lister<'a> {
+        Lister::new(&self.importer.source, self.name, self.is_versioned)
+            .under(&self.importer.options.prefix)
+    }
+
+    fn list_target(&self) -> Lister<'a> {
+        let lister = Lister::of_target(&self.importer.target, self.target_name);
+        if !self.exists_in_target {
+            return lister.ended();
+        }
+        lister.under(&self.importer.options.prefix)
+    }
+
+    fn import(&self) -> Outcome<()> {
+        let options = &self.importer.options;
+        let mut source_key_hashes = BTreeSet::new();
+        let mut copies = Copies {
+            listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
+            has_passed_keys: false,
+        };
+        let mut keep_if_changed = |listed: Outcome<History>| {
+            let history = listed?;
+            source_key_hashes.insert(FixedState.hash_one(&history.key));
+            let is_skipped = self.skip_if_unchanged(&history.versions, &copies.take(&history.key)?);
+            Ok((!is_skipped).then_some(history))
+        };
+        let source_keys = self.list_source().with_tags(self.source_kind);
+        let changed_keys = source_keys.filter_map(|listed| keep_if_changed(listed).transpose());
+        self.for_each(changed_keys, |history| {
+            self.import_key(&history.key, Some(history.versions))
+        })?;
+        if copies.may_have_other_keys() {
+            // The source is asked again about each of these keys before anything is reported or deleted.
+            let target_only_keys = self.list_target().filter(|listed| {
+                !listed.as_ref().is_ok_and(|history| {
+                    source_key_hashes.contains(&FixedState.hash_one(&history.key))
+                })
+            });
+            self.for_each(target_only_keys, |history| {
+                self.import_key(&history.key, None)
+            })?;
+        }
+        if !options.is_dry_run && !self.is_incomplete.load(Ordering::Relaxed) {
+            self.remote(Side::Target).abort_uploads(&options.prefix)?;
+        }
+        if self.source_kind == ServerKind::Minio && options.prefix.is_empty() {
+            self.report_beyond_s3(source_key_hashes.len() as u64);
+        }
+        if source_key_hashes.is_empty() && !options.prefix.is_empty() {
+            self.importer.send(Event::Note(format!(
+                "no key of {} begins with {}",
+                self.name, options.prefix
+            )));
+        }
+        self.finish()
+    }
+
+    /// Counts a key as unchanged if the listings prove that, and returns whether they do. No listing has locks.
+    fn skip_if_unchanged(&self, source: &[Version], target: &[Version]) -> bool {
+        let needs_proof = !self.importer.options.is_quick;
+        if (self.has_lock && needs_proof) || !compare::is_same_history(source, target, needs_proof)
+        {
+            return false;
+        }
+        if self.has_lock {
+            self.importer.note_once("--quick has not compared the retention and the legal hold of the versions that Hamster has already");
+        }
+        let lacks_tags = |version: &Version| version.tags.is_none() && !version.is_marker;
+        if !needs_proof && source.iter().chain(target).any(lacks_tags) {
+            self.importer.note_once("--quick has not compared the tags of the versions that Hamster has already, because a listing lacks them");
+        }
+        if source
+            .iter()
+            .zip(target)
+            .any(|(original, copy)| original.etag != copy.etag)
+        {
+            self.importer.note_once("--quick has compared the versions whose ETag was not kept only by their time and size");
+        }
+        let versions = source.len() as u64;
+        self.importer.send(Event::Unchanged(versions));
+        self.importer.send(Event::KeyEnded {
+            versions,
+            unsent_bytes: total_bytes(source),
+        });
+        true
+    }
+
+    /// Reports what only MinIO's admin API shows: a quota, and more keys than the `listed` ones.
+    fn report_beyond_s3(&self, listed: u64) {
+        let info = match server::bucket_info(&self.importer.source, self.name) {
+            Ok(info) => info,
+            Err(why) => {
+                let note = format!(
+                    "cannot check whether {} has a quota, or objects that MinIO hides from listings: {why}",
+                    self.name
+                );
+                return self.importer.send(Event::Note(note));
+            }
+        };
+        if info.objects > listed {
+            let reason = format!(
+                "MinIO counts {} objects, but lists {listed}. Unless the others were deleted since its last scan, it hides them \
+                 below the name of another object, and no run can find them: see \"Hidden objects\" in docs/how-to/migrate-from-minio.md",
+                info.objects
+            );
+            self.report(Severity::Differs, None, reason);
+        }
+        if info.quota_bytes() > 0 {
+            let reason = format!(
+                "its quota is not copied: unless you have set it, run `hamster quota {} --bytes {}`",
+                self.target_name,
+                info.quota_bytes()
+            );
+            self.report(Severity::Differs, None, reason);
+        }
+    }
+
+    /// Calls `work` for each key, on several threads.
+    fn for_each(
+        &self,
+        keys: impl Iterator<Item = Outcome<History>>,
+        work: impl Fn(History) + Sync,
+    ) -> Outcome<()> {
+        let (queue, histories) = flume::bounded(self.importer.options.jobs);
+        std::thread::scope(|scope| {
+            for _ in 0..self.importer.options.jobs {
+                scope.spawn(|| {
+                    for history in histories.iter() {
+                        // After an outage the queue is still drained, so that the sender cannot block.
+                        if self.outage.get().is_none() {
+                            work(history);
+                        }
+                    }
+                });
+            }
+            for history in keys {
+                if self.outage.get().is_some() {
+                    break;
+                }
+                // This cannot fail, because the receiver outlives the scope.
+                let _ = queue.send(history?);
+            }
+            // The workers end when the queue is closed. An early return drops it too.
+            drop(queue);
+            Ok(())
+        })?;
+        match self.outage.get() {
+            Some(why) => Err(Failure::Transport(why.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Reports a finding about the bucket, or about the version with this key and id.
+    fn report(&self, severity: Severity, version: Option<(&str, &str)>, reason: String) {
+        let (key, version_id) = version
+            .map(|(key, id)| (key.to_owned(), id.to_owned()))
+            .unzip();
+        let version_id = version_id.filter(|id| !id.is_empty());
+        let bucket = if severity == Severity::Deleted {
+            self.target_name
+        } else {
+            self.name
+        };
+        self.importer.send(Event::Finding(Finding {
+            severity,
+            bucket: bucket.to_owned(),
+            key,
+            version_id,
+            reason,
+        }));
+    }
+}

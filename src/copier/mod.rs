@@ -1,8 +1,0 @@
-//! A blocking S3 client that lists buckets and copies versions between them. `hamster import` and replication share it.
-
-pub mod attributes;
-pub mod client;
-pub mod copy;
-pub mod listing;
-pub mod placement;
-pub mod remote;

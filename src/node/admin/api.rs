@@ -1,0 +1,536 @@
+//! The table of admin operations. Each row gives an operation's number on the wire, its request and
+//! response types, its time limit, its handler and its [`Level`]. The server's dispatch, the CLI's
+//! typed calls, the HTTP routes and the OpenAPI document are all generated from it.
+//!
+//! Each call is logged with its caller, its request and its result.
+
+use std::time::Duration;
+
+use engine::io::timeout;
+use engine::transport::wire;
+use prost::Message;
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+pub use super::backup::{BackupChunk, BackupRequest};
+pub use super::can_stop::{CanStopRequest, StopVerdict};
+pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::drives::{AddDriveRequest, AddedDrive};
+pub use super::failure::{FailureReport, FailureRequest};
+pub use super::keys::{
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
+    PreviousPair, RotateRequest, is_valid_name as is_valid_key_name,
+};
+pub use super::level::{Caller, Level, Requirement};
+pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
+pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
+pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
+pub use super::recovery::{ConfirmRequest, Confirmed, Deletion, DeletionRequest};
+pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
+pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
+pub use super::targets::rules::{
+    FailedCopiesRequest, FailedCopyPage, GapReport, GapRequest, RulePage, RulesRequest,
+    VerifyRequest,
+};
+pub use super::targets::watch::{ChangePage, ChangesRequest, ObjectChange};
+pub use super::token::{TokenReport, TokenRequest};
+pub use super::topology::{ChangeReport, ChangeRequest, Target};
+pub use super::trace::{TracePage, TraceRequest};
+use super::{
+    Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress,
+    quota, recovery, settings, status, targets, token, topology, trace,
+};
+pub use crate::changes::targets::{
+    KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
+    TestReport, TestRequest, WebhookSettings,
+};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::health::report::{Encryption, Status};
+use crate::telemetry::event_log::AUDIT;
+use crate::telemetry::metrics::render;
+
+/// The service for which requests to the admin API are signed.
+pub const SERVICE: &str = "hamster";
+/// The content type of requests and responses in protobuf.
+pub const PROTOBUF: &str = "application/x-protobuf";
+
+/// The time limit of an operation. No operation scans the metadata.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The time limit of opening a drive, which may have to spin up.
+const DRIVE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// The time limit of testing a target.
+const TEST_TIMEOUT: Duration = targets::TEST_TIMEOUT.saturating_add(Duration::from_secs(3));
+
+/// A row of the table.
+pub trait Operation {
+    /// The name in error messages.
+    const NAME: &str;
+    /// The message kind of the request. The response has the next number. Numbers are frozen, and
+    /// shared with [`crate::cluster::RpcKind`].
+    const KIND: u16;
+    /// The time after which the node gives up with [`ErrorCode::Unavailable`]. If the operation
+    /// changes anything, that answer comes [`raft::limits::ABANDON_WAIT`] later.
+    const TIMEOUT: Duration;
+    /// The level that every request needs.
+    const LEVEL: Level;
+    /// The higher levels that some requests need, lowest first.
+    const HIGHER_LEVELS: &[Requirement];
+    /// The request. The audit log shows it as JSON, so its `Serialize` must omit secrets.
+    type Request: Message + Default + Serialize + DeserializeOwned + JsonSchema;
+    /// The response.
+    type Response: Message + Default + Serialize + JsonSchema;
+
+    /// Returns the highest requirement that applies to a request.
+    fn requirement(request: &Self::Request) -> Requirement;
+}
+
+/// A row of the table without its types, for the HTTP API.
+pub struct Row {
+    /// See [`Operation::NAME`].
+    pub name: &'static str,
+    /// See [`Operation::KIND`].
+    pub kind: u16,
+    /// One sentence that describes the operation.
+    pub summary: &'static str,
+    /// See [`Operation::LEVEL`].
+    pub level: Level,
+    /// See [`Operation::HIGHER_LEVELS`].
+    pub higher_levels: &'static [Requirement],
+    /// Converts a request from JSON to protobuf.
+    pub request_from_json: fn(&[u8]) -> serde_json::Result<Vec<u8>>,
+    /// Converts a response from protobuf to JSON.
+    pub response_to_json: fn(&[u8]) -> RpcResult<Vec<u8>>,
+    /// Returns the schema of the request.
+    pub request_schema: fn(&mut SchemaGenerator) -> Schema,
+    /// Returns the schema of the response.
+    pub response_schema: fn(&mut SchemaGenerator) -> Schema,
+}
+
+impl Row {
+    const fn of<O: Operation>(summary: &'static str) -> Row {
+        Row {
+            name: O::NAME,
+            kind: O::KIND,
+            summary: summary.trim_ascii(),
+            level: O::LEVEL,
+            higher_levels: O::HIGHER_LEVELS,
+            request_from_json: |json| {
+                Ok(serde_json::from_slice::<O::Request>(json)?.encode_to_vec())
+            },
+            response_to_json: |bytes| {
+                serde_json::to_vec(&O::Response::decode(bytes)?).map_err(|error| {
+                    ErrorCode::Internal.with(format!("cannot encode the response: {error}"))
+                })
+            },
+            request_schema: SchemaGenerator::subschema_for::<O::Request>,
+            response_schema: SchemaGenerator::subschema_for::<O::Response>,
+        }
+    }
+}
+
+/// Returns the HTTP path of an operation, such as `/api/v1/get-status` for `GetStatus`.
+pub fn path(name: &str) -> String {
+    let mut path = String::from("/api/v1/");
+    for (index, letter) in name.chars().enumerate() {
+        if index > 0 && letter.is_uppercase() {
+            path.push('-');
+        }
+        path.push(letter.to_ascii_lowercase());
+    }
+    path
+}
+
+/// Declares the operations. A row ends with the level that every request needs, and then with each
+/// higher level that some requests need, as `LEVEL if PREDICATE => "the predicate in words"`.
+macro_rules! operations {
+    ($(
+        #[doc = $doc:literal]
+        $name:ident = $kind:literal: $request:ty => $response:ty, $timeout:expr, $handler:path,
+            $level:ident $(, $higher:ident if $applies:path => $condition:literal)*;
+    )*) => {
+        $(
+            #[doc = $doc]
+            pub struct $name;
+
+            impl Operation for $name {
+                const NAME: &str = stringify!($name);
+                const KIND: u16 = $kind;
+                const TIMEOUT: Duration = $timeout;
+                const LEVEL: Level = Level::$level;
+                const HIGHER_LEVELS: &[Requirement] =
+                    &[$(Requirement { level: Level::$higher, condition: Some($condition) }),*];
+                type Request = $request;
+                type Response = $response;
+
+                fn requirement(request: &$request) -> Requirement {
+                    let predicates: &[fn(&$request) -> bool] = &[$($applies),*];
+                    match predicates.iter().rposition(|applies| applies(request)) {
+                        Some(highest) => Self::HIGHER_LEVELS[highest],
+                        None => Requirement { level: Self::LEVEL, condition: None },
+                    }
+                }
+            }
+        )*
+
+        /// All operations.
+        pub const TABLE: &[Row] = &[$(Row::of::<$name>($doc)),*];
+
+        /// Runs the operation with this message kind if the caller's level allows it, and returns
+        /// the encoded response.
+        pub async fn dispatch(
+            admin: &Admin,
+            caller: Caller<'_>,
+            kind: u16,
+            body: &[u8],
+        ) -> RpcResult<Vec<u8>> {
+            let admin = &Admin { authorise: caller.authorise.clone(), ..admin.clone() };
+            let is_poll = is_poll(admin, kind, body);
+            match kind {
+                $($kind => {
+                    let handler = async |request| $handler(admin, request).await;
+                    run::<$name>(admin, caller, body, is_poll, handler).await
+                })*
+                _ => Err(ErrorCode::InvalidRequest.with(format!(
+                    "this node has no operation {kind}: use the same version of hamster as the node"
+                ))),
+            }
+        }
+    };
+}
+
+operations! {
+    /// Reports the state of the node and of the members.
+    GetStatus = 3: StatusRequest => Status, TIMEOUT, status::get, Observe;
+    /// Reports the node's metrics.
+    GetMetrics = 5: Empty => Metrics, TIMEOUT, metrics, Observe;
+    /// Changes the given settings of the cluster and labels of a node, and reports all of them.
+    Tune = 9: TuneRequest => Settings, TIMEOUT, settings::tune,
+        Observe,
+        Operate if TuneRequest::is_change => "it changes a setting",
+        Local if TuneRequest::endangers_data
+            => "it sets a zone, a host or the backup interval, or trusts the clock";
+    /// Turns encryption on, or starts a rotation of the master key.
+    // Encryption cannot be turned off, and makes objects depend on a key that the operator may not
+    // have saved.
+    ChangeEncryption = 11: EncryptionRequest => Encryption, TIMEOUT, encryption::change, Local;
+    /// Decides whether a node can be stopped without loss of availability.
+    CanStop = 17: CanStopRequest => StopVerdict, TIMEOUT, can_stop::ask, Observe;
+    /// Starts to move all shards off a node or a drive.
+    // Enough drains would re-encode all objects to one drive. Only a confirmed request lowers the
+    // profile or the tolerance.
+    Drain = 19: ChangeRequest => ChangeReport, TIMEOUT, topology::drain,
+        Operate,
+        Local if ChangeRequest::is_confirmed
+            => "it confirms a lower profile, fewer tolerated failures or a shortage of space";
+    /// Undoes a drain, or a node's removal that is not complete.
+    Undrain = 21: ChangeRequest => ChangeReport, TIMEOUT, topology::undrain,
+        Operate,
+        Local if ChangeRequest::is_confirmed => "it confirms fewer tolerated failures";
+    /// Removes a drive, or starts to remove a node.
+    // Even without force: a removal is final, and enough of them leave a single copy of the
+    // metadata.
+    Remove = 23: ChangeRequest => ChangeReport, TIMEOUT, topology::remove, Local;
+    /// Reports the blobs that still have a shard on a draining node or drive.
+    GetDrainProgress = 25: Target => Progress, TIMEOUT, progress::drain, Observe;
+    /// Reports whether a removal is complete.
+    GetRemovalProgress = 27: Target => Progress, TIMEOUT, progress::removal, Observe;
+    /// Starts, cancels or reports the re-encoding of all blobs to the cluster's profile.
+    Optimize = 29: JobRequest => Progress, TIMEOUT, progress::optimize,
+        Observe,
+        Operate if JobRequest::is_change => "it starts or cancels the job",
+        Local if JobRequest::is_confirmed => "it confirms fewer tolerated failures";
+    /// Starts, cancels or reports a scrub of all drives at full rate.
+    Scrub = 31: JobRequest => ScrubReport, TIMEOUT, progress::scrub,
+        Observe,
+        Operate if JobRequest::is_change => "it starts or cancels the job";
+    /// Pins, unpins or reports the profile.
+    // Even the same parity can be weaker: over more drives, or pinned before the cluster grows.
+    ChangeProfile = 33: ProfileRequest => ProfileReport, TIMEOUT, settings::profile,
+        Observe,
+        Local if ProfileRequest::is_change => "it pins or unpins a profile";
+    /// Lists one page of the objects that are unavailable or lost.
+    ListDamaged = 35: DamagedRequest => DamagedPage, TIMEOUT, damaged::list, Observe;
+    /// Starts or reports the rotation of the CA.
+    RotateCa = 37: JobRequest => Progress, TIMEOUT, ca::rotate,
+        Observe,
+        Operate if JobRequest::is_change => "it starts a rotation";
+    /// Starts a backup of the metadata, or returns its next bytes.
+    // With the root credential, a backup yields the secret of every access key. It also has the
+    // wrapped data keys.
+    ReadBackup = 39: BackupRequest => BackupChunk, TIMEOUT, backup::read, Local;
+    /// Confirms the last recovery, which resumes orphan collection.
+    // Orphan collection deletes the shards that a better copy of the metadata would still need.
+    ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, recovery::confirm, Local;
+    /// Creates an access key or a role, or imports a pair.
+    CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
+    /// Changes a key's permissions, expiry or trust.
+    UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update, Operate;
+    /// Gives a key a new pair.
+    RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
+    /// Deletes a key.
+    RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke, Operate;
+    /// Reports one key.
+    ShowKey = 51: KeyName => KeyReport, TIMEOUT, keys::show, Observe;
+    /// Lists one page of the keys after a name.
+    ListKeys = 53: KeyName => KeyPage, TIMEOUT, keys::list, Observe;
+    /// Reports whether an S3 request would be allowed.
+    CheckKey = 55: CheckRequest => CheckReport, TIMEOUT, keys::check::check, Observe;
+    /// Changes the given limits of a bucket, and reports its usage.
+    ChangeQuota = 57: QuotaRequest => UsageReport, TIMEOUT, quota::change,
+        Observe,
+        Operate if QuotaRequest::is_change => "it changes a limit";
+    /// Lists the usage of one page of the buckets after a name.
+    ListUsage = 59: UsageRequest => UsagePage, TIMEOUT, quota::list, Observe;
+    /// Predicts the consequences if nodes or drives fail now. Changes nothing.
+    PredictFailure = 61: FailureRequest => FailureReport, TIMEOUT, failure::predict, Observe;
+    /// Reports the drives that hold the shards of an object version.
+    LocateObject = 63: LocateRequest => Location, TIMEOUT, locate::locate, Observe;
+    /// Starts a trace of the S3 requests at all nodes, or returns its next requests.
+    ReadTrace = 65: TraceRequest => TracePage, TIMEOUT, trace::read, Observe;
+    /// Issues a token that lets one node join the cluster.
+    // A member gets the CA's key and all data, and has the level local.
+    CreateToken = 67: TokenRequest => TokenReport, TIMEOUT, token::create, Local;
+    /// Adds a drive to the node that is asked, or replaces one.
+    // The node writes to the directory, and a wrong path would put shards where nobody expects
+    // them.
+    AddDrive = 69: AddDriveRequest => AddedDrive, DRIVE_TIMEOUT, drives::add, Local;
+    /// Reports the requests, the throughput and the latency of the last hour.
+    GetLoadHistory = 71: LoadRequest => LoadReport, TIMEOUT, status::history::get, Observe;
+    /// Adds a target for notifications or replication.
+    AddTarget = 73: TargetRequest => TargetReport, TIMEOUT, targets::add, Operate;
+    /// Changes the given settings of a target.
+    UpdateTarget = 75: TargetRequest => TargetReport, TIMEOUT, targets::update, Operate;
+    /// Removes a target that no rule uses.
+    RemoveTarget = 77: TargetName => TargetName, TIMEOUT, targets::remove, Operate;
+    /// Lists all targets, without their secrets.
+    ListTargets = 79: Empty => TargetList, TIMEOUT, targets::list, Observe;
+    /// Sends a test message to a target from the node that is asked.
+    TestTarget = 81: TestRequest => TestReport, TEST_TIMEOUT, targets::test, Operate;
+    /// Lists one page of the rules of notifications and replication, with their progress.
+    ListRules = 83: RulesRequest => RulePage, TIMEOUT, targets::rules::list, Observe;
+    /// Ends the report of the changes that a target has missed.
+    AcknowledgeGaps = 85: GapRequest => GapReport, TIMEOUT, targets::rules::acknowledge, Operate;
+    /// Gives up the notifications that a target has not accepted yet.
+    DiscardNotifications = 87: GapRequest => GapReport, TIMEOUT, targets::rules::discard, Operate;
+    /// Starts or cancels the comparison of a bucket with its replicas.
+    VerifyReplicas = 89: VerifyRequest => RulePage, TIMEOUT, targets::rules::verify, Operate;
+    /// Lists one page of the versions that a rule cannot replicate.
+    ListFailedCopies = 91: FailedCopiesRequest => FailedCopyPage, TIMEOUT,
+        targets::rules::list_failed, Observe;
+    /// Returns a bucket's changes after a cursor, and has its changes logged for a day.
+    ReadChanges = 93: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
+    /// Counts the shards that the confirmation of a recovery would delete. Changes nothing.
+    PreviewConfirmation = 95: DeletionRequest => Deletion, TIMEOUT, recovery::preview, Local;
+}
+
+async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
+    Ok(Metrics {
+        text: render(&admin.monitoring.stats, admin.monitoring.health.readiness()),
+    })
+}
+
+/// Whether a request only asks for a state, as programs do every second. Such a request is logged
+/// only at the level `debug`.
+fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
+    match kind {
+        GetStatus::KIND
+        | GetLoadHistory::KIND
+        | GetMetrics::KIND
+        | ListRules::KIND
+        | GetDrainProgress::KIND
+        | GetRemovalProgress::KIND => true,
+        Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
+            JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
+        }
+        ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
+        ReadChanges::KIND => {
+            ChangesRequest::decode(body).is_ok_and(|request| request.cursor.is_some())
+        }
+        ReadTrace::KIND => TraceRequest::decode(body)
+            .is_ok_and(|request| admin.monitoring.tracer.is_running(request.id)),
+        _ => false,
+    }
+}
+
+/// Returns the error of an operation whose handler was dropped after its time limit.
+async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
+    let problem = format!("{} timed out after {}s", O::NAME, O::TIMEOUT.as_secs());
+    if level == Level::Observe {
+        return ErrorCode::Unavailable.with(format!("{problem}: try again"));
+    }
+    // The error tells the operator to check the result, so no command may take effect after it.
+    admin.metadata.abandon_commands().await;
+    let verb = match O::KIND {
+        CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
+        AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
+        _ => "status",
+    };
+    ErrorCode::Unavailable.with(format!(
+        "{problem}, and may have taken effect: check `hamster {verb}` and try again"
+    ))
+}
+
+/// Returns a request as the audit log shows it: in JSON, without the fields that are absent.
+fn audit_arguments(request: &impl Serialize) -> String {
+    shortest_fields_first(&serde_json::to_value(request).unwrap_or_default())
+}
+
+/// Writes JSON so that a long field cannot push the others past the log's limit.
+fn shortest_fields_first(value: &serde_json::Value) -> String {
+    let Some(object) = value.as_object() else {
+        return value.to_string();
+    };
+    let mut fields = Vec::new();
+    for (name, value) in object {
+        if !value.is_null() {
+            fields.push(format!("\"{name}\":{}", shortest_fields_first(value)));
+        }
+    }
+    fields.sort_by_key(String::len);
+    format!("{{{}}}", fields.join(","))
+}
+
+async fn run<O: Operation>(
+    admin: &Admin,
+    caller: Caller<'_>,
+    body: &[u8],
+    is_poll: bool,
+    handler: impl AsyncFnOnce(O::Request) -> RpcResult<O::Response>,
+) -> RpcResult<Vec<u8>> {
+    let request = O::Request::decode(body)?;
+    let operation = O::NAME;
+    let arguments = audit_arguments(&request);
+    let Caller {
+        description: caller,
+        level,
+        ..
+    } = caller;
+    let requirement = O::requirement(&request);
+    if let Err(denial) = requirement.check(operation, level) {
+        tracing::warn!(
+            target: AUDIT,
+            operation,
+            caller,
+            %arguments,
+            result = "denied",
+            "admin operation"
+        );
+        return Err(denial);
+    }
+    let finished = timeout(O::TIMEOUT, handler(request)).await;
+    let response = match finished {
+        Ok(response) => response,
+        Err(_) => Err(timed_out::<O>(admin, requirement.level).await),
+    };
+    let result = match &response {
+        Ok(_) => "ok",
+        Err(error) => error.message.as_str(),
+    };
+    if is_poll {
+        tracing::debug!(target: AUDIT, operation, caller, result, "admin operation");
+    } else {
+        tracing::info!(target: AUDIT, operation, caller, %arguments, result, "admin operation");
+    }
+    let response = response?;
+    Ok(wire::encode(O::KIND + 1, |out| response.encode_raw(out)))
+}
+
+/// The request of an operation without arguments.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Empty {}
+
+/// The request of [`GetStatus`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct StatusRequest {
+    /// Ask neither the leader nor the other members. The counts are then about a second old.
+    #[prost(bool, tag = "1")]
+    pub local_only: bool,
+}
+
+/// The response of [`GetMetrics`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Metrics {
+    /// The metrics in the Prometheus text format.
+    #[prost(string, tag = "1")]
+    pub text: String,
+}
+
+/// The request of [`ChangeEncryption`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct EncryptionRequest {
+    /// Rotate to the next master key, instead of turning encryption on.
+    #[prost(bool, tag = "1")]
+    pub rotate: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::cluster::RpcKind;
+
+    #[test]
+    fn no_two_messages_of_the_cluster_port_share_a_kind() {
+        let kinds: BTreeSet<u16> = TABLE
+            .iter()
+            .flat_map(|row| [row.kind, row.kind + 1])
+            .collect();
+        assert_eq!(kinds.len(), 2 * TABLE.len());
+        assert!(
+            kinds
+                .into_iter()
+                .all(|kind| wire::kind::<RpcKind>(kind).is_err())
+        );
+    }
+
+    #[test]
+    fn the_audit_log_shows_a_request_as_json_without_its_secret() {
+        let import = KeyRequest {
+            name: "app".into(),
+            pair: Some(Pair {
+                access_key_id: "APPKEY".into(),
+                secret_access_key: "do-not-log".into(),
+            }),
+            ..KeyRequest::default()
+        };
+        assert_eq!(
+            audit_arguments(&import),
+            r#"{"name":"app","pair":{"access_key_id":"APPKEY"}}"#
+        );
+        let start = JobRequest {
+            action: JobAction::Start.into(),
+            confirmed: true,
+        };
+        assert_eq!(
+            audit_arguments(&start),
+            r#"{"action":"start","confirmed":true}"#
+        );
+    }
+
+    #[test]
+    fn a_long_policy_does_not_hide_a_grant_from_the_audit_log() {
+        let request =
+            serde_json::json!({ "permissions": { "policy": "p".repeat(3000), "write": ["*"] } });
+        assert!(audit_arguments(&request).starts_with(r#"{"permissions":{"write":["*"],"policy""#));
+    }
+
+    #[test]
+    fn the_levels_of_each_operation_ascend() {
+        for row in TABLE {
+            let mut levels = vec![row.level];
+            levels.extend(row.higher_levels.iter().map(|higher| higher.level));
+            assert!(
+                levels.is_sorted_by(|lower, higher| lower < higher),
+                "{}",
+                row.name
+            );
+        }
+    }
+}

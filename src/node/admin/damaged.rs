@@ -1,0 +1,276 @@
+//! Lists the objects that are unavailable or lost. It reads only the index rows of their groups,
+//! and the damaged shards of blobs that have too few intact ones.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use engine::io::{now, spawn};
+use engine::placement::group::Group;
+use engine::placement::plan::Topology;
+use engine::placement::redundancy::State;
+use raft::Metadata;
+use raft::state::key::{self, RowKey};
+use raft::state::record::BlobRecord;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::Admin;
+use super::dependents::{self, EXAMINATION_TIME};
+use crate::cluster::{ErrorCode, RpcResult};
+use crate::health::report::by_name;
+use crate::limits::DAMAGED_PAGE_BLOBS;
+
+/// The request of [`super::api::ListDamaged`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DamagedRequest {
+    /// The cursor of the previous page; empty for the first.
+    #[prost(bytes = "vec", tag = "1")]
+    #[serde(with = "crate::json::base64")]
+    #[schemars(with = "String")]
+    pub cursor: Vec<u8>,
+}
+
+/// Why an object cannot be read. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum Damage {
+    /// The object can be read again when drives return.
+    Unavailable = 0,
+    /// Too few intact blocks exist.
+    Lost = 1,
+}
+
+/// An object version or an open upload that cannot be read. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct DamagedObject {
+    /// The object's bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// The object's key.
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// The version id that clients see, which may be `null`; absent for an upload.
+    #[prost(string, optional, tag = "3")]
+    pub version: Option<String>,
+    /// The upload id; absent for a version.
+    #[prost(string, optional, tag = "4")]
+    pub upload_id: Option<String>,
+    /// The state of the object's worst blob.
+    #[prost(enumeration = "Damage", tag = "5")]
+    #[serde(serialize_with = "by_name::<Damage, _, _>")]
+    #[schemars(with = "Option<Damage>")]
+    pub state: i32,
+}
+
+/// The response of [`super::api::ListDamaged`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct DamagedPage {
+    /// The objects, each once. An object of several parts can also be on other pages.
+    #[prost(message, repeated, tag = "1")]
+    pub objects: Vec<DamagedObject>,
+    /// Where the next page begins; empty after the last.
+    #[prost(bytes = "vec", tag = "2")]
+    #[serde(with = "crate::json::base64")]
+    #[schemars(with = "String")]
+    pub cursor: Vec<u8>,
+    /// The number of available drives that hold shards and are unverified or corrupting. Their
+    /// shards are assumed to be intact, so objects may be missing from the list.
+    #[prost(uint32, tag = "3")]
+    pub unverified_drives: u32,
+}
+
+/// Damaged objects, each once and in order.
+#[derive(Default)]
+pub struct DamagedSet(BTreeMap<ObjectId, DamagedObject>);
+
+/// Identifies and orders the entries of a [`DamagedSet`].
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct ObjectId {
+    bucket: String,
+    key: String,
+    version: Option<String>,
+    upload_id: Option<String>,
+}
+
+impl DamagedSet {
+    /// Adds an object. If the set already contains it, keeps the worse of the two states.
+    pub fn add(&mut self, object: DamagedObject) {
+        let DamagedObject {
+            bucket,
+            key,
+            version,
+            upload_id,
+            state,
+        } = object.clone();
+        let id = ObjectId {
+            bucket,
+            key,
+            version,
+            upload_id,
+        };
+        let entry = self.0.entry(id).or_insert(object);
+        entry.state = entry.state.max(state);
+    }
+
+    /// The number of objects.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the objects.
+    pub fn into_objects(self) -> Vec<DamagedObject> {
+        self.0.into_values().collect()
+    }
+}
+
+pub(super) async fn list(
+    admin: &Admin,
+    DamagedRequest { cursor }: DamagedRequest,
+) -> RpcResult<DamagedPage> {
+    admin.wait_for_start().await?;
+    let topology = admin.current_topology().await?;
+    // The unreadable groups, keyed by the first key of their index range.
+    let mut groups = BTreeMap::new();
+    let mut unverified_drives = BTreeSet::new();
+    let visit = |group: Group, _| {
+        for drive in group.drives.iter().copied() {
+            if topology.is_available(drive) && !topology.is_verified(drive) {
+                unverified_drives.insert(drive);
+            }
+        }
+        let damage = match topology.availability(&group) {
+            Some(State::Unavailable) => Damage::Unavailable,
+            Some(State::Lost) => Damage::Lost,
+            _ => return,
+        };
+        let first_key = key::index_of_group(&group);
+        if first_key >= cursor || cursor.starts_with(&first_key) {
+            groups.insert(first_key, (group, damage));
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    let mut lookups = Vec::new();
+    let mut next_cursor = None;
+    let deadline = now() + EXAMINATION_TIME;
+
+    for (first_key, (group, damage)) in groups {
+        next_cursor = Some(first_key.max(cursor.clone()));
+        while let Some(start) =
+            next_cursor.take_if(|_| lookups.len() < DAMAGED_PAGE_BLOBS && now() < deadline)
+        {
+            let (blobs, next_key) = admin.metadata.blobs_of(&group, Some(start)).await?;
+            next_cursor = next_key;
+            for (entry, resolved) in blobs {
+                if now() >= deadline {
+                    next_cursor = Some(key::index(&group, entry.data_id));
+                    break;
+                }
+                let mut damage = damage;
+                if let Err(error) = &resolved {
+                    tracing::warn!(%error, "cannot examine a damaged blob");
+                }
+                if let Ok((_, blob)) = &resolved
+                    && group.damaged != 0
+                {
+                    match examine(admin, &topology, blob).await {
+                        None => continue,
+                        Some(Damage::Unavailable) => damage = Damage::Unavailable,
+                        Some(Damage::Lost) => {}
+                    }
+                }
+                lookups.push(spawn(describe(
+                    admin.metadata.clone(),
+                    entry.record.owner,
+                    damage,
+                )));
+            }
+        }
+        if next_cursor.is_some() {
+            break;
+        }
+    }
+    let mut damaged_objects = DamagedSet::default();
+    for lookup in lookups {
+        let Some(object) = lookup.await else {
+            return Err(ErrorCode::Unavailable.with("the node is stopping"));
+        };
+        damaged_objects.add(object?);
+    }
+    Ok(DamagedPage {
+        objects: damaged_objects.into_objects(),
+        cursor: next_cursor.unwrap_or_default(),
+        unverified_drives: unverified_drives.len() as u32,
+    })
+}
+
+/// Reads a blob's damaged shards to learn how bad the damage is. Returns `None` if the blob is
+/// still readable.
+async fn examine(admin: &Admin, topology: &Topology, blob: &BlobRecord) -> Option<Damage> {
+    let exists = |drive| topology.layout.position(drive).is_some();
+    let is_available = |drive| topology.is_available(drive);
+    // Each blob gets a deadline of its own, so that every page makes progress.
+    let deadline = now() + EXAMINATION_TIME;
+    if dependents::survives(admin, blob, is_available, is_available, deadline).await == Some(true) {
+        return None;
+    }
+    // An operator may delete lost objects, so report a blob as lost only if that is certain.
+    match dependents::survives(admin, blob, exists, is_available, deadline).await {
+        Some(false) => Some(Damage::Lost),
+        Some(true) | None => Some(Damage::Unavailable),
+    }
+}
+
+/// Names the object that owns a blob, given the `owner` row of its index entry.
+async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResult<DamagedObject> {
+    let (name, version, upload_id) = match key::decode(&owner)? {
+        RowKey::Part(name, upload, _) => (name, None, Some(upload.to_hex())),
+        RowKey::Version(name, id) | RowKey::VersionPart(name, id, _) => {
+            let version = metadata.version_by_id(name, id).await?;
+            let public_id = version.map_or_else(|| id.to_hex(), |version| version.public_id());
+            (name, Some(public_id), None)
+        }
+        _ => {
+            return Err(ErrorCode::Internal.with(
+                "cannot list damaged objects: a placement index entry does not refer to an object",
+            ));
+        }
+    };
+    let bucket = name.bucket().to_owned();
+    let key = name.key().to_owned();
+    Ok(DamagedObject {
+        bucket,
+        key,
+        version,
+        upload_id,
+        state: damage.into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_is_listed_once_with_the_state_of_its_worst_part() {
+        let mut set = DamagedSet::default();
+        for (version, damage) in [
+            ("b", Damage::Unavailable),
+            ("b", Damage::Lost),
+            ("a", Damage::Unavailable),
+            ("b", Damage::Unavailable),
+        ] {
+            set.add(DamagedObject {
+                version: Some(version.into()),
+                state: damage.into(),
+                ..DamagedObject::default()
+            });
+        }
+        let states: Vec<Damage> = set
+            .into_objects()
+            .iter()
+            .map(DamagedObject::state)
+            .collect();
+        assert_eq!(states, [Damage::Unavailable, Damage::Lost]);
+    }
+}

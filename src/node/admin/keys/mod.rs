@@ -1,0 +1,521 @@
+//! The handlers of `hamster key`.
+
+pub(super) mod check;
+mod types;
+
+use std::sync::Arc;
+
+use engine::io::unix_ms;
+use raft::limits::{KEY_PAIRS_MAX, KEYS_MAX};
+use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
+use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
+use s3::auth::sigv4::keys::Secret;
+use s3::auth::{secrets, web_identity};
+use s3::http::time::{LAST_SECOND, iso8601_string};
+use s3::iam::policy::{Holder, Policy};
+use s3::iam::principal::{ROOT_NAME, key_arn, shorthand_policy};
+use s3::name::BucketName;
+pub use types::{
+    CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
+    PreviousPair, RotateRequest,
+};
+
+use super::{Admin, unexpected};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::config::credentials::{self, Credentials};
+use crate::jobs::blocking;
+use crate::limits::ISSUER_FETCH_TIMEOUT;
+use crate::text::quoted;
+
+/// The name that `key check` accepts for a caller without a key.
+const ANONYMOUS: &str = "anonymous";
+/// A node whose clock is off by more than this refuses to set deadlines, milliseconds.
+const SKEW_MAX_MS: u64 = 60_000;
+/// The maximum number of claim rules of a role. Each is compared with a token's claims.
+const CLAIM_RULES_MAX: usize = 64;
+/// The number of keys on a page.
+const PAGE_KEYS: usize = 200;
+
+/// Whether a key can be used.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeyState {
+    Active,
+    Disabled,
+    Expired,
+    /// None of this node's root credentials decrypts the key's secret.
+    Unusable,
+}
+
+impl KeyState {
+    /// Returns the value of [`KeyReport::state`].
+    fn name(self) -> &'static str {
+        match self {
+            KeyState::Active => "active",
+            KeyState::Disabled => "disabled",
+            KeyState::Expired => "expired",
+            KeyState::Unusable => "unusable",
+        }
+    }
+}
+
+fn invalid(why: impl Into<String>) -> RpcError {
+    ErrorCode::InvalidRequest.with(why)
+}
+
+fn not_found(name: &str) -> RpcError {
+    ErrorCode::NotFound.with(format!(
+        "no key has the name {name}: `hamster key list` shows the keys",
+        name = quoted(name)
+    ))
+}
+
+fn find_key(admin: &Admin, name: &str) -> RpcResult<Arc<KeyRecord>> {
+    let keys = admin.metadata.keys();
+    keys.named(name).ok_or_else(|| match keys.with_id(name) {
+        Some(key) => invalid(format!(
+            "{name} is an access key id: give the name of its key, {}",
+            key.name
+        )),
+        None => not_found(name),
+    })
+}
+
+/// Returns the time for a deadline, in milliseconds since 1970, unless this node's clock is wrong.
+fn trusted_time(admin: &Admin) -> RpcResult<u64> {
+    match admin.group.stats().clock_skew_ms.unsigned_abs() {
+        ..=SKEW_MAX_MS => Ok(unix_ms()),
+        ms => Err(ErrorCode::FailedPrecondition.with(format!(
+            "cannot set an expiry time while this node's clock is {} s off the cluster's time: \
+             correct the clock, or run the command on another node",
+            ms / 1000
+        ))),
+    }
+}
+
+/// Waits until this node knows every key change that has been acknowledged.
+async fn catch_up(admin: &Admin) -> RpcResult<()> {
+    admin.wait_for_start().await?;
+    Ok(admin.metadata.read_barrier().await?)
+}
+
+fn key_state(admin: &Admin, key: &KeyRecord) -> KeyState {
+    if key.is_disabled {
+        return KeyState::Disabled;
+    }
+    if key.expires_ms.is_some_and(|ms| ms <= unix_ms()) {
+        return KeyState::Expired;
+    }
+    // A node without a root credential cannot tell whether the secret can be decrypted.
+    if admin.secrets.roots.credentials.is_none() {
+        return KeyState::Active;
+    }
+    let roots = admin.secrets.roots.table();
+    let can_decrypt = roots
+        .iter()
+        .any(|(_, root)| secrets::decrypt(root, &key.pairs[0]).is_some());
+    if can_decrypt {
+        KeyState::Active
+    } else {
+        KeyState::Unusable
+    }
+}
+
+/// Describes an earlier pair, unless its grace period has ended.
+fn previous_pair(pair: &KeyPair) -> Option<PreviousPair> {
+    let until_ms = pair.until_ms.filter(|ms| *ms > unix_ms())?;
+    Some(PreviousPair {
+        access_key_id: pair.access_key_id.clone(),
+        expires: iso8601_string(until_ms),
+    })
+}
+
+fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
+    let trust = key.web_identity.as_ref();
+    let is_role = trust.is_some();
+    KeyReport {
+        name: key.name.clone(),
+        arn: key_arn(&key.name, is_role),
+        access_key_id: if is_role {
+            None
+        } else {
+            Some(key.pairs[0].access_key_id.clone())
+        },
+        secret_access_key: if is_role { None } else { secret },
+        state: key_state(admin, key).name().to_owned(),
+        created: iso8601_string(key.created_ms),
+        expires: key.expires_ms.map(iso8601_string),
+        admin: key.is_admin,
+        read_only_admin: key.is_read_only_admin,
+        read: key.read.clone(),
+        write: key.write.clone(),
+        policy: Some(key.policy.clone()).filter(|policy| !policy.is_empty()),
+        shorthand_policy: shorthand_policy(key),
+        previous: key.pairs.iter().filter_map(previous_pair).collect(),
+        oidc_issuer: trust.map(|trust| trust.issuer.clone()),
+        oidc_audience: trust.map(|trust| trust.audience.clone()),
+        oidc_subjects: trust
+            .map(|trust| trust.subjects.clone())
+            .unwrap_or_default(),
+        oidc_claims: trust.map(|trust| trust.claims.clone()).unwrap_or_default(),
+        warnings: Vec::new(),
+        last_used: None,
+    }
+}
+
+fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
+    let mut report = report(admin, key, secret);
+    if let Some(policy) = &report.policy {
+        report.warnings = Policy::stored(policy, Holder::Key).warnings();
+    }
+    report
+}
+
+async fn commit(
+    admin: &Admin,
+    name: &str,
+    old: Option<&KeyRecord>,
+    new: Option<&KeyRecord>,
+) -> RpcResult<()> {
+    let change = ChangeKey {
+        name: name.to_owned(),
+        old: old.cloned(),
+        new: new.cloned(),
+    };
+    let message = match admin
+        .commit(CommandKind::ChangeKey(Box::new(change)))
+        .await?
+    {
+        Outcome::Done => return Ok(()),
+        Outcome::KeyRefused(KeyRefusal::NotFound) => return Err(not_found(name)),
+        Outcome::KeyRefused(KeyRefusal::Changed) if old.is_none() => {
+            format!(
+                "the key {name} exists: choose another name, or get a new secret with `hamster \
+                 key rotate`"
+            )
+        }
+        Outcome::KeyRefused(KeyRefusal::Changed) => {
+            format!("the key {name} was changed by another command: try again")
+        }
+        Outcome::KeyRefused(KeyRefusal::IdTaken) => {
+            "another key has this access key id: see `hamster key list`".to_owned()
+        }
+        Outcome::KeyRefused(KeyRefusal::TooMany) => {
+            format!(
+                "the cluster has reached the limit of {KEYS_MAX} keys: revoke some, or use \
+                 temporary credentials"
+            )
+        }
+        other => return Err(unexpected(&other)),
+    };
+    Err(ErrorCode::FailedPrecondition.with(message))
+}
+
+async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
+    let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
+        ErrorCode::FailedPrecondition.with(
+            "this node lacks the cluster's root credential, which encrypts the secret: run \
+             the command at a node that serves S3",
+        )
+    })?;
+    let roots = admin.secrets.roots.table();
+    if roots.get(&pair.access_key_id).is_some() {
+        return Err(invalid(
+            "this access key id belongs to the root credential: change the root credential first",
+        ));
+    }
+    let encrypted_secret = secrets::encrypt(
+        &root,
+        &pair.access_key_id,
+        &Secret::new(pair.secret_access_key.as_str()),
+    );
+    let session_salt = credentials::random().secret_access_key.as_bytes().to_vec();
+    Ok(KeyPair {
+        access_key_id: pair.access_key_id.clone(),
+        encrypted_secret,
+        until_ms: None,
+        session_salt,
+    })
+}
+
+/// Validates the given parts of a request, and puts them into a key.
+async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+    if let Some(Permissions {
+        read,
+        write,
+        policy,
+        is_admin,
+        is_read_only_admin,
+    }) = request.permissions
+    {
+        if let Some(bucket) = read
+            .iter()
+            .chain(&write)
+            .find(|name| *name != "*" && BucketName::parse(name).is_err())
+        {
+            return Err(invalid(format!(
+                "{bucket} is not a bucket name: give a single bucket or '*' (prefixes need \
+                 --policy)",
+                bucket = quoted(bucket)
+            )));
+        }
+        key.read = read;
+        key.write = write;
+        key.is_admin = is_admin;
+        key.is_read_only_admin = is_read_only_admin;
+        for text in policy.iter().chain(&shorthand_policy(key)) {
+            Policy::parse(text, Holder::Key)
+                .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
+        }
+        key.policy = policy.unwrap_or_default();
+    }
+    if let Some(ms) = request.expires_ms {
+        if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
+            return Err(invalid(
+                "--expires must be in the future, and before the year 10000",
+            ));
+        }
+        key.expires_ms = Some(ms).filter(|ms| *ms != 0);
+    }
+    key.is_disabled = request.is_disabled.unwrap_or(key.is_disabled);
+    if let Some(trust) = request.web_identity {
+        key.web_identity = Some(with_issuer_keys(admin, trust).await?);
+    }
+    // Policies do not apply to admin operations, so these combinations would not do what they suggest.
+    if key.is_read_only_admin && (key.is_admin || !key.policy.is_empty()) {
+        return Err(invalid(
+            "a read-only administrator cannot also be an admin key or have a policy: use a second key for that",
+        ));
+    }
+    Ok(())
+}
+
+/// Validates a role's trust, and adds its issuer's keys.
+async fn with_issuer_keys(admin: &Admin, trust: WebIdentity) -> RpcResult<WebIdentity> {
+    let has_conditions = !trust.subjects.is_empty() || !trust.claims.is_empty();
+    if trust.issuer.is_empty() || trust.audience.is_empty() || !has_conditions {
+        return Err(invalid(
+            "a role needs --oidc-issuer, --oidc-audience, and --oidc-subject or --oidc-claim",
+        ));
+    }
+    if trust.claims.len() > CLAIM_RULES_MAX || trust.claims.iter().any(|rule| rule.name.is_empty())
+    {
+        return Err(invalid(format!(
+            "a role can have up to {CLAIM_RULES_MAX} of --oidc-claim, and each needs a name"
+        )));
+    }
+    let is_static = !trust.jwks.is_empty();
+    let issuer = trust.issuer.clone();
+    let ca = trust.ca.clone();
+    let jwks = if is_static {
+        web_identity::normalise_keys(&trust.jwks)
+            .map_err(|why| invalid(format!("cannot use --oidc-keys: {why}")))?
+    } else {
+        let fetch_keys = admin.fetch_issuer_keys;
+        let fetched = blocking(ISSUER_FETCH_TIMEOUT, move || Ok(fetch_keys(&issuer, &ca))).await;
+        fetched.and_then(|keys| Ok(keys?)).map_err(|why| {
+            ErrorCode::FailedPrecondition.with(format!(
+                "cannot fetch the issuer's keys ({why}): check --oidc-issuer and --oidc-ca, or \
+                 give --oidc-keys"
+            ))
+        })?
+    };
+    Ok(WebIdentity {
+        jwks,
+        is_static,
+        ..trust
+    })
+}
+
+/// Whether a key can have this name.
+pub fn is_valid_name(name: &str) -> bool {
+    let has_valid_characters = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte));
+    let is_reserved = name.eq_ignore_ascii_case(ROOT_NAME) || name.eq_ignore_ascii_case(ANONYMOUS);
+    (1..=64).contains(&name.len()) && has_valid_characters && !is_reserved
+}
+
+fn import_pair(pair: Pair) -> RpcResult<Credentials> {
+    Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
+        invalid(
+            "cannot import the pair: the access key id must have 3 to 128 characters (letters, \
+             digits or `_-.@+/`), and the secret 8 to 128 bytes without a control character",
+        )
+    })
+}
+
+pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
+    let name = request.name.clone();
+    if !is_valid_name(&name) {
+        return Err(invalid(format!(
+            "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not \
+             root or anonymous",
+            name = quoted(&name)
+        )));
+    }
+    let imported = request.pair.take().map(import_pair).transpose()?;
+    if imported.is_some() && request.web_identity.is_some() {
+        return Err(invalid(
+            "cannot import a pair for a role: a role has no access key id or secret",
+        ));
+    }
+    let mut key = KeyRecord {
+        name,
+        created_ms: unix_ms(),
+        ..KeyRecord::default()
+    };
+    apply_request(admin, request, &mut key).await?;
+    catch_up(admin).await?;
+    let pair = imported.clone().unwrap_or_else(credentials::random);
+    key.pairs.push(encrypt_pair(admin, &pair).await?);
+    commit(admin, &key.name, None, Some(&key)).await?;
+    let generated_secret = match imported {
+        Some(_) => None,
+        None => Some(pair.secret_access_key.to_string()),
+    };
+    Ok(report_with_warnings(admin, &key, generated_secret))
+}
+
+pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
+    catch_up(admin).await?;
+    let old = find_key(admin, &request.name)?;
+    let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
+    if request.pair.is_some() || becomes_role {
+        return Err(invalid(
+            "an update cannot change a pair or turn a key into a role: use `hamster key rotate` \
+             or `create`",
+        ));
+    }
+    let mut key = KeyRecord::clone(&old);
+    apply_request(admin, request, &mut key).await?;
+    // A session does not record why it was admitted, so it would get the rights that are now meant for others.
+    let ends_sessions = match (&old.web_identity, &key.web_identity) {
+        (Some(before), Some(after)) => !trusts_all_of(after, before),
+        _ => false,
+    };
+    if ends_sessions {
+        key.pairs = vec![encrypt_pair(admin, &credentials::random()).await?];
+    }
+    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    let mut report = report_with_warnings(admin, &key, None);
+    if ends_sessions {
+        report.warnings.push(
+            "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),
+        );
+    }
+    Ok(report)
+}
+
+/// Whether `after` certainly accepts every token that `before` accepts.
+fn trusts_all_of(after: &WebIdentity, before: &WebIdentity) -> bool {
+    let keeps_subjects = after.subjects.is_empty()
+        || (!before.subjects.is_empty()
+            && before
+                .subjects
+                .iter()
+                .all(|subject| after.subjects.contains(subject)));
+    let keeps_claim = |name: &str| {
+        let mut rules = before
+            .claims
+            .iter()
+            .filter(|rule| rule.name == name)
+            .peekable();
+        rules.peek().is_some() && rules.all(|rule| after.claims.contains(rule))
+    };
+    // Keys that are fetched change without an update. An operator who removes a given one may know that it has leaked.
+    let keeps_keys = !after.is_static || web_identity::has_all_keys(&after.jwks, &before.jwks);
+    after.issuer == before.issuer
+        && after.audience == before.audience
+        && after.ca == before.ca
+        && after.is_static == before.is_static
+        && keeps_keys
+        && keeps_subjects
+        && after.claims.iter().all(|rule| keeps_claim(&rule.name))
+}
+
+pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<KeyReport> {
+    catch_up(admin).await?;
+    let old = find_key(admin, &request.name)?;
+    let pair = credentials::random();
+    if key_state(admin, &old) == KeyState::Expired {
+        return Err(invalid(format!(
+            "the key {} has expired: extend it with `hamster key update --expires` first",
+            old.name
+        )));
+    }
+    let mut key = KeyRecord {
+        pairs: vec![encrypt_pair(admin, &pair).await?],
+        ..KeyRecord::clone(&old)
+    };
+    if request.grace_ms > 0 {
+        // Earlier pairs keep their grace too, so that a rotation whose reply was lost can be
+        // repeated.
+        let now_ms = trusted_time(admin)?;
+        let end_ms = now_ms
+            .saturating_add(request.grace_ms)
+            .min(LAST_SECOND * 1000);
+        for earlier in &old.pairs {
+            let until_ms = earlier.until_ms.unwrap_or(end_ms).min(end_ms);
+            if until_ms > now_ms {
+                key.pairs.push(KeyPair {
+                    until_ms: Some(until_ms),
+                    ..earlier.clone()
+                });
+            }
+        }
+    }
+    if key.pairs.len() > KEY_PAIRS_MAX {
+        return Err(invalid(format!(
+            "the key has reached the limit of {KEY_PAIRS_MAX} working pairs: wait until a grace \
+             period ends, or omit --grace"
+        )));
+    }
+    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    Ok(report(
+        admin,
+        &key,
+        Some(pair.secret_access_key.to_string()),
+    ))
+}
+
+/// Deletes a key. Every node passes a read barrier before it accepts a key, so the commit is all
+/// that is needed.
+pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
+    catch_up(admin).await?;
+    find_key(admin, &name)?;
+    commit(admin, &name, None, None).await?;
+    Ok(KeyName { name })
+}
+
+pub(super) async fn show(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyReport> {
+    catch_up(admin).await?;
+    let mut report = report_with_warnings(admin, &*find_key(admin, &name)?, None);
+    add_last_uses(admin, std::slice::from_mut(&mut report)).await?;
+    Ok(report)
+}
+
+pub(super) async fn list(admin: &Admin, after: KeyName) -> RpcResult<KeyPage> {
+    catch_up(admin).await?;
+    let mut keys: Vec<KeyReport> = admin
+        .metadata
+        .keys()
+        .all()
+        .into_iter()
+        .filter(|key| key.name > after.name)
+        .take(PAGE_KEYS)
+        .map(|key| report(admin, &key, None))
+        .collect();
+    add_last_uses(admin, &mut keys).await?;
+    Ok(KeyPage { keys })
+}
+
+async fn add_last_uses(admin: &Admin, reports: &mut [KeyReport]) -> RpcResult<()> {
+    let names: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();
+    for (report, used_ms) in reports
+        .iter_mut()
+        .zip(admin.metadata.last_uses(&names).await?)
+    {
+        report.last_used = used_ms.map(iso8601_string);
+    }
+    Ok(())
+}

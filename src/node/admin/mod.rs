@@ -1,0 +1,300 @@
+//! Administration of a running node.
+//!
+//! [`api`] declares the operations, `Admin` runs them on the Raft core (core 0), and the CLI calls
+//! them over the cluster port or the admin port. Every decision is made here, so the CLI only prints, asks and polls.
+
+pub mod api;
+pub(crate) mod backup;
+mod ca;
+mod can_stop;
+mod damaged;
+pub mod default_cors;
+mod dependents;
+mod drives;
+mod encryption;
+mod failure;
+mod join;
+mod keys;
+mod level;
+mod locate;
+mod parts;
+mod peers;
+mod progress;
+mod quota;
+mod recovery;
+mod settings;
+mod status;
+mod targets;
+mod token;
+mod topology;
+mod trace;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::drives::NodeDrives;
+use engine::ids::NodeId;
+use engine::io::Stream;
+use engine::placement::plan::Topology;
+pub(crate) use parts::{Monitoring, RepairControls, Secrets, StartGate};
+use raft::Metadata;
+use raft::state::command::{Authority, CommandKind, Outcome};
+use raft::state::generation::ADMIN_AUTHORITY_GENERATION;
+use raft::state::record::{Member, MemberState};
+use s3::auth::sigv4::keys::Credentials;
+
+use crate::changes::destination::Connector;
+use crate::cluster::join_server::{Admission, Candidate};
+use crate::cluster::peer_pool::PeerPool;
+use crate::cluster::server::Handler;
+use crate::cluster::{ErrorCode, Hello, MemberList, RpcError, RpcResult};
+use crate::health::ClusterMonitor;
+use crate::identity::NodeRecord;
+use crate::jobs::access_keys::FetchIssuerKeys;
+use crate::jobs::drives::DriveKeeper;
+use crate::text::quoted;
+
+/// The maximum number of times that a command is proposed while its caller's key keeps changing.
+const ATTEMPTS_MAX: usize = 5;
+
+/// The parts of a node that admin operations use.
+#[derive(Clone)]
+pub struct Admin {
+    /// This node's identity.
+    pub record: NodeRecord,
+    /// The Raft core's handle to the metadata.
+    pub metadata: Metadata,
+    /// This node's part of the Raft group.
+    pub(crate) group: raft::Node,
+    /// The Raft core's connections to the other members.
+    pub(crate) peers: Rc<PeerPool>,
+    /// Tells whether the node has finished its start.
+    pub(crate) start: StartGate,
+    /// This node's keys, credentials and certificates.
+    pub(crate) secrets: Secrets,
+    /// What this node has observed.
+    pub(crate) monitoring: Monitoring,
+    /// The redundancy of the stored blobs, and the rate at which it is restored.
+    pub(crate) repair: RepairControls,
+    /// Adds drives.
+    pub(crate) drive_keeper: DriveKeeper,
+    /// The backups that `hamster backup` is fetching.
+    pub(crate) backups: Rc<backup::Exports>,
+    /// Makes the clients with which targets are tested.
+    pub(crate) connector: Arc<dyn Connector>,
+    /// Fetches the keys of a new role's issuer.
+    pub(crate) fetch_issuer_keys: FetchIssuerKeys,
+    /// Checks the caller of the running operation; see [`api::Caller::authorise`].
+    pub(crate) authorise: Option<level::Authorise>,
+}
+
+impl Admin {
+    /// Returns this node's root credentials; `None` if it has none.
+    pub fn root_credentials(&self) -> Option<&Credentials> {
+        self.secrets.roots.credentials.as_ref()
+    }
+
+    /// Publishes and logs the cluster's health for as long as the core runs.
+    pub async fn monitor_cluster(self) {
+        let monitor = ClusterMonitor {
+            metadata: self.metadata.clone(),
+            peers: self.peers.clone(),
+            registry: self.monitoring.stats.clone(),
+            last_contacts: self.monitoring.last_contacts.clone(),
+        };
+        monitor.run(|| status::local(&self)).await;
+    }
+
+    /// Waits until the node can commit commands.
+    async fn wait_for_start(&self) -> RpcResult<()> {
+        self.start.wait(&self.monitoring.health).await
+    }
+
+    /// Returns this node's drives.
+    fn drives(&self) -> &NodeDrives {
+        self.peers.cluster.local().node_drives()
+    }
+
+    /// Returns the topology, and waits until the census includes everything that was acknowledged
+    /// before.
+    ///
+    /// The order matters. A drive commits the list of its missing shards before it reports itself
+    /// as verified, so only a barrier after that report is sure to include the list.
+    async fn current_topology(&self) -> RpcResult<Topology> {
+        loop {
+            let topology = self.peers.cluster.topology();
+            self.metadata.read_barrier().await?;
+            if self.is_current(&topology) {
+                return Ok(topology);
+            }
+        }
+    }
+
+    /// Whether the layout has not changed since a topology was taken.
+    fn is_current(&self, topology: &Topology) -> bool {
+        Rc::ptr_eq(&topology.layout, &self.peers.cluster.layout())
+    }
+
+    /// Returns this node's own member record.
+    fn own_member(&self) -> RpcResult<Member> {
+        self.member(&self.record.node_id().to_string())
+    }
+
+    /// Commits a command under its caller's authority, and returns its outcome. Operations change the metadata in no other way.
+    ///
+    /// An operation can wait for seconds, so apply hands the command back if the caller's records have changed, as it does with the
+    /// write of an S3 request. The caller is then checked again.
+    async fn commit(&self, mut command: CommandKind) -> RpcResult<Outcome> {
+        let Some(authorise) = &self.authorise else {
+            return Ok(self.metadata.commit(command).await?);
+        };
+        for _ in 0..ATTEMPTS_MAX {
+            self.metadata.read_barrier().await?;
+            let authority = authorise().ok_or_else(lost_authority)?;
+            // Until the upgrade is complete, the check above is the last one.
+            if self.metadata.generation() >= ADMIN_AUTHORITY_GENERATION {
+                command = command.under(authority);
+            }
+            match self.metadata.commit(command).await? {
+                Outcome::Stale(returned) => command = *returned,
+                Outcome::CredentialsExpired => return Err(lost_authority()),
+                outcome => return Ok(outcome),
+            }
+            self.metadata.wait_for_cores().await?;
+        }
+        Err(ErrorCode::Unavailable
+            .with("your key keeps changing, so the change was not made: try again"))
+    }
+
+    /// Returns the check of the other member that has this public key.
+    fn authorise_member(&self, key: &[u8]) -> level::Authorise {
+        let metadata = self.metadata.clone();
+        let key = key.to_vec();
+        Rc::new(move || {
+            let members = metadata.members();
+            let is_member = members.iter().any(|member| member.record.admits(&key));
+            is_member.then(|| Authority {
+                member_key: Some(key.clone()),
+                ..Authority::default()
+            })
+        })
+    }
+
+    /// Finds a member by name, number or id. Ignores removed members.
+    fn member(&self, text: &str) -> RpcResult<Member> {
+        let members = self.metadata.members();
+        let current_members = members
+            .iter()
+            .filter(|member| member.record.state() != MemberState::Removed);
+        let member = find_member(text, current_members, |Member { number, record }| {
+            (
+                &record.name,
+                (*number).into(),
+                Some(NodeId(record.node_id.to_bytes())),
+            )
+        });
+        member.cloned()
+    }
+}
+
+/// Returns the error that asks the operator to confirm these consequences.
+fn needs_consent(consequences: &str) -> RpcError {
+    ErrorCode::FailedPrecondition.with(format!(
+        "{consequences}. Nothing was changed: to confirm, pass --yes"
+    ))
+}
+
+fn lost_authority() -> RpcError {
+    ErrorCode::Denied.with(
+        "your credential was revoked, has expired or has lost its level during the operation, so \
+         the change was not made: use another credential",
+    )
+}
+
+fn unexpected(outcome: &Outcome) -> RpcError {
+    ErrorCode::Internal.with(format!("the command had an unexpected outcome: {outcome}"))
+}
+
+impl Handler for Admin {
+    async fn authorize(&self, hello: &Hello, key: &[u8]) -> RpcResult<Hello> {
+        self.peers.authorize(hello, key).await
+    }
+
+    fn adopt(&self, hello: Hello, stream: Stream) {
+        self.peers.adopt(hello, stream);
+    }
+
+    fn members(&self) -> MemberList {
+        self.peers.member_list()
+    }
+
+    async fn admit(&self, candidate: Candidate) -> RpcResult<Admission> {
+        join::admit(self, candidate).await
+    }
+
+    async fn call(
+        &self,
+        caller: &str,
+        key: Option<&[u8]>,
+        kind: u16,
+        body: &[u8],
+    ) -> RpcResult<Vec<u8>> {
+        // The cluster port has checked that the caller holds a member's key.
+        let caller = api::Caller {
+            description: caller,
+            level: api::Level::Local,
+            authorise: key.map(|key| self.authorise_member(key)),
+        };
+        api::dispatch(self, caller, kind, body).await
+    }
+}
+
+/// Finds the member that `text` identifies by name, number or id. `describe` returns those three
+/// for a member.
+///
+/// # Errors
+/// No member matches, or the text is the name of one member and the number or id of another.
+fn find_member<'a, M>(
+    text: &str,
+    members: impl IntoIterator<Item = &'a M>,
+    describe: impl Fn(&'a M) -> (&'a str, u32, Option<NodeId>),
+) -> RpcResult<&'a M> {
+    let mut matches = members.into_iter().filter(|member| {
+        let (name, number, id) = describe(member);
+        let is_id = id.is_some() && text.parse().ok() == id;
+        text == name || text.parse() == Ok(number) || is_id
+    });
+    match (matches.next(), matches.next()) {
+        (Some(member), None) => Ok(member),
+        (None, _) => Err(ErrorCode::NotFound.with(format!(
+            "no member has the name, number or id {text}: `hamster status` lists the members",
+            text = quoted(text)
+        ))),
+        (Some(_), Some(_)) => Err(ErrorCode::InvalidRequest.with(format!(
+            "{text} matches two members: give the id that `hamster status --json` shows",
+            text = quoted(text)
+        ))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_is_found_by_name_number_or_id_unless_that_is_ambiguous() {
+        let members = [("a", 1), ("3", 2), ("c", 3)];
+        let find = |text: &str| {
+            let found = find_member(text, &members, |&(name, number)| {
+                (name, number, Some(NodeId([number as u8; 16])))
+            });
+            found.map(|member| member.1).map_err(|error| error.code())
+        };
+        assert_eq!(
+            ["a", "2", "c", &NodeId([3; 16]).to_string()].map(find),
+            [Ok(1), Ok(2), Ok(3), Ok(3)]
+        );
+        assert_eq!(find("3"), Err(ErrorCode::InvalidRequest));
+        assert_eq!(["d", "4", ""].map(find), [Err(ErrorCode::NotFound); 3]);
+    }
+}

@@ -1,0 +1,482 @@
+//! Reports the progress of a drain and a removal, and starts, cancels and reports `optimize` and
+//! the scrub.
+
+use std::time::Duration;
+
+use engine::io::{now, sleep};
+use engine::placement::PARTITIONS;
+use engine::placement::group::{BlobCount, Group};
+use engine::placement::layout::Role;
+use engine::placement::plan::{Reason, Topology, reencode_reason};
+use raft::state::command::{ChangeSettings, TopologyChange};
+use raft::state::generation::CHECK_GENERATION;
+use raft::state::key;
+use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::status;
+use super::topology::Target;
+use super::{Admin, needs_consent};
+use crate::cluster::RpcResult;
+use crate::health;
+use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
+use crate::jobs::Job;
+use crate::jobs::repair::PAUSED_BY_RECOVERY;
+use crate::jobs::scrub::Scrub;
+use crate::limits::REPAIR_BACKOFF_MAX;
+
+/// How long `optimize` waits for a new member to serve. It is well within the operation's time limit.
+const JOIN_WAIT: Duration = Duration::from_secs(8);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of a long operation. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[repr(i32)]
+pub enum ProgressState {
+    /// Work is left.
+    Running = 0,
+    /// The operation is complete.
+    Done = 1,
+    /// The operation was cancelled or undone, or never began.
+    Cancelled = 2,
+}
+
+/// The progress of a long operation. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+pub struct Progress {
+    /// The operation's state.
+    #[prost(enumeration = "ProgressState", tag = "1")]
+    #[serde(serialize_with = "by_name::<ProgressState, _, _>")]
+    #[schemars(with = "Option<ProgressState>")]
+    pub state: i32,
+    /// The blobs that are left. For a scrub: an estimate of the shards.
+    #[prost(message, required, tag = "2")]
+    pub left: Count,
+    /// The recent rate of all nodes together.
+    #[prost(double, tag = "3")]
+    pub bytes_per_second: f64,
+    /// The time that the rest takes at that rate, if known.
+    #[prost(uint64, optional, tag = "4")]
+    pub eta_seconds: Option<u64>,
+    /// Why the operation is blocked and what to do; empty if it is not blocked.
+    #[prost(string, tag = "5")]
+    pub obstacle: String,
+}
+
+impl Progress {
+    fn new(state: ProgressState, left: BlobCount) -> Progress {
+        Progress {
+            state: state.into(),
+            left: left.into(),
+            ..Progress::default()
+        }
+    }
+
+    fn at_rate(self, bytes_per_second: f64) -> Progress {
+        Progress {
+            bytes_per_second,
+            eta_seconds: eta_seconds(self.left.bytes, bytes_per_second),
+            ..self
+        }
+    }
+}
+
+impl AsRef<Progress> for Progress {
+    fn as_ref(&self) -> &Progress {
+        self
+    }
+}
+
+/// What to do with a job. Numbers are frozen.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, Deserialize, JsonSchema,
+)]
+#[repr(i32)]
+#[serde(rename_all = "lowercase")]
+pub enum JobAction {
+    /// Only report the job's progress.
+    Show = 0,
+    /// Start the job.
+    Start = 1,
+    /// Cancel the job.
+    Cancel = 2,
+}
+
+/// The request of [`super::api::Optimize`] and [`super::api::Scrub`]. Field numbers are frozen.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct JobRequest {
+    /// What to do.
+    #[prost(enumeration = "JobAction", tag = "1")]
+    #[serde(deserialize_with = "crate::json::named::<JobAction, _>")]
+    #[serde(serialize_with = "by_name::<JobAction, _, _>")]
+    #[schemars(with = "JobAction", extend("default" = "show"))]
+    pub action: i32,
+    /// The operator has agreed that `optimize` lowers the failures that some objects tolerate.
+    #[prost(bool, tag = "2")]
+    pub confirmed: bool,
+}
+
+impl JobRequest {
+    /// Whether the request does more than ask for the progress.
+    pub(super) fn is_change(&self) -> bool {
+        self.action() != JobAction::Show
+    }
+
+    /// Whether the request agrees to consequences that need the operator's consent.
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed
+    }
+
+    /// Returns whether to start or to cancel the job; `None` for neither.
+    fn starts(self) -> Option<bool> {
+        match self.action() {
+            JobAction::Show => None,
+            JobAction::Start => Some(true),
+            JobAction::Cancel => Some(false),
+        }
+    }
+}
+
+/// One node's part in the requested scrub. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+pub struct NodeScrub {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Whether the node is up. A node that is down does its part when it returns.
+    #[prost(bool, tag = "2")]
+    pub reachable: bool,
+    /// Whether the node's pass is complete.
+    #[prost(bool, tag = "3")]
+    pub finished: bool,
+    /// The completed part of the node's pass, from 0 to 1.
+    #[prost(double, tag = "4")]
+    pub fraction: f64,
+    /// The shards that the node has read.
+    #[prost(uint64, tag = "5")]
+    pub shards: u64,
+    /// The size of the intact shards, bytes.
+    #[prost(uint64, tag = "6")]
+    pub bytes: u64,
+    /// The shards that are missing or corrupt.
+    #[prost(uint64, tag = "7")]
+    pub damaged: u64,
+    /// The shards that the node has not read, because their drive is missing or faulty.
+    #[prost(uint64, tag = "8")]
+    pub skipped: u64,
+    /// What the check of the node's metadata found wrong, and could not repair.
+    #[prost(string, optional, tag = "9")]
+    pub inconsistency: Option<String>,
+    /// How often the running node has rebuilt its metadata store after damage.
+    #[prost(uint64, tag = "10")]
+    pub rebuilds: u64,
+}
+
+/// The response of [`super::api::Scrub`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+pub struct ScrubReport {
+    /// The progress of the nodes that are up.
+    #[prost(message, required, tag = "1")]
+    pub progress: Progress,
+    /// Each node's part.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: Vec<NodeScrub>,
+}
+
+impl AsRef<Progress> for ScrubReport {
+    fn as_ref(&self) -> &Progress {
+        &self.progress
+    }
+}
+
+pub(super) async fn drain(admin: &Admin, target: Target) -> RpcResult<Progress> {
+    admin.wait_for_start().await?;
+    let topology = admin.current_topology().await?;
+    let command = target.command(TopologyChange::Drain);
+    let is_target_drive =
+        |drive| command.concerns(drive) && topology.layout.position(drive).is_some();
+    let mut drives = topology
+        .layout
+        .drives()
+        .iter()
+        .filter(|drive| command.concerns(drive.id));
+    let is_draining = drives.all(|drive| drive.role == Role::Draining);
+    let mut progress = planner_progress(admin, &topology, |group| {
+        group.drives.iter().any(|drive| is_target_drive(*drive))
+    })
+    .await;
+    if !is_draining {
+        progress.set_state(ProgressState::Cancelled);
+    }
+    Ok(progress)
+}
+
+/// Reports a removal. It skips the read barrier, which might never complete on a node that is being
+/// removed.
+pub(super) async fn removal(admin: &Admin, target: Target) -> RpcResult<Progress> {
+    let members = admin.metadata.members();
+    let member = members
+        .iter()
+        .find(|member| u32::from(member.number) == target.node);
+    let removal = target.command(TopologyChange::Remove);
+    let state = match member {
+        None => ProgressState::Done,
+        // The command no longer applies once its target is gone.
+        Some(member) if removal.applied_to(&member.record).is_none() => ProgressState::Done,
+        Some(member) if member.record.state() == MemberState::Leaving => ProgressState::Running,
+        Some(_) => ProgressState::Cancelled,
+    };
+    let mut progress = Progress::new(state, BlobCount::default());
+    if state == ProgressState::Running {
+        progress.obstacle =
+            "the node needs a quorum of the other voters to give up its vote: start the voters \
+             that are down"
+                .to_owned();
+    }
+    Ok(progress)
+}
+
+pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Progress> {
+    admin.wait_for_start().await?;
+    if request.action() == JobAction::Start {
+        let joining = wait_for_joining_members(admin).await;
+        if !request.confirmed {
+            check_optimize(admin, joining).await?;
+        }
+    }
+    if request.is_change() {
+        let change = ChangeSettings {
+            optimize: request.starts(),
+            ..ChangeSettings::default()
+        };
+        admin.change_settings(change).await?;
+    }
+    let topology = admin.current_topology().await?;
+    let profile = topology.layout.profile();
+    let mut progress = planner_progress(admin, &topology, |group| {
+        group.profile != group.wanted(profile)
+    })
+    .await;
+    if progress.state() == ProgressState::Running && !topology.layout.is_optimizing() {
+        progress.set_state(ProgressState::Cancelled);
+    }
+    Ok(progress)
+}
+
+/// Waits for members that were just admitted, because they may change the profile. Returns the name
+/// of one that does not serve in time.
+async fn wait_for_joining_members(admin: &Admin) -> Option<String> {
+    let deadline = now() + JOIN_WAIT;
+    loop {
+        let members = admin.metadata.members();
+        let joining = members
+            .iter()
+            .find(|member| member.record.state() == MemberState::Joining)?;
+        if now() >= deadline {
+            return Some(joining.record.name.clone());
+        }
+        sleep(JOIN_POLL_INTERVAL).await;
+    }
+}
+
+/// Refuses to optimize while a member is `joining`, or if some blobs would tolerate fewer failures
+/// afterwards. It gives all reasons, because one consent covers them all.
+async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()> {
+    let layout = admin.current_topology().await?.layout;
+    let mut weakened = BlobCount::default();
+    let visit = |group: Group, count| {
+        // Repair and drains re-encode some groups even without `optimize`, so skip those groups.
+        if reencode_reason(&layout, &group).is_none()
+            && layout.is_safer(group.profile, group.wanted(layout.profile()))
+        {
+            weakened += count;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    let mut reasons = Vec::new();
+    if let Some(name) = joining {
+        reasons.push(format!(
+            "{name} has joined but does not serve yet, and may change the profile: repeat this \
+             when `hamster status` shows it as active"
+        ));
+    }
+    if weakened.blobs > 0 {
+        reasons.push(format!(
+            "{} would tolerate fewer failures with the profile {}",
+            Count::from(weakened),
+            layout.profile()
+        ));
+    }
+    if reasons.is_empty() {
+        return Ok(());
+    }
+    Err(needs_consent(&reasons.join("; ")))
+}
+
+/// Reports the planner's progress with the groups that `is_pending` selects.
+async fn planner_progress(
+    admin: &Admin,
+    topology: &Topology,
+    is_pending: impl Fn(&Group) -> bool,
+) -> Progress {
+    let mut pending_blobs = BlobCount::default();
+    let mut has_step = false;
+    let mut is_readable = false;
+    let visit = |group: Group, count| {
+        if is_pending(&group) {
+            pending_blobs += count;
+            has_step = has_step || topology.plan(&group).is_some();
+            is_readable |= group.margin(|drive| topology.is_available(drive)) >= 0;
+        }
+    };
+    admin.metadata.census().for_each(|_| true, visit).await;
+    if pending_blobs.blobs == 0 {
+        return Progress::new(ProgressState::Done, pending_blobs);
+    }
+    let status = status::with_peers(admin).await;
+    let jobs: Vec<_> = status
+        .jobs
+        .iter()
+        .filter(|job| is_planned(&job.name))
+        .collect();
+    let rate: f64 = jobs.iter().map(|job| job.bytes_per_second).sum();
+    let error = jobs
+        .iter()
+        .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
+    let obstacle = if status.awaits_readmission() {
+        PAUSED_BY_RECOVERY.to_owned()
+    } else if !is_readable {
+        "the remaining blobs cannot be read: bring back the nodes or drives that are down, or see \
+         `hamster damaged`"
+            .to_owned()
+    } else if !has_step {
+        let obstacle = health::why_stuck(&status);
+        format!("{}: {}", obstacle.cause, obstacle.next_step)
+    } else if let Some(error) = error
+        // A large blob takes long without changing the counts, so failed steps count only while no
+        // other runs.
+        && !is_any_step_running(admin, &status)
+    {
+        format!("{error}; see `hamster jobs`")
+    } else {
+        String::new()
+    };
+    Progress {
+        obstacle,
+        ..Progress::new(ProgressState::Running, pending_blobs)
+    }
+    .at_rate(rate)
+}
+
+/// Whether the planner chooses the work of the job with this name.
+fn is_planned(job: &str) -> bool {
+    Reason::ALL.iter().any(|reason| reason.name() == job)
+}
+
+fn is_any_step_running(admin: &Admin, status: &Status) -> bool {
+    // The first report is this node's. Its jobs are sums, which count as running while work is
+    // pending.
+    let mut peers_jobs = status.all().skip(1).flat_map(|peer| &peer.jobs);
+    let own_jobs = admin.monitoring.stats.jobs();
+    peers_jobs.any(|job| job.running && is_planned(&job.name))
+        || own_jobs
+            .iter()
+            .any(|job| job.is_busy && is_planned(job.name))
+}
+
+pub(super) async fn scrub(admin: &Admin, request: JobRequest) -> RpcResult<ScrubReport> {
+    admin.wait_for_start().await?;
+    if request.is_change() {
+        let change = ChangeSettings {
+            scrub: request.starts(),
+            ..ChangeSettings::default()
+        };
+        admin.change_settings(change).await?;
+    }
+    admin.metadata.read_barrier().await?;
+    let settings = admin.metadata.settings();
+    let records = admin.metadata.scrubs().await?;
+    let status = status::with_peers(admin).await;
+    let mut nodes = Vec::new();
+    let mut unread_shards = BlobCount::default();
+    for member in status.members.iter().filter(|member| member.is_counted()) {
+        let record = records
+            .get(&(member.number as u16))
+            .cloned()
+            .unwrap_or_default();
+        let mut node = node_scrub(member, &record, settings.scrub_request);
+        match status
+            .of(member)
+            .and_then(|report| report.metadata.as_ref())
+        {
+            Some(metadata) => {
+                node.finished &= metadata.scrub_request >= settings.scrub_request;
+                node.inconsistency.clone_from(&metadata.inconsistency);
+                node.rebuilds = metadata.rebuilds;
+            }
+            None => node.finished &= member.generation < CHECK_GENERATION,
+        }
+        if node.reachable {
+            let unread_fraction = 1.0 - node.fraction;
+            for drive in &member.drives {
+                unread_shards += BlobCount {
+                    blobs: (drive.shards as f64 * unread_fraction) as u64,
+                    bytes: (drive.used_bytes as f64 * unread_fraction) as u64,
+                };
+            }
+        }
+        nodes.push(node);
+    }
+    let state = if settings.is_scrub_cancelled || settings.scrub_request == 0 {
+        ProgressState::Cancelled
+    } else if nodes.iter().all(|node| node.finished || !node.reachable) {
+        ProgressState::Done
+    } else {
+        ProgressState::Running
+    };
+    let job = status
+        .jobs
+        .iter()
+        .find(|job| job.name == Scrub::NAME)
+        .cloned()
+        .unwrap_or_default();
+    let obstacle = job
+        .error_within(health::RECENT_ERROR)
+        .unwrap_or_default()
+        .to_owned();
+    Ok(ScrubReport {
+        progress: Progress {
+            obstacle,
+            ..Progress::new(state, unread_shards)
+        }
+        .at_rate(job.bytes_per_second),
+        nodes,
+    })
+}
+
+fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub {
+    let finished = record.finished_request >= request;
+    let (findings, fraction) = if finished {
+        (record.last, 1.0)
+    } else if record.started_request >= request {
+        let partition = key::partition_in_index(&record.cursor);
+        (record.current, f64::from(partition) / f64::from(PARTITIONS))
+    } else {
+        (ScrubFindings::default(), 0.0)
+    };
+    NodeScrub {
+        name: member.name.clone(),
+        reachable: member.reachable,
+        finished,
+        fraction,
+        shards: findings.shards,
+        bytes: findings.bytes,
+        damaged: findings.damaged,
+        skipped: findings.skipped,
+        inconsistency: None,
+        rebuilds: 0,
+    }
+}

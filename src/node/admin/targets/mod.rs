@@ -1,0 +1,228 @@
+//! The handlers of `hamster target`, `hamster replication` and `hamster watch`.
+
+pub(super) mod rules;
+pub(super) mod watch;
+
+use std::time::Duration;
+
+use engine::io::{timeout, unix_ms};
+use raft::limits::TARGETS_MAX;
+use raft::state::command::{ChangeTarget, CommandKind, Outcome, TargetRefusal};
+use raft::state::record::{TargetRecord, is_valid_target_name};
+use s3::auth::sigv4::keys::Secret;
+use s3::http::time::iso8601_string;
+use s3::name::BucketName;
+
+use super::api::Empty;
+use super::{Admin, unexpected};
+use crate::changes::destination::{Replica, ReplicaKind, Target, TargetSecrets};
+use crate::changes::targets::{
+    TargetList, TargetName, TargetReport, TargetRequest, TestReport, TestRequest, definition,
+};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::health::report::Moment;
+use crate::text::{quoted, storable};
+
+/// The time limit of a test message.
+pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(18);
+
+impl Admin {
+    /// Returns the cluster's epoch and this node's time.
+    pub(super) fn moment(&self) -> Moment {
+        Moment {
+            epoch: self.metadata.settings().epoch,
+            now_ms: unix_ms(),
+        }
+    }
+}
+
+fn invalid(why: impl Into<String>) -> RpcError {
+    ErrorCode::InvalidRequest.with(why.into())
+}
+
+fn not_found(name: &str) -> RpcError {
+    ErrorCode::NotFound.with(format!(
+        "no target has the name {}: `hamster target list` lists them",
+        quoted(name)
+    ))
+}
+
+/// Returns all targets, including every change that was acknowledged before.
+async fn current_targets(admin: &Admin) -> RpcResult<Vec<TargetRecord>> {
+    admin.wait_for_start().await?;
+    admin.metadata.read_barrier().await?;
+    Ok(admin.metadata.targets().await?)
+}
+
+async fn find(admin: &Admin, name: &str) -> RpcResult<TargetRecord> {
+    let targets = current_targets(admin).await?;
+    targets
+        .into_iter()
+        .find(|target| target.name == name)
+        .ok_or_else(|| not_found(name))
+}
+
+async fn root_secret(admin: &Admin) -> RpcResult<Secret> {
+    admin.secrets.roots.agreed().await?.ok_or_else(|| {
+        ErrorCode::FailedPrecondition.with(
+            "this node lacks the cluster's root credential, which encrypts the secrets of targets: run the command at a node \
+             that serves S3",
+        )
+    })
+}
+
+async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
+    let name = change.name.clone();
+    let is_new = change.revision.is_none();
+    let why = match admin
+        .commit(CommandKind::ChangeTarget(Box::new(change)))
+        .await?
+    {
+        Outcome::Done => return Ok(()),
+        Outcome::TargetRefused(TargetRefusal::NotFound) => return Err(not_found(&name)),
+        Outcome::TargetRefused(TargetRefusal::Changed) if is_new => {
+            format!("the target {name} exists: change it with `hamster target update`")
+        }
+        Outcome::TargetRefused(TargetRefusal::Changed) => {
+            format!("the target {name} was changed meanwhile: try again")
+        }
+        Outcome::TargetRefused(TargetRefusal::InUse) => format!(
+            "rules use the target {name}: `hamster target show {name}` lists them. Remove them from their buckets. A removed rule \
+             stays until a few seconds after its notifications are delivered or discarded, and its gaps are acknowledged"
+        ),
+        Outcome::TargetRefused(TargetRefusal::TooManyTargets) => {
+            format!("the cluster has {TARGETS_MAX} targets, which is the limit: remove one")
+        }
+        other => return Err(unexpected(&other)),
+    };
+    Err(ErrorCode::FailedPrecondition.with(why))
+}
+
+pub(super) async fn add(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {
+    if !is_valid_target_name(&request.name) {
+        return Err(invalid(format!(
+            "{} cannot be the name of a target: use 1 to 64 letters, digits, hyphens and underscores",
+            quoted(&request.name)
+        )));
+    }
+    admin.wait_for_start().await?;
+    let record = TargetRecord {
+        name: request.name.clone(),
+        ..TargetRecord::default()
+    };
+    save(admin, record, request, None).await
+}
+
+pub(super) async fn update(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {
+    let record = find(admin, &request.name).await?;
+    let revision = Some(record.revision);
+    save(admin, record, request, revision).await
+}
+
+async fn save(
+    admin: &Admin,
+    record: TargetRecord,
+    request: TargetRequest,
+    revision: Option<u64>,
+) -> RpcResult<TargetReport> {
+    let root = root_secret(admin).await?;
+    let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
+    let old_secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
+    let old_signing_key = old_secrets.signing_key.clone();
+    let Target {
+        mut record,
+        secrets,
+    } = definition::change(record, old_secrets, request).map_err(invalid)?;
+    record.encrypted_secrets = secrets.encrypt(&root, &record.name);
+    let change = ChangeTarget {
+        name: record.name.clone(),
+        revision,
+        new: Some(record.clone()),
+    };
+    commit(admin, change).await?;
+    let TargetSecrets { signing_key, .. } = secrets;
+    Ok(TargetReport {
+        signing_key: (signing_key != old_signing_key).then_some(signing_key),
+        ..TargetReport::of(&record)
+    })
+}
+
+pub(super) async fn remove(admin: &Admin, request: TargetName) -> RpcResult<TargetName> {
+    let record = find(admin, &request.name).await?;
+    let change = ChangeTarget {
+        name: record.name,
+        revision: Some(record.revision),
+        new: None,
+    };
+    commit(admin, change).await?;
+    Ok(request)
+}
+
+pub(super) async fn list(admin: &Admin, _: Empty) -> RpcResult<TargetList> {
+    let targets = current_targets(admin).await?;
+    Ok(TargetList {
+        targets: targets.iter().map(TargetReport::of).collect(),
+    })
+}
+
+pub(super) async fn test(
+    admin: &Admin,
+    TestRequest { name, bucket }: TestRequest,
+) -> RpcResult<TestReport> {
+    let record = find(admin, &name).await?;
+    if let Some(bucket) = &bucket
+        && (!record.is_s3() || BucketName::parse(bucket).is_err())
+    {
+        return Err(invalid("--bucket must name a bucket at an S3 target"));
+    }
+    let Some(target) = Target::unlock(record, &admin.secrets.roots.table()) else {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "this node cannot decrypt the secrets of the target {name}: ask a node that serves S3, or see `hamster status`"
+        )));
+    };
+    let connector = &admin.connector;
+    let attempt = async {
+        if target.record.is_s3() {
+            let replica = connector
+                .site(target)
+                .probe(bucket)
+                .await
+                .map_err(|error| error.text)?;
+            return Ok(describe(replica.as_ref()));
+        }
+        // AWS, "Event message structure": the test message.
+        let document = serde_json::json!({"Service": "Hamster", "Event": "s3:TestEvent", "Time": iso8601_string(unix_ms())});
+        connector
+            .sink(target)
+            .deliver_test(document.to_string())
+            .await
+            .map_err(|error| error.text)?;
+        Ok("it has accepted a test message".to_owned())
+    };
+    let no_response = |_| {
+        Err(format!(
+            "it did not respond within {} s",
+            TEST_TIMEOUT.as_secs()
+        ))
+    };
+    let result: Result<String, String> = timeout(TEST_TIMEOUT, attempt)
+        .await
+        .unwrap_or_else(no_response);
+    Ok(TestReport {
+        is_working: result.is_ok(),
+        result: result.unwrap_or_else(|error| storable(&error)),
+    })
+}
+
+fn describe(replica: Option<&Replica>) -> String {
+    let Some(replica) = replica else {
+        return "it accepts the key".to_owned();
+    };
+    let kept = match replica.kind {
+        ReplicaKind::Hamster => "is in a Hamster, and keeps all versions with their ids and times",
+        ReplicaKind::Versioned => "keeps versions, with its own ids and times",
+        ReplicaKind::Unversioned => "has no versioning, so it keeps only the current objects",
+    };
+    let lock = if replica.has_lock { "has" } else { "has no" };
+    format!("the bucket {kept}. It {lock} Object Lock")
+}

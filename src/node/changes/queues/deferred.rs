@@ -1,0 +1,274 @@
+//! Works off the entries that were set aside, in passes over their rows.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine::io::{Semaphore, now, sleep};
+use raft::limits::JOB_BATCH;
+use raft::state::changes::read::Chunk;
+use raft::state::key;
+use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
+
+use super::{Courier, Effect, Queues};
+use crate::changes::worker::{Condition, Forever, Stop, Worker, persist};
+use crate::limits::{
+    COPY_RETRY_PAUSE_LAST, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY, TARGET_BACKOFF_MAX,
+};
+
+/// The pause between two passes over the waiting versions.
+const WAITING_PAUSE: Duration = Duration::from_millis(100);
+/// The pauses between the passes over the failed entries double from this one, until one succeeds.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_secs(2);
+/// While none succeeds, the pause is also at least this multiple of a pass's duration.
+const RETRY_PAUSE_FACTOR: u32 = 4;
+
+/// What is known about the rows of one state. Times are milliseconds since 1970.
+#[derive(Default)]
+struct Rows {
+    /// No row is older than this; `None` if there is no row.
+    since_ms: Cell<Option<u64>>,
+    /// The oldest row that the current pass has seen, or that was added since it began.
+    seen_ms: Cell<Option<u64>>,
+}
+
+impl Rows {
+    fn note(&self, since_ms: u64) {
+        for oldest in [&self.since_ms, &self.seen_ms] {
+            oldest.set(Some(oldest.get().map_or(since_ms, |ms| ms.min(since_ms))));
+        }
+    }
+}
+
+/// What is known about the entries that were set aside.
+pub(super) struct State {
+    /// Indexed by [`DeferredState`].
+    rows: [Rows; 2],
+    added: Condition,
+    /// Whether a failed entry has succeeded since the last pass.
+    has_recovered: Cell<bool>,
+}
+
+impl State {
+    pub(super) fn new(consumer: &ConsumerRecord) -> State {
+        let rows = [consumer.waiting, consumer.failed].map(|count| {
+            let rows = Rows::default();
+            if count > 0 {
+                rows.note(
+                    consumer
+                        .progress
+                        .deferred_since_ms
+                        .unwrap_or_else(engine::io::unix_ms),
+                );
+            }
+            rows
+        });
+        State {
+            rows,
+            added: Condition::default(),
+            has_recovered: Cell::new(false),
+        }
+    }
+}
+
+pub(in crate::changes) async fn read_chunk(
+    worker: &Worker,
+    state: DeferredState,
+    start: Option<Vec<u8>>,
+) -> Result<Chunk<DeferredRecord>, Stop> {
+    let metadata = worker.metadata();
+    persist(async || {
+        metadata
+            .deferred_versions(worker.id, state, start.clone(), JOB_BATCH)
+            .await
+    })
+    .await
+}
+
+/// Deletes the rows of a consumer whose rule is gone.
+pub(in crate::changes) async fn purge(worker: &Worker) -> Forever {
+    for state in [DeferredState::Waiting, DeferredState::Failed] {
+        let mut start = None;
+        loop {
+            let (records, next) = read_chunk(worker, state, start).await?;
+            for record in records {
+                worker.resolve(record);
+            }
+            worker.wait_for_room().await;
+            start = next;
+            if start.is_none() {
+                break;
+            }
+        }
+    }
+    worker.flush().await;
+    Err(Stop::Released)
+}
+
+impl Queues {
+    /// Whether there may be rows in this state, saved or not.
+    pub(in crate::changes) fn has_rows(&self, state: DeferredState) -> bool {
+        self.deferred.rows[state as usize].since_ms.get().is_some()
+    }
+
+    /// Gives an entry a row in its record's state.
+    pub(in crate::changes) fn set_aside(&self, record: DeferredRecord) {
+        self.deferred.rows[record.state() as usize].note(record.since_ms);
+        self.publish_age();
+        self.worker.defer(record);
+        self.deferred.added.changed();
+    }
+
+    fn publish_age(&self) {
+        let since_ms = self
+            .deferred
+            .rows
+            .iter()
+            .filter_map(|rows| rows.since_ms.get())
+            .min();
+        if self
+            .worker
+            .progress(|progress| progress.deferred_since_ms != since_ms)
+        {
+            self.worker
+                .update(|progress| progress.deferred_since_ms = since_ms);
+        }
+    }
+
+    /// Sets aside an entry that has failed, and has no row in that state yet.
+    pub(in crate::changes) fn record_failure(&self, record: &DeferredRecord, error: &str) {
+        tracing::warn!(
+            bucket = self.worker.bucket,
+            target = self.worker.target,
+            key = record.key,
+            version = record.version.public_id(),
+            error,
+            "a target has not accepted a change, which will be retried"
+        );
+        self.set_aside(DeferredRecord {
+            state: DeferredState::Failed.into(),
+            error: error.to_owned(),
+            ..record.clone()
+        });
+    }
+
+    /// Updates or deletes a row after an attempt.
+    pub(in crate::changes) fn conclude(&self, record: DeferredRecord, effect: Effect) {
+        match (effect, record.state()) {
+            (Effect::Failed(error), DeferredState::Failed) if error == record.error => {}
+            (Effect::Failed(error), DeferredState::Failed) => {
+                self.set_aside(DeferredRecord { error, ..record })
+            }
+            (Effect::Failed(error), DeferredState::Waiting) => {
+                self.record_failure(&record, &error);
+                self.worker.resolve(record);
+            }
+            (Effect::Changed | Effect::Unchanged, state) => {
+                if state == DeferredState::Failed {
+                    engine::reach!("failed-copy-succeeds");
+                    self.deferred.has_recovered.set(true);
+                }
+                self.worker.resolve(record);
+            }
+        }
+    }
+}
+
+/// Makes passes over the rows of one state for as long as there are any.
+pub(in crate::changes) async fn work_off(
+    courier: &Rc<impl Courier>,
+    state: DeferredState,
+) -> Forever {
+    let queues = courier.queues();
+    let worker = &queues.worker;
+    let deferred = &queues.deferred;
+    let rows = &deferred.rows[state as usize];
+    let places = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
+    let mut retry_pause = RETRY_PAUSE_FIRST;
+    loop {
+        if !queues.has_rows(state) {
+            deferred.added.wait_until(|| queues.has_rows(state)).await;
+            retry_pause = RETRY_PAUSE_FIRST;
+            if state == DeferredState::Failed {
+                sleep(retry_pause).await;
+            }
+        }
+        courier.wait_for_target().await;
+        rows.seen_ms.set(None);
+        worker.flush().await;
+        let revision = worker.target_revision().ok_or(Stop::Released)?;
+        let began = now();
+        pass(courier, state, &places).await?;
+        rows.since_ms.set(rows.seen_ms.get());
+        queues.publish_age();
+        if !queues.has_rows(state) {
+            continue;
+        }
+        if state == DeferredState::Waiting {
+            sleep(WAITING_PAUSE).await;
+            continue;
+        }
+        retry_pause = COPY_RETRY_PAUSE_LAST.min(2 * retry_pause);
+        let pause_max = if courier.may_be_down() {
+            TARGET_BACKOFF_MAX
+        } else {
+            COPY_RETRY_PAUSE_MAX
+        };
+        let pause = retry_pause
+            .max(began.elapsed() * RETRY_PAUSE_FACTOR)
+            .min(pause_max);
+        sleep(RETRY_PAUSE_FIRST).await;
+        // Tasks may still be at work.
+        let has_recovered = || deferred.has_recovered.get();
+        worker
+            .pause(pause - RETRY_PAUSE_FIRST, revision, has_recovered)
+            .await;
+        if deferred.has_recovered.take() {
+            retry_pause = RETRY_PAUSE_FIRST;
+        }
+    }
+}
+
+/// Starts tasks for the keys that have rows, unless one is at work on them. Does not wait for the tasks.
+async fn pass<C: Courier>(
+    courier: &Rc<C>,
+    state: DeferredState,
+    places: &Semaphore,
+) -> Result<(), Stop> {
+    let queues = courier.queues();
+    let worker = &queues.worker;
+    let mut start = None;
+    loop {
+        let (records, next) = read_chunk(worker, state, start).await?;
+        for record in &records {
+            queues.deferred.rows[state as usize].note(record.since_ms);
+        }
+        let mut by_key: Vec<_> = records
+            .chunk_by(|first, second| first.key == second.key)
+            .collect();
+        by_key.retain(|of_key| !queues.reserved.borrow().contains(&of_key[0].key));
+        for group in by_key.chunks(courier.pace()?.keys) {
+            worker.wait_for_room().await;
+            let place = places.acquire(1).await;
+            let mut taken = Vec::new();
+            for of_key in group {
+                if queues.reserved.borrow_mut().insert(of_key[0].key.clone()) {
+                    taken.extend_from_slice(of_key);
+                }
+            }
+            if !taken.is_empty() {
+                courier.start_task(place, async move |courier| courier.retry(taken).await);
+            }
+        }
+        let Some(mut next) = next else {
+            return Ok(());
+        };
+        if C::KEEPS_ORDER
+            && let Some(last) = records.last()
+        {
+            let rows_of_key = key::deferred_of_key(worker.id, state, &last.key);
+            next = next.max(key::prefix_end(&rows_of_key));
+        }
+        start = Some(next);
+    }
+}

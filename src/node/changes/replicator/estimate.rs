@@ -1,0 +1,197 @@
+//! Works out how far a scan has come, and when it will end. Nothing but reports depends on it.
+//!
+//! The totals come from a listing of their own, beside the scan: the bucket's usage knows nothing of a rule's prefix, of delete
+//! markers or of a scan's range. Each owner lists again, so what it repeats of its predecessor's work is not counted twice.
+
+use std::time::Duration;
+
+use engine::io::{now, sleep, unix_ms, yield_if_needed};
+use futures_lite::future;
+use raft::state::generation::ESTIMATE_GENERATION;
+use raft::state::record::{Scan, ScanEstimate, TargetServer, VersionCount, VersionSummary};
+
+use super::Replicator;
+use super::scan::Purpose;
+use crate::changes::worker::{Forever, Stop};
+use crate::health::report::eta_seconds;
+use crate::limits::SCANNED_COPY_CONCURRENCY;
+
+/// The time between two estimates.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The requests for a version are taken to last as long as the transfer of this many bytes.
+const VERSION_OVERHEAD_BYTES: u64 = 32 << 10;
+
+pub(super) fn count<'a>(
+    versions: impl ExactSizeIterator<Item = &'a VersionSummary>,
+) -> VersionCount {
+    VersionCount {
+        versions: versions.len() as u64,
+        bytes: versions.map(|version| version.size).sum(),
+    }
+}
+
+/// Returns the seconds that `left` takes, if `handled` has taken `elapsed`. `bandwidth` is in bytes per second; 0 for no limit.
+fn seconds_left(
+    left: VersionCount,
+    handled: VersionCount,
+    elapsed: Duration,
+    bandwidth: u64,
+) -> Option<u64> {
+    let work = |count: VersionCount| count.bytes + count.versions * VERSION_OVERHEAD_BYTES;
+    let per_second = |amount: u64| amount as f64 / elapsed.as_secs_f64();
+    // A replica that has the versions already lets a scan exceed the limit.
+    let limit = (bandwidth > 0).then(|| per_second(handled.bytes).max(bandwidth as f64));
+    let at_the_limit = limit.and_then(|limit| eta_seconds(left.bytes, limit));
+    // A copy counts only when it ends, so the pace means little while more is under way than done.
+    let under_way = work(left) / (left.versions / SCANNED_COPY_CONCURRENCY as u64).max(1);
+    if work(handled) < under_way {
+        if under_way <= bandwidth {
+            return None;
+        }
+        return at_the_limit;
+    }
+    at_the_limit.max(eta_seconds(work(left), per_second(work(handled))))
+}
+
+impl Replicator {
+    /// Keeps the estimate up to date whenever there is a scan.
+    pub(super) async fn keep_estimating(&self) -> Forever {
+        loop {
+            let number = self.scans.number();
+            let estimate = async {
+                if let Some(scan) = self.worker.progress(|progress| progress.scan.clone()) {
+                    self.estimate(scan).await?;
+                }
+                future::pending().await
+            };
+            let begins_anew = async {
+                self.scans.wait_for_next(number).await;
+                Ok(())
+            };
+            future::or(begins_anew, estimate).await?;
+        }
+    }
+
+    /// Estimates a scan, which this node takes up at its `after_key`, until it ends.
+    async fn estimate(&self, scan: Scan) -> Result<(), Stop> {
+        let worker = &self.worker;
+        if let Some(inherited) = worker.progress(|progress| progress.estimate) {
+            self.publish(Some(ScanEstimate {
+                end_ms: None,
+                ..inherited
+            }));
+            // In an outage the nodes take turns, and need not all list the bucket.
+            self.connection().await;
+        }
+        let (earlier, total) = self.count_range(&scan).await?;
+        let mut estimate = ScanEstimate::default();
+        // The pace is measured from here, and anew after an outage or a change of the target.
+        let mut start = (now(), self.scans.handled.get());
+        let mut revision = worker.target_revision();
+        while worker.progress(|progress| progress.scan.is_some()) {
+            let (target, _) = worker.client()?;
+            let handled = self.scans.handled.get();
+            let done = earlier + handled;
+            let left = total - done;
+            let is_failing = worker.progress(|progress| progress.outage.is_some());
+            if is_failing || revision != Some(target.revision) {
+                start = (now(), handled);
+                revision = Some(target.revision);
+                estimate.end_ms = None;
+            } else if done != estimate.done || estimate.end_ms.is_none() {
+                let bandwidth = match &target.server {
+                    Some(TargetServer::S3(server)) => server.bandwidth,
+                    _ => 0,
+                };
+                let (started_at, at_start) = start;
+                let seconds =
+                    seconds_left(left, handled - at_start, started_at.elapsed(), bandwidth);
+                estimate.end_ms =
+                    seconds.map(|seconds| unix_ms().saturating_add(seconds.saturating_mul(1000)));
+            }
+            estimate.done = done;
+            // The scan may have copied versions that were deleted before they were counted.
+            estimate.total = done + left;
+            self.publish(Some(estimate));
+            sleep(INTERVAL).await;
+        }
+        self.publish(None);
+        Ok(())
+    }
+
+    /// Counts a scan's versions: those up to its `after_key`, and all.
+    async fn count_range(&self, scan: &Scan) -> Result<(VersionCount, VersionCount), Stop> {
+        let range = Scan {
+            after_key: String::new(),
+            ..scan.clone()
+        };
+        let mut earlier = VersionCount::default();
+        let mut total = VersionCount::default();
+        let mut after = String::new();
+        loop {
+            let (histories, is_last) = self.read_keys(after.clone()).await?;
+            for (key, history) in histories {
+                let selected = self.select(&range, Purpose::Copy, &key, &history);
+                total = total + count(selected.iter().map(|original| &original.version));
+                if key <= scan.after_key {
+                    earlier = total;
+                }
+                after = key;
+                yield_if_needed().await;
+            }
+            if is_last {
+                return Ok((earlier, total));
+            }
+        }
+    }
+
+    fn publish(&self, estimate: Option<ScanEstimate>) {
+        let worker = &self.worker;
+        if worker.metadata().generation() >= ESTIMATE_GENERATION
+            && worker.progress(|progress| progress.estimate != estimate)
+        {
+            worker.update(|progress| progress.estimate = estimate);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn after_ten_seconds(left: (u64, u64), handled: (u64, u64), bandwidth: u64) -> Option<u64> {
+        let count = |(versions, bytes)| VersionCount { versions, bytes };
+        let elapsed = Duration::from_secs(10);
+        seconds_left(count(left), count(handled), elapsed, bandwidth)
+    }
+
+    #[test]
+    fn the_time_left_follows_the_pace_even_of_empty_versions() {
+        assert_eq!(
+            after_ten_seconds((300, 300 * MIB), (100, 100 * MIB), 0),
+            Some(30)
+        );
+        assert_eq!(after_ten_seconds((500, 0), (100, 0), MIB), Some(50));
+    }
+
+    #[test]
+    fn before_the_pace_is_known_only_a_limit_that_will_be_felt_gives_a_time() {
+        assert_eq!(after_ten_seconds((64, 64 * MIB), (1, MIB), 0), None);
+        assert_eq!(after_ten_seconds((64, 64 * MIB), (1, MIB), MIB), Some(64));
+        assert_eq!(after_ten_seconds((9000, 9000), (0, 0), MIB), None);
+    }
+
+    #[test]
+    fn the_limit_bounds_the_time_unless_the_replica_has_the_versions_already() {
+        assert_eq!(
+            after_ten_seconds((600, 600 * MIB), (9000, 9000), MIB),
+            Some(600)
+        );
+        assert_eq!(
+            after_ten_seconds((10, 1000 * MIB), (10, 1000 * MIB), MIB),
+            Some(10)
+        );
+    }
+}

@@ -1,0 +1,243 @@
+//! Keeps a replica up to date with the versions that one rule covers.
+//!
+//! The unit of work is a version. An event only says which version to look at: each step reads the version as it is now, and
+//! makes the replica agree. So steps can be repeated, delayed and reordered. Nothing is ever deleted at the replica except by
+//! an event that says so, because the source may have lost versions that the replica should keep.
+//!
+//! Versions come from four sources, each with its own places, so that none holds up another:
+//! - The change log, through the [queues](super::queues). Large versions are set aside, so that the cursor keeps moving.
+//! - The versions that were set aside, and those whose copies have failed, through the queues too.
+//! - `scan.rs`: a listing of the bucket, for the existing versions, after an overflow of the log, and for `verify.rs`. It skips
+//!   what a listing of the replica shows to be up to date (`compare.rs`).
+//!
+//! One task at a time works on a key. While the replica as a whole fails (`probe.rs`), all steps wait.
+
+mod compare;
+mod estimate;
+mod log;
+mod probe;
+mod scan;
+mod spot_check;
+mod verify;
+
+use std::rc::Rc;
+
+use futures_lite::future;
+use probe::Prober;
+use raft::state::generation::FAILOVER_GENERATION;
+use raft::state::record::{
+    Bytes16, DeferredRecord, DeferredState, ReplicationRule, TargetServer, VersionRecord,
+    VersionSummary,
+};
+use s3::request::encryption::check_customer_key;
+
+use super::destination::{Action, CopyRequest, ReplicaKind, Step};
+use super::queues::{Effect, Entry, Queues, follow_log, purge, work_off};
+use super::versions::AsOf;
+use super::worker::{Forever, Stop, Worker, persist};
+use crate::text::storable;
+
+/// How often a step is tried while the replica responds to probes. After that the version counts as failed.
+const ATTEMPTS: u32 = 3;
+
+/// The version that a step works on.
+#[derive(Clone, Copy)]
+enum Subject<'a> {
+    Entry(&'a Entry),
+    /// The key's newest version that the rule covers; see [`Action::Copy`].
+    Newest {
+        is_restored: bool,
+    },
+}
+
+/// The state that the tasks of one rule share.
+struct Replicator {
+    worker: Rc<Worker>,
+    rule: ReplicationRule,
+    prober: Prober,
+    queues: Queues,
+    scans: scan::State,
+}
+
+/// Replicates until the worker ends.
+pub(super) async fn run(worker: Rc<Worker>, rule: ReplicationRule) -> Forever {
+    let (consumer, _) = worker.read(0, 0).await?;
+    if consumer.end.is_some() {
+        return purge(&worker).await;
+    }
+    let replicator = Rc::new(Replicator {
+        rule,
+        prober: Prober::default(),
+        queues: Queues::new(worker.clone(), &consumer),
+        scans: scan::State::default(),
+        worker,
+    });
+    let set_aside = future::or(
+        work_off(&replicator, DeferredState::Waiting),
+        work_off(&replicator, DeferredState::Failed),
+    );
+    let scans = future::or(replicator.keep_estimating(), replicator.keep_scanning());
+    let sources = future::or(future::or(follow_log(&replicator), scans), set_aside);
+    let work = future::or(replicator.keep_probing(), sources);
+    replicator.queues.run(work).await
+}
+
+impl Replicator {
+    /// Works on the entries of a reserved key, oldest first, and ends the reservation. Returns the effect of each entry.
+    async fn replicate_reserved(&self, key: &str, entries: &[Entry]) -> Result<Vec<Effect>, Stop> {
+        self.queues.take_over(key).await;
+        let effects = self.replicate(key, entries).await?;
+        self.queues.release(key);
+        Ok(effects)
+    }
+
+    /// Works on some entries of one key, in order. Returns the effect of each.
+    async fn replicate(&self, key: &str, entries: &[Entry]) -> Result<Vec<Effect>, Stop> {
+        let kind = self.connection().await.replica.kind;
+        let mut effects = Vec::new();
+        for entry in entries {
+            // Such a replica keeps only the current object, which is copied below.
+            if kind == ReplicaKind::Unversioned && !entry.record.is_deleted {
+                effects.push(Effect::Unchanged);
+            } else {
+                effects.push(self.step(key, Subject::Entry(entry)).await?);
+            }
+        }
+        // At another server the last copy is the current object, so the current version must follow any late copy.
+        let is_in_order =
+            kind == ReplicaKind::Versioned && entries.iter().all(|entry| entry.is_new);
+        let is_restored = entries
+            .iter()
+            .any(|entry| entry.record.is_deleted && entry.record.version.is_delete_marker);
+        if is_restored || (kind != ReplicaKind::Hamster && !is_in_order) {
+            let effect = self.step(key, Subject::Newest { is_restored }).await?;
+            if let Some(last) = effects.last_mut()
+                && effect != Effect::Unchanged
+                && !matches!(last, Effect::Failed(_))
+            {
+                *last = effect;
+            }
+        }
+        Ok(effects)
+    }
+
+    /// Makes the replica agree about one version.
+    async fn step(&self, key: &str, subject: Subject<'_>) -> Result<Effect, Stop> {
+        let entry = match subject {
+            Subject::Entry(entry) => Some(entry),
+            Subject::Newest { .. } => None,
+        };
+        let mut failures = 0;
+        loop {
+            let connection = self.connection().await;
+            let version_id = entry.map(|entry| entry.record.version.version_id);
+            let (rule, version) = self.read_version(key, version_id).await?;
+            if let Err(reason) = connection.replica.check_markers(&rule) {
+                return Ok(Effect::Failed(reason));
+            }
+            let action = match (version, entry) {
+                (Some(version), _) if check_customer_key(&version, None).is_err() => {
+                    let reason = "it is encrypted with a client's key (SSE-C), which the cluster does not have";
+                    return Ok(Effect::Failed(reason.to_owned()));
+                }
+                (Some(version), _) => Action::Copy(Box::new(CopyRequest {
+                    releases_hold: rule.deletes_versions
+                        && VersionSummary::from(&version).is_hold_off,
+                    needs_encryption: self.needs_encryption(&version)?,
+                    as_of: self.is_upgraded().then(|| AsOf {
+                        tags_ms: version.tagged_ms.max(self.verified_ms()),
+                        hold_ms: version.hold_changed_ms.max(self.verified_ms()),
+                    }),
+                    version,
+                    is_new: failures == 0 && entry.is_some_and(|entry| entry.is_new),
+                    is_restored: matches!(subject, Subject::Newest { is_restored: true }),
+                })),
+                (None, Some(entry))
+                    if self
+                        .follows_deletion(&entry.record, &rule, connection.replica.kind)
+                        .await? =>
+                {
+                    Action::Delete(entry.record.version)
+                }
+                (None, _) => return Ok(Effect::Unchanged),
+            };
+            let step = Step {
+                source: self.worker.bucket.clone(),
+                replica: connection.replica.clone(),
+                key: key.to_owned(),
+                action,
+            };
+            let error = match connection.site.apply(step).await {
+                Ok(false) => return Ok(Effect::Unchanged),
+                Ok(true) => {
+                    self.worker.update(|progress| progress.done += 1);
+                    return Ok(Effect::Changed);
+                }
+                Err(error) => error,
+            };
+            if self.is_replica_working(&error).await {
+                failures += 1;
+                if failures == ATTEMPTS || !error.is_transient {
+                    return Ok(Effect::Failed(storable(&error.text)));
+                }
+            }
+        }
+    }
+
+    fn is_upgraded(&self) -> bool {
+        self.worker.metadata().generation() >= FAILOVER_GENERATION
+    }
+
+    /// Whether a version's copy must be encrypted. During the upgrade from 0.3, an operator could not consent to anything else.
+    fn needs_encryption(&self, version: &VersionRecord) -> Result<bool, Stop> {
+        let (target, _) = self.worker.client()?;
+        let has_consent =
+            matches!(target.server, Some(TargetServer::S3(server)) if server.allows_unencrypted);
+        Ok(self.is_upgraded()
+            && !has_consent
+            && version.blobs.iter().any(|blob| blob.key.is_some()))
+    }
+
+    /// Whether the copy of a version that is gone must be deleted. A Hamster also follows the removal of a delete marker, unless
+    /// the key's objects are gone too: their copies would reappear.
+    async fn follows_deletion(
+        &self,
+        record: &DeferredRecord,
+        rule: &ReplicationRule,
+        kind: ReplicaKind,
+    ) -> Result<bool, Stop> {
+        if !record.is_deleted || rule.deletes_versions {
+            return Ok(record.is_deleted);
+        }
+        if kind != ReplicaKind::Hamster || !record.version.is_delete_marker {
+            return Ok(false);
+        }
+        let history = self.history(&record.key).await?;
+        Ok(history
+            .iter()
+            .any(|original| !original.version.is_delete_marker))
+    }
+
+    /// Returns the rule and a version as they are now. The read barrier keeps a node that has lost its claim from acting.
+    async fn read_version(
+        &self,
+        key: &str,
+        id: Option<Bytes16>,
+    ) -> Result<(ReplicationRule, Option<VersionRecord>), Stop> {
+        let worker = &self.worker;
+        let found =
+            persist(async || worker.metadata().consumer_version(worker.id, key, id).await).await?;
+        let (consumer, version) = worker.keep(found)?;
+        Ok((consumer.rule.ok_or(Stop::Released)?, version))
+    }
+
+    /// Sets aside the entries, which were not set aside before, whose copies have failed.
+    fn record_failures(&self, entries: &[Entry], effects: &[Effect]) {
+        for (entry, effect) in entries.iter().zip(effects) {
+            if let Effect::Failed(error) = effect {
+                engine::reach!("copy-failed");
+                self.queues.record_failure(&entry.record, error);
+            }
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The health of this node and of the cluster.
+//!
+//! A problem keeps its type from where it is found to where it is shown. Text is only ever its
+//! output, and is never parsed.
+//!
+//! 1. The node monitor finds what this node lacks ([`Need`]) and what else is wrong with it
+//!    ([`Warning`]). It stores both in [`NodeHealth`], which alone decides whether the node is ready.
+//! 2. `crate::admin` collects a [`report::Status`] from that, the census and the peers' reports.
+//! 3. The rules turn the report into a verdict ([`Health`]): a list of [`Check`]s, each with a next
+//!    step.
+//! 4. `hamster status` and the console show the verdict. The cluster monitor exports it as metrics,
+//!    and logs each change.
+
+mod check;
+mod cluster_monitor;
+mod links;
+mod node;
+mod node_monitor;
+pub mod report;
+mod rules;
+
+pub use check::{Check, CheckKind, Health, Severity};
+pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
+pub(crate) use links::{bad_links, count_badly_linked, faulty_links};
+pub use node::{Need, NodeHealth, Stage, Warning};
+pub(crate) use node_monitor::{NodeMonitor, NodeSetup};
+pub use rules::{RECENT_ERROR, verdict, why_stuck};

@@ -1,0 +1,143 @@
+//! Background jobs that need both metadata and shards, and the runner that they share.
+//!
+//! `startup/jobs.rs` lists them, with the core on which each runs.
+//!
+//! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
+
+pub(crate) mod access_keys;
+pub(crate) mod drives;
+pub(crate) mod identity;
+pub(crate) mod inventory;
+pub(crate) mod key_rotation;
+mod lanes;
+pub(crate) mod lifecycle;
+pub(crate) mod orphan_gc;
+pub(crate) mod reclaim;
+pub(crate) mod repair;
+pub(crate) mod scrub;
+pub(crate) mod survey;
+pub(crate) mod topology;
+pub(crate) mod usage;
+pub(crate) mod verify;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::io::{sleep, spawn, spawn_worker, timeout, yield_if_needed};
+use engine::shard::{ByteStore, ClusterView};
+use raft::Metadata;
+use raft::state::command::{ChangeBlob, CommandKind};
+use raft::state::key::object_name;
+use raft::state::record::BlobRecord;
+
+use crate::limits::{JOB_BACKOFF_MAX, JOB_POLL_INTERVAL};
+use crate::telemetry::metrics::{JobProgress, StatsRegistry};
+
+/// The parts of a core that its jobs use. Cheap to clone.
+#[derive(Clone)]
+pub struct Context {
+    /// The metadata.
+    pub metadata: Metadata,
+    /// This node's drives.
+    pub bytes: ByteStore,
+    /// This core's view of the cluster.
+    pub cluster: ClusterView,
+    /// Where jobs publish their progress.
+    pub registry: Arc<StatsRegistry>,
+}
+
+/// Why a step of a job failed.
+pub type JobError = Box<dyn std::error::Error>;
+
+/// What the runner does after a step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// Take the next step at once.
+    Continue,
+    /// Work is left, but must wait for [`JOB_POLL_INTERVAL`].
+    Wait,
+    /// No work is left. A step that finds none must be cheap: it only compares counters that events have changed.
+    Idle,
+}
+
+/// A background job.
+pub trait Job: 'static {
+    /// Its name in `hamster jobs`, in metrics and in the log.
+    const NAME: &'static str;
+
+    /// Does a bounded amount of work. After an error, the next step must be able to go on.
+    async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError>;
+}
+
+/// The pause after this many failures in a row.
+fn backoff(failures: u32, longest: Duration) -> Duration {
+    JOB_POLL_INTERVAL
+        .saturating_mul(1 << failures.saturating_sub(1).min(16))
+        .min(longest)
+}
+
+/// Runs a job on this core for as long as the core runs.
+pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
+    let progress = registry.job(J::NAME);
+    spawn(async move {
+        let mut failures = 0;
+        let mut busy = None;
+        loop {
+            let next = job.step(&progress).await;
+            if matches!(next, Ok(Next::Idle)) {
+                busy = None;
+            } else {
+                busy.get_or_insert_with(|| progress.busy());
+            }
+            failures = if next.is_err() { failures + 1 } else { 0 };
+            match next {
+                Ok(Next::Continue) => yield_if_needed().await,
+                Ok(Next::Wait | Next::Idle) => sleep(JOB_POLL_INTERVAL).await,
+                Err(error) => {
+                    progress.fail(&error);
+                    sleep(backoff(failures, JOB_BACKOFF_MAX)).await;
+                }
+            }
+        }
+    });
+}
+
+/// Runs a call that may block on a thread of its own. After `limit` it fails, and the thread goes on alone.
+pub(crate) async fn blocking<T: Send + 'static>(
+    limit: Duration,
+    call: impl FnOnce() -> crate::error::Result<T> + Send + 'static,
+) -> Result<T, JobError> {
+    let (sender, result) = flume::bounded(1);
+    spawn_worker("job", async move || drop(sender.send(call())))?;
+    let Ok(received) = timeout(limit, result.recv_async()).await else {
+        return Err(format!("the operation timed out after {} s", limit.as_secs()).into());
+    };
+    // The channel closes without a result only if the call has panicked.
+    let result = received?;
+    Ok(result?)
+}
+
+/// Builds the command that replaces the record of the blob that `row` references, if it is still `old`.
+fn change_blob(row: &[u8], old: BlobRecord, new: BlobRecord) -> CommandKind {
+    // Apply refuses a row that has no blob.
+    let (bucket, key) = object_name(row)
+        .map(|name| (name.bucket().to_owned(), name.key().to_owned()))
+        .unwrap_or_default();
+    CommandKind::ChangeBlob(Box::new(ChangeBlob {
+        bucket,
+        key,
+        row: row.to_vec(),
+        old,
+        new,
+    }))
+}
+
+/// Names the object that a row belongs to, for the log.
+fn object_of(row: &[u8]) -> String {
+    object_name(row)
+        .map(|name| format!("{}/{}", name.bucket(), name.key()))
+        .unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,30 @@
+//! A node of Hamster: everything that the simulator runs.
+//!
+//! [`startup`] runs a node from a validated [`config::Config`]. This crate has no HTTP client and no web framework: the binary
+//! passes in the admin port and the clients of other servers ([`startup::Outside`]).
+//!
+//! Each module imports only those listed after it: `startup`, `admin`, `changes`, `health`, `jobs`, `cluster`, `identity`, `tls`,
+//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`, `limits` and `text`.
+
+#![forbid(unsafe_code)]
+
+pub mod admin;
+pub mod changes;
+pub mod cluster;
+pub mod config;
+pub mod data_dir;
+pub mod endpoint;
+pub mod error;
+pub mod fatal;
+#[doc(hidden)]
+pub mod generated_docs;
+pub mod health;
+pub mod identity;
+mod jobs;
+mod json;
+pub mod latch;
+pub mod limits;
+pub mod startup;
+pub mod telemetry;
+pub mod text;
+pub mod tls;

@@ -1,0 +1,70 @@
+//! Limits that several modules share, and those that are smaller in the simulator, so that its short runs reach them.
+
+use std::time::Duration;
+
+/// The time limit of resolving the name of another server, and of connecting to it.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit of two requests to an OpenID Connect issuer, such as those that fetch its keys.
+pub const ISSUER_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often an idle job checks whether an event has given it work.
+pub const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest pause of a job after errors.
+pub const JOB_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 16 });
+/// The longest pause before repair tries a group again whose blobs have failed. A change of the topology ends it.
+pub const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 600 });
+/// Maximum number of small blobs that one core repairs at the same time. Larger blobs count several times.
+pub const REPAIR_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
+/// Maximum number of suspect shards that are verified at the same time.
+pub const VERIFY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 32 };
+/// Maximum number of blobs that the scrub reads at the same time.
+pub const SCRUB_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 8 };
+/// How often writers are asked about shards that no record names, and how old such a shard must be.
+pub const ORPHAN_GC_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 10 });
+/// The minimum time between two inventories of a drive after failed writes, each of which scans the placement index.
+pub const INVENTORY_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 5 } else { 60 });
+/// Delay before the next search for a shard that is hidden by damage. Space that it may occupy is withheld meanwhile.
+pub const HIDDEN_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(sim) { 20 } else { 600 });
+/// Interval between reports of the core's counters.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 1 });
+/// Interval between health checks.
+pub const HEALTH_INTERVAL: Duration = Duration::from_millis(if cfg!(sim) { 1000 } else { 250 });
+/// A page of `hamster damaged` ends once it has this many blobs.
+pub const DAMAGED_PAGE_BLOBS: usize = if cfg!(sim) { 5 } else { 512 };
+/// The most stores of a new drive. Each has a log of its own, so more would only divide the group commits.
+pub const STORES_PER_DRIVE_MAX: u32 = 4;
+/// The free space that a new node needs above the reserve, for the first files of its stores and its metadata, bytes.
+pub const FIRST_FILES_BYTES: u64 = 24 << 20;
+/// The least limit of a change log. One request can make this many changes.
+pub const CHANGE_LOG_LIMIT_MIN: u64 = if cfg!(sim) { 1 } else { 1000 };
+/// The lease of a watcher with a cursor is renewed about this often.
+pub const WATCH_RENEWAL_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 600 });
+/// A watcher can return with its cursor for this long.
+pub const RESUME_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 120 } else { 24 * 3600 });
+/// A listener, which has no cursor, may fall behind by this much.
+pub const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 120 });
+/// Another node takes over a consumer whose target has failed for this long. The fault may lie in the owner's network.
+pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
+/// The longest pause between two attempts at a failing target.
+pub const TARGET_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
+/// The maximum number of notifications that a consumer reads at a time.
+pub const NOTIFICATION_PAGE_EVENTS: usize = if cfg!(sim) { 8 } else { 1024 };
+/// The number of requests that a consumer sends to a webhook or to Kafka at the same time.
+pub const NOTIFICATION_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
+/// A copy of at least this many bytes would hold up others, so it has a queue and threads of its own.
+pub const LARGE_COPY_BYTES: u64 = if cfg!(sim) { 100 << 10 } else { 4 << 20 };
+/// The maximum number of events that replication reads at a time.
+pub const REPLICATION_PAGE_EVENTS: usize = if cfg!(sim) { 4 } else { 256 };
+/// The maximum number of events that a replication rule has read and not finished.
+pub const REPLICATION_WINDOW_EVENTS: usize = if cfg!(sim) { 8 } else { 2048 };
+/// The number of keys from the change log that a replication rule works on at the same time.
+pub const LOGGED_COPY_CONCURRENCY: usize = if cfg!(sim) { 3 } else { 32 };
+/// The same for the keys that wait, and again for those that have failed.
+pub const DEFERRED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 8 };
+/// The same for the keys from a listing.
+pub const SCANNED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
+/// The pause between two passes over a few failed copies doubles up to this.
+pub const COPY_RETRY_PAUSE_LAST: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 60 });
+/// The longest pause between two passes over many failed copies.
+pub const COPY_RETRY_PAUSE_MAX: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 3600 });
+/// A replica that seems to work is probed this often, which finds loops and replaced buckets.
+pub const REPLICA_PROBE_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 30 });

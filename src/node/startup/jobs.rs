@@ -1,0 +1,133 @@
+//! The table of all jobs: which ones exist, on which core each runs, and what it is given.
+//!
+//! A job that is missing here is never constructed, which the compiler reports as dead code.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use engine::blob::RateLimiter;
+use engine::crypto::KeyRing;
+use raft::state::record::CaRecord;
+
+use crate::changes::secrets::TargetSecretsUpdater;
+use crate::changes::trim::Trim;
+use crate::changes::{Consumers, Outlets};
+use crate::cluster::dialler::Dialler;
+use crate::cluster::tls::ClusterKeys;
+use crate::jobs::access_keys::{FetchIssuerKeys, IssuerKeys, KeySecrets, KeyUse, Roots};
+use crate::jobs::drives::DriveKeeper;
+use crate::jobs::identity::IdentityUpdater;
+use crate::jobs::inventory::Inventory;
+use crate::jobs::key_rotation::KeyRotation;
+use crate::jobs::lifecycle::Lifecycle;
+use crate::jobs::orphan_gc::OrphanGc;
+use crate::jobs::repair::Repair;
+use crate::jobs::scrub::Scrub;
+use crate::jobs::survey::{RedundancyCalculator, RedundancyPublisher};
+use crate::jobs::topology::TopologyMaintenance;
+use crate::jobs::usage::BucketUsage;
+use crate::jobs::verify::Verify;
+use crate::jobs::{Context, reclaim, start};
+
+/// What the jobs of the Raft core share with the admin operations, or need besides their [`Context`].
+pub(crate) struct RaftCore {
+    pub group: raft::Node,
+    pub master_keys: Arc<KeyRing>,
+    pub cluster_keys: Arc<ClusterKeys>,
+    pub roots: Roots,
+    pub dialler: Rc<Dialler>,
+    pub calculator: RedundancyCalculator,
+    pub drive_keeper: DriveKeeper,
+    pub fetch_issuer_keys: FetchIssuerKeys,
+    /// The state of the CA's rotation that this node has last seen.
+    pub ca: Rc<RefCell<CaRecord>>,
+}
+
+/// Starts the jobs that run on every core.
+pub(crate) fn start_on_every_core(
+    context: &Context,
+    master_keys: Arc<KeyRing>,
+    limiter: Arc<RateLimiter>,
+) {
+    // Deletes the shards that apply has released.
+    reclaim::start(context);
+    // Records when access keys were last used.
+    start(&context.registry, KeyUse::new(context.metadata.clone()));
+    // Carries out the planner's steps whose new shards go to this node.
+    start(
+        &context.registry,
+        Repair::new(context.clone(), master_keys, limiter),
+    );
+}
+
+/// Starts the jobs that run once per node and need no Raft node. They go to the last core, because
+/// core 0 runs Raft.
+pub(crate) fn start_on_last_core(context: &Context, outlets: Outlets) {
+    let registry = &context.registry;
+    // Compares the drives with the placement index, and deletes orphans.
+    start(registry, Inventory::new(context.clone()));
+    // Deletes the shards that peers stored and abandoned.
+    start(registry, OrphanGc::new(context.clone()));
+    // Checks the shards that reads could not use, and records damage.
+    start(registry, Verify::new(context.clone()));
+    // Reads and verifies every shard.
+    start(registry, Scrub::new(context.clone()));
+    // Delivers notifications and replicates, for its share of the rules.
+    start(registry, Consumers::new(context.clone(), outlets));
+}
+
+/// Starts the jobs of core 0. Those that work for the whole cluster do so only while this node leads.
+pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
+    let Context {
+        metadata, registry, ..
+    } = context;
+    let group = core.group;
+    // Computes the redundancy from the census.
+    start(
+        registry,
+        RedundancyPublisher::new(context.clone(), core.calculator),
+    );
+    // Closes drives that are missing or removed, and takes back those that are mounted again.
+    start(registry, core.drive_keeper);
+    // On the leader: marks drives out and in, and ends `optimize` and the retirement of drives.
+    start(
+        registry,
+        TopologyMaintenance::new(context.clone(), group.clone()),
+    );
+    // On the leader: rewraps data keys.
+    start(
+        registry,
+        KeyRotation::new(context.clone(), group.clone(), core.master_keys),
+    );
+    // On the leader: expires versions and aborts uploads.
+    start(registry, Lifecycle::new(metadata.clone(), group.clone()));
+    // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
+    start(registry, BucketUsage::new(context.clone(), group.clone()));
+    // Encrypts the secrets of access keys for a new root credential.
+    start(
+        registry,
+        KeySecrets::new(metadata.clone(), core.roots.clone()),
+    );
+    // Does the same for the secrets of targets.
+    start(
+        registry,
+        TargetSecretsUpdater::new(metadata.clone(), core.roots),
+    );
+    // On the leader: deletes the events that nobody needs any more.
+    start(registry, Trim::new(metadata.clone(), group.clone()));
+    // On the leader: fetches the signing keys of OIDC issuers.
+    start(
+        registry,
+        IssuerKeys::new(metadata.clone(), group.clone(), core.fetch_issuer_keys),
+    );
+    // Takes this node through a rotation of the CA, and saves the list of members.
+    let identity = IdentityUpdater {
+        context: context.clone(),
+        group,
+        keys: core.cluster_keys,
+        dialler: core.dialler,
+        seen: core.ca,
+    };
+    start(registry, identity);
+}

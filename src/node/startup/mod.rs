@@ -1,0 +1,483 @@
+//! Runs a node: builds the state that its cores share, starts one executor thread per core, and shuts down in order.
+
+pub mod checks;
+pub mod core;
+pub mod drives;
+mod jobs;
+mod prepare;
+pub mod recovery;
+pub mod signals;
+mod stats;
+mod store;
+
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use engine::blob::RateLimiter;
+use engine::crypto::KeyRing;
+use engine::drives::NodeDrives;
+use engine::io::run_executors;
+use engine::segment::Sizes;
+use engine::shard;
+use raft::state::kv::Kv;
+use raft::state::record::{MemberRecord, SigningRecord};
+use raft::{GroupConfig, MetadataInit, NodeInit, OnFatal};
+use s3::auth::sigv4::keys::Credentials;
+use s3::service::Service;
+use s3::{Balancer, Inbox};
+
+pub use self::prepare::{Startup, begin, prepare};
+use crate::admin::Admin;
+use crate::changes::destination::Connector;
+use crate::cluster::LocalNode;
+use crate::cluster::discovery::ClusterSecret;
+use crate::cluster::peer_pool::Handover;
+use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
+use crate::data_dir::drives::{DriveSource, HistoryKeeper};
+use crate::data_dir::phase::Phase;
+use crate::data_dir::{Addresses, LOG_DIR};
+use crate::error::{Error, Result};
+use crate::fatal;
+use crate::health::{NodeHealth, Stage};
+use crate::identity::NodeRecord;
+pub use crate::jobs::access_keys::FetchIssuerKeys;
+use crate::latch::{self, Latch, Opener};
+use crate::telemetry::access_log::Logger;
+use crate::telemetry::metrics::StatsRegistry;
+use crate::telemetry::trace::Tracer;
+use crate::tls::FileTls;
+
+/// A callback that runs once, when the node serves on all of its ports.
+pub type Ready = Box<dyn FnOnce(&Addresses) + Send>;
+
+/// Everything that a node is built from, except its metadata store and its drives.
+pub struct Plan {
+    /// The options. The path of the data directory is absolute.
+    pub config: Config,
+    /// This node's identity and keys, as presented on the cluster port.
+    pub identity: LocalNode,
+    /// The master keys: the current one, then the next one.
+    pub keys: Arc<KeyRing>,
+    /// How much of the machine each core may use.
+    pub sizing: Sizing,
+    /// The node's addresses, credentials and TLS settings.
+    pub ports: Ports,
+    /// The admin port, and the clients of other servers.
+    pub outside: Outside,
+    /// The node's metrics, health and access log.
+    pub telemetry: Telemetry,
+    /// The settings that depend on the command that runs the node.
+    pub launch: Launch,
+    /// Opens when the node should shut down.
+    pub shutdown: Latch,
+}
+
+/// How much of the machine each core may use.
+pub struct Sizing {
+    /// Maximum number of S3 connections per core.
+    pub connections_per_core: usize,
+    /// The number of segment files that all drives together keep open.
+    pub open_segments: usize,
+    /// The sizes of the segment files, which hold the object data.
+    pub segments: Sizes,
+    /// The sizes of each core's buffers and caches.
+    pub core_memory: engine::budget::CoreMemory,
+}
+
+/// A node's addresses, credentials and TLS settings.
+pub struct Ports {
+    /// The listening addresses, with the ports that the system chose.
+    pub addresses: Addresses,
+    /// The credentials that may sign requests; `None` only if the S3 port is off.
+    pub credentials: Option<Credentials>,
+    /// TLS of the S3 port, if it is on.
+    pub s3_tls: Option<Arc<FileTls>>,
+    /// TLS of the website port, if it is on.
+    pub website_tls: Option<Arc<FileTls>>,
+}
+
+/// The parts of a node that use other runtimes and libraries. The simulator replaces them.
+pub struct Outside {
+    /// The admin port, if the node has one.
+    pub admin_port: Option<Arc<dyn AdminPort>>,
+    /// Makes the clients of targets.
+    pub connector: Arc<dyn Connector>,
+    /// Fetches the keys of OpenID Connect issuers.
+    pub fetch_issuer_keys: FetchIssuerKeys,
+}
+
+/// Carries the requests of the admin port to the cores.
+pub trait AdminPort: Send + Sync {
+    /// Runs admin operations on this core from now on.
+    fn serve_calls(&self, admin: Admin, region: &str, has_wrong_credential: Arc<AtomicBool>);
+
+    /// Serves a share of the S3 requests of the console and of replication on this core from now on.
+    fn serve_s3(&self, service: Rc<Service>);
+}
+
+/// A node's metrics, health and access log.
+pub struct Telemetry {
+    /// The registry in which cores publish their statistics.
+    pub registry: Arc<StatsRegistry>,
+    /// Decides whether the node is ready.
+    pub health: Arc<NodeHealth>,
+    /// The access log, unless it is off.
+    pub access_log: Option<Logger>,
+}
+
+/// The settings in which `serve`, `quickstart` and the simulator differ.
+pub struct Launch {
+    /// The secret with which new nodes obtain a join token.
+    pub cluster_secret: Option<ClusterSecret>,
+    /// Buckets to create unless they exist.
+    pub buckets: Vec<String>,
+    /// Default CORS rules to store before the node serves.
+    pub default_cors: Option<raft::state::record::Cors>,
+    /// Whether the S3 port stays closed until the node serves, even if it has health checks.
+    pub opens_s3_late: bool,
+    /// Called once, when the node serves on all of its ports.
+    ready: Mutex<Option<Ready>>,
+}
+
+impl Launch {
+    /// Returns the usual launch: no secret, and no buckets to create.
+    pub fn new(ready: Ready) -> Launch {
+        Launch {
+            cluster_secret: None,
+            buckets: Vec::new(),
+            default_cors: None,
+            opens_s3_late: false,
+            ready: Mutex::new(Some(ready)),
+        }
+    }
+
+    fn take_ready(&self) -> Option<Ready> {
+        self.ready
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+    }
+}
+
+/// Builds the member record that a node reports to the other members.
+pub fn member_record(record: &NodeRecord, addresses: &Addresses, cores: usize) -> MemberRecord {
+    MemberRecord {
+        node_id: record.node_id().0.into(),
+        name: record.node_name.clone(),
+        address: record.advertised(addresses.listen),
+        host: record.host.clone(),
+        zone: record.zone.clone(),
+        capacity_bytes: record.capacity_bytes,
+        cores: cores as u32,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..MemberRecord::default()
+    }
+}
+
+fn provenance(record: &NodeRecord) -> raft::Provenance {
+    let without_members = NodeRecord {
+        members: Default::default(),
+        ..record.clone()
+    };
+    raft::Provenance {
+        cluster: record.cluster.clone(),
+        cluster_name: record.cluster_name.clone(),
+        lineage: record.lineage,
+        node: prost::Message::encode_to_vec(&without_members),
+    }
+}
+
+/// The state that all cores of a node share.
+pub struct NodeContext {
+    /// The node's options and resources.
+    pub plan: Plan,
+    /// The number of cores.
+    pub cores: usize,
+    /// The drives, and the disk of the data directory.
+    pub drives: Arc<NodeDrives>,
+    /// Finds drives while the node runs.
+    pub drive_source: Arc<dyn DriveSource>,
+    /// When the process started, milliseconds since 1970. No id of this incarnation is older.
+    pub started_ms: u64,
+    /// Opens once this node has joined the Raft group and applied its log.
+    pub group_started: Latch,
+    /// Opens once the buckets and the settings of the launch are stored.
+    pub initial_state_stored: Latch,
+    /// Set before `group_started` opens if a shutdown was requested first.
+    pub start_cancelled: Arc<AtomicBool>,
+    /// Set while the cluster's root credential is not among those that this node accepts.
+    pub has_wrong_credential: Arc<AtomicBool>,
+    /// The failed authentications of the S3 port.
+    pub throttle: Arc<s3::accept::Throttle>,
+    /// Collects requests for traces.
+    pub tracer: Arc<Tracer>,
+    /// The number of cores that have opened their segments, and of the index entries that they found.
+    opened: AtomicUsize,
+    index_entries: AtomicUsize,
+    /// The number of cores that are serving.
+    serving: AtomicUsize,
+    /// The number of cores that have finished their last request.
+    pub drained: AtomicUsize,
+    /// The number of cores that have closed their segments.
+    closed: AtomicUsize,
+    /// Limits the bytes that repair writes on all cores.
+    pub repair_limiter: Arc<RateLimiter>,
+    /// The repair rate while the cluster sets none, bytes per second.
+    pub default_repair_rate: u64,
+    parts: Vec<Mutex<Option<CoreParts>>>,
+}
+
+/// The components of one core, which that core takes when it starts.
+pub struct CoreParts {
+    /// The core's part of the byte store.
+    pub bytes: shard::ByteStoreInit,
+    /// The core's part of the metadata.
+    pub metadata: MetadataInit,
+    /// The Raft node, and the opener of `group_started`. Only core 0 has them.
+    pub group: Option<(NodeInit, Opener)>,
+    /// The core's balancer of S3 connections, and its inbox of connections that other cores pass to it.
+    pub balancer: (Balancer, Inbox),
+    /// Passes connections of other members between cores.
+    pub handover: Handover,
+}
+
+impl NodeContext {
+    /// Builds the shared state and each core's components on top of the metadata store, before the cores start.
+    ///
+    /// # Errors
+    /// The store can't be read, or no thread can be started.
+    pub fn assemble<K: Kv>(
+        plan: Plan,
+        mut group: GroupConfig,
+        kv: Arc<K>,
+        drive_source: Arc<dyn DriveSource>,
+    ) -> Result<Arc<NodeContext>> {
+        group.provenance = provenance(&plan.identity.record);
+        let cores = group.cores;
+        let drives = group.drives.clone();
+        drives.set_open_files_limit(plan.sizing.open_segments);
+        let (raft_init, metadata) =
+            raft::assemble(group, kv).map_err(|error| Error::refused(error.to_string()))?;
+        let (opener, group_started) = latch::latch();
+        let mut group = Some((raft_init, opener));
+        let parts = shard::mesh_inits(cores)
+            .into_iter()
+            .zip(metadata)
+            .zip(Balancer::for_cores(cores, plan.sizing.connections_per_core))
+            .zip(Handover::for_cores(cores))
+            .map(|(((mut bytes, metadata), balancer), handover)| {
+                bytes.memory = plan.sizing.core_memory;
+                Mutex::new(Some(CoreParts {
+                    bytes,
+                    metadata,
+                    group: group.take(),
+                    balancer,
+                    handover,
+                }))
+            })
+            .collect();
+        let default_rate = MAX_REPAIR_RATE.min(REPAIR_RATE_PER_CORE * cores as u64);
+        let default_repair_rate = plan.config.repair_rate.unwrap_or(default_rate);
+        plan.telemetry.health.set_stage(Stage::OpeningSegments);
+        Ok(Arc::new(NodeContext {
+            plan,
+            cores,
+            drives,
+            drive_source,
+            started_ms: engine::io::unix_ms(),
+            group_started,
+            initial_state_stored: Latch::closed(),
+            start_cancelled: Arc::default(),
+            has_wrong_credential: Arc::default(),
+            throttle: Arc::default(),
+            tracer: Arc::default(),
+            opened: AtomicUsize::new(0),
+            index_entries: AtomicUsize::new(0),
+            serving: AtomicUsize::new(0),
+            drained: AtomicUsize::new(0),
+            closed: AtomicUsize::new(0),
+            repair_limiter: Arc::new(RateLimiter::new(default_repair_rate)),
+            default_repair_rate,
+            parts,
+        }))
+    }
+
+    /// Takes a core's components; `None` if they have already been taken.
+    pub fn take_parts(&self, core: usize) -> Option<CoreParts> {
+        self.parts[core]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .take()
+    }
+
+    /// Records that a core has opened its segments, and found `entries` index entries.
+    pub fn core_opened(&self, entries: usize) {
+        self.index_entries.fetch_add(entries, Ordering::AcqRel);
+        if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
+            self.plan.telemetry.health.set_stage(Stage::OpeningMetadata);
+        }
+    }
+
+    /// Returns the number of index entries on all cores; `None` until all have opened their segments.
+    pub fn blobs_found(&self) -> Option<usize> {
+        let all_opened = self.opened.load(Ordering::Acquire) == self.cores;
+        all_opened.then(|| self.index_entries.load(Ordering::Acquire))
+    }
+
+    /// Records that a core is serving. The last core marks the node ready.
+    pub fn core_ready(&self) {
+        if self.serving.fetch_add(1, Ordering::AcqRel) + 1 < self.cores {
+            return;
+        }
+        self.plan.telemetry.health.set_stage(Stage::Serving);
+        if let Some(ready) = self.plan.launch.take_ready() {
+            ready(&self.plan.ports.addresses);
+        }
+    }
+}
+
+/// Returns the handler of fatal metadata errors, which logs the error and exits the process.
+pub fn on_fatal() -> OnFatal {
+    Arc::new(|why: &str| fatal::exit(&Error::failed(why)))
+}
+
+/// Starts a thread that ends the process if a hung drive holds it up after all cores have closed their files: an executor
+/// waits for its writes in flight. Each core sends a message when it has closed them.
+fn watch_exit(cores: usize, drives: Arc<NodeDrives>) -> Result<flume::Sender<()>> {
+    let (closed, messages) = flume::bounded(cores);
+    let spawned = engine::io::spawn_thread("exit-watch", move || {
+        if messages.iter().take(cores).count() == cores {
+            exit_after_delay(&drives);
+        }
+    });
+    spawned.map_err(|error| {
+        Error::refused(format!(
+            "cannot start a thread ({error}): check `ulimit -u`"
+        ))
+    })?;
+    Ok(closed)
+}
+
+/// Gives the executors time to end the process normally, and otherwise ends it with an error.
+fn exit_after_delay(drives: &NodeDrives) {
+    let hung = drives.all().find(|drive| drive.disk.is_hung());
+    let (delay, drive) = match hung {
+        Some(drive) => (
+            core::CLOSE_CHECK_INTERVAL,
+            drive.disk.path().display().to_string(),
+        ),
+        None => (core::CLOSE_TIMEOUT, "a drive".to_owned()),
+    };
+    std::thread::park_timeout(delay);
+    fatal::exit(&Error::failed(format!(
+        "cannot close {drive}, because it does not respond: check dmesg"
+    )));
+}
+
+/// Runs a node until it has shut down.
+pub fn run(startup: Startup) -> Result<()> {
+    let remedy = startup.plan.identity.record.remedy();
+    open_and_serve(startup).map_err(|error| remedy.advise(error))
+}
+
+fn open_and_serve(startup: Startup) -> Result<()> {
+    let Startup {
+        data,
+        port_claims: _port_claims,
+        cores,
+        memory,
+        log_writer,
+        admin_tls: _,
+        mut plan,
+    } = startup;
+    tracing::info!(
+        "using {} MiB of memory for buffers and caches",
+        memory.total >> 20
+    );
+    let data = Arc::new(data);
+    let (kv, phase) = store::open(&data, &mut plan, memory.store)?;
+    let drives::OpenDrives {
+        shared: drives,
+        records,
+        source,
+    } = drives::open(&data, &plan, cores, &kv.snapshot())?;
+    let _history = HistoryKeeper::start(data.path(), drives.clone())?;
+    let cores = usize::from(cores);
+    let number = plan.identity.record.number().into();
+    let signing = plan
+        .identity
+        .credentials
+        .first()
+        .map(|&credential| SigningRecord {
+            credential,
+            region: plan.config.settings.region.clone(),
+        });
+    let member = MemberRecord {
+        public_key: plan.identity.public_key.clone(),
+        signing,
+        drives: records,
+        ..member_record(&plan.identity.record, &plan.ports.addresses, cores)
+    };
+    // An interrupted `init` can leave a directory in the founding phase, and `join` may use it later.
+    let founds = number == 1 && phase == Phase::Founding;
+    // The Raft log must not queue behind the segments in the data directory.
+    let _log_threads = engine::io::isolate(&data.path().join(LOG_DIR));
+    let group = GroupConfig::new(
+        number,
+        data.path().join(LOG_DIR),
+        drives.system.clone(),
+        cores,
+        on_fatal(),
+    );
+    let group = GroupConfig {
+        row_cache_bytes: memory.row_cache,
+        member,
+        founds,
+        resyncs: phase == Phase::Resyncing,
+        drives,
+        on_lost: store::on_lost(&data, plan.identity.cluster_tls.clone()),
+        generation: store::generation_guard(&data),
+        ..group
+    };
+    let shared = NodeContext::assemble(plan, group, kv, source)?;
+
+    let drives = shared.drives.clone();
+    let closed = watch_exit(cores, drives.clone())?;
+    let executors = run_executors(cores, move |core| {
+        let shared = shared.clone();
+        let closed = closed.clone();
+        async move {
+            core::run(core, shared).await;
+            let _ = closed.send(());
+        }
+    });
+    let executors = executors.map_err(|error| {
+        Error::refused(format!(
+            "cannot start the cores ({error}): check the limits on threads (`ulimit -u`, \
+             TasksMax=) and locked memory (`ulimit -l`)"
+        ))
+    })?;
+    executors
+        .join()
+        .map_err(|error| Error::failed(format!("a core failed: {error}")))?;
+    if let Some(writer) = log_writer {
+        writer.finish();
+    }
+    check_rescued(&drives)
+}
+
+/// Fails if the node has ended before it could copy the records of a log segment that was removed.
+fn check_rescued(drives: &NodeDrives) -> Result<()> {
+    match drives
+        .all()
+        .find(|drive| drive.disk.is_rescuing() && !drive.is_gone())
+    {
+        Some(drive) => Err(Error::failed(format!(
+            "cannot copy the records of a removed log segment of {}: put the file back if you can, or \
+             the next start reports its shards as lost",
+            drive.disk.path().display()
+        ))),
+        None => Ok(()),
+    }
+}

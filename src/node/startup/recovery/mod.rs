@@ -1,0 +1,547 @@
+//! Founds a cluster anew on one stopped member, after its quorum is lost for good: from what is left in its data directory
+//! and on its drives, or from a backup. [`Recovery::plan`] builds the new store, and [`Recovery::run`] puts it in place.
+//!
+//! The recovered cluster keeps its id, on which the master keys depend, and draws a new lineage. The former members do not know
+//! that lineage, so they and the recovered cluster refuse each other.
+
+pub mod automatic;
+mod sources;
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Seek;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use engine::ids::NodeId;
+use engine::io::{random_u64, unix_ms};
+use raft::AppliedState;
+use raft::consensus::snapshot;
+use raft::offline::{self, DriveSurvey, Findings, Roster, Terms};
+use raft::state::cluster::census::Census;
+use raft::state::generation::require_recent;
+use raft::state::kv::{DiskKv, Kv, Reader};
+use raft::state::read;
+use raft::state::record::{
+    BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
+};
+use sources::Scratch;
+
+use super::checks;
+use super::store::{log_at, offline_work};
+use crate::cluster::client::{answers, key_at};
+use crate::cluster::position::{Fork, LogEntry, Position};
+use crate::config::{IoMode, LISTEN_ADDRESS};
+use crate::data_dir::phase::Phase;
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
+use crate::error::{Error, Result, note};
+use crate::identity::{self, Identity, NodeRecord};
+
+/// How long a node that has restored itself keeps the shards that its metadata does not name.
+const ORPHAN_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// The operator's choices.
+#[derive(Default)]
+pub struct RecoveryOptions<'a> {
+    /// The backup to restore; `None` for the node's own metadata.
+    pub from: Option<&'a BackupFile>,
+    /// Whether to go back to the time of the backup, even if a log continues it.
+    pub discards_log: bool,
+    /// The lineage to recover; `None` for the latest.
+    pub history: Option<u64>,
+    /// The node's surviving drives, if its data directory is lost.
+    pub drives: &'a [PathBuf],
+    /// The member's name. It is needed only if neither an identity nor a drive identifies the node.
+    pub node: Option<&'a str>,
+}
+
+/// The origin of the metadata.
+pub enum Source<'a> {
+    /// The node's data directory and drives.
+    Local,
+    /// A backup, and how far it reaches without a log.
+    Backup(&'a BackupFile, BackupRecord, Position),
+}
+
+/// Whether an operator must confirm a recovery before shards are deleted again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Confirmation {
+    /// Acknowledged writes may be missing, and their shards would look like orphans.
+    Required,
+    /// The metadata is known to have every acknowledged write.
+    Unnecessary,
+}
+
+/// The summary of a copy of the metadata.
+#[derive(Default)]
+pub struct Summary {
+    /// The term and the index of its last log entry; `None` if it is empty.
+    pub end: Option<(u64, u64)>,
+    /// Rises with each recovery.
+    pub epoch: u32,
+    /// See [`Position::fork`].
+    pub fork: Option<Fork>,
+    /// See [`Position::recoveries`].
+    pub recoveries: Vec<RecoveryRecord>,
+    /// Its buckets and objects.
+    pub totals: Totals,
+    /// Its members that were not removed.
+    pub members: Vec<Member>,
+}
+
+impl Summary {
+    fn of(rows: &impl Reader) -> Result<Summary> {
+        Summary::read(rows).map_err(failed)
+    }
+
+    fn read(rows: &impl Reader) -> raft::Result<Summary> {
+        let mut members = read::members(rows)?;
+        members.retain(|member| member.record.state() != MemberState::Removed);
+        let end = AppliedState::read(rows)?
+            .last
+            .map(|last| (last.leader_id.term, last.index));
+        let settings = read::settings(rows)?;
+        let fork = Fork::of(&settings);
+        let recoveries = read::recoveries(rows)?;
+        Ok(Summary {
+            end,
+            epoch: settings.epoch,
+            fork,
+            recoveries,
+            totals: Census::load(rows)?.totals,
+            members,
+        })
+    }
+
+    /// Returns how far the copy reaches.
+    pub fn position(&self) -> Position {
+        let (term, index) = self.end.unwrap_or_default();
+        Position {
+            end: LogEntry { term, index },
+            fork: self.fork,
+            recoveries: self.recoveries.clone(),
+        }
+    }
+}
+
+/// A recovery that has changed nothing yet.
+pub struct Recovery<'a> {
+    data: &'a DataDir,
+    drives: &'a [PathBuf],
+    identity: Option<Identity>,
+    survey: DriveSurvey,
+    /// The directory of the new store, which is in `_scratch`.
+    store: PathBuf,
+    _scratch: Scratch,
+    _drive_locks: Vec<File>,
+    /// Other lineages with entries that this one lacks, and whose loss nobody has confirmed.
+    pub rivals: Vec<(u64, Summary)>,
+    /// What was found while that store was built.
+    pub findings: Findings,
+    /// The node's record.
+    pub node: NodeRecord,
+    /// The origin of the metadata.
+    pub source: Source<'a>,
+    /// That metadata.
+    pub summary: Summary,
+    /// With a backup: how far the node's own metadata reaches, if it has any.
+    pub own_position: Option<Position>,
+    /// Whether an earlier recovery began in this directory and did not finish.
+    pub was_interrupted: bool,
+}
+
+fn failed(error: raft::Error) -> Error {
+    Error::refused(error.to_string())
+}
+
+/// An open backup. It stays readable after the process has given up its privileges.
+pub struct BackupFile {
+    /// Its path.
+    pub path: PathBuf,
+    file: File,
+}
+
+impl BackupFile {
+    /// Opens a backup, without reading it.
+    pub fn open(path: &Path) -> Result<BackupFile> {
+        let file = File::open(path).map_err(|error| files::cannot("read", path, &error))?;
+        Ok(BackupFile {
+            path: path.to_owned(),
+            file,
+        })
+    }
+
+    /// Verifies the backup, and returns its description and its summary.
+    pub fn read(&self) -> Result<(BackupRecord, Summary)> {
+        let rows = snapshot::summary(&mut self.rewound()?)
+            .map_err(|error| self.unusable(&error))?
+            .snapshot();
+        let settings = read::settings(&rows).map_err(failed)?;
+        require_recent(settings.raised_generation).map_err(|error| self.unusable(&error))?;
+        let backup = read::backup(&rows)
+            .map_err(failed)?
+            .ok_or_else(|| self.unusable(&"it does not name its cluster"))?;
+        Ok((backup, Summary::of(&rows)?))
+    }
+
+    /// Returns a reader of the whole file. All readers of this backup share one file offset.
+    fn rewound(&self) -> Result<snapshot::Source> {
+        let mut file = self
+            .file
+            .try_clone()
+            .map_err(|error| self.unusable(&error))?;
+        file.rewind().map_err(|error| self.unusable(&error))?;
+        Ok(Box::new(file))
+    }
+
+    fn unusable(&self, cause: &dyn std::fmt::Display) -> Error {
+        Error::refused(format!(
+            "cannot use the backup {}: {cause}",
+            self.path.display()
+        ))
+    }
+}
+
+/// Returns how far a stopped node's metadata reaches; `None` if it has none that can be read.
+///
+/// # Errors
+/// This user may not read the metadata, which can still be intact.
+pub fn local_position(data: &DataDir, drives: &[PathBuf]) -> Result<Option<Position>> {
+    let recovery = Recovery::gather(
+        data,
+        &RecoveryOptions {
+            drives,
+            ..RecoveryOptions::default()
+        },
+    )?;
+    Ok(recovery.summary.end.map(|_| recovery.summary.position()))
+}
+
+/// Returns the node's id as its identity or its drives give it, and checks that they agree.
+fn node_id(identity: Option<&Identity>, drives: &[PathBuf]) -> Result<Option<Vec<u8>>> {
+    let identity_id = identity.map(|identity| identity.record.node.clone());
+    let drive_owner_id = drives::owner(drives)?;
+    if identity_id.is_some() && drive_owner_id.is_some() && identity_id != drive_owner_id {
+        return Err(Error::usage(
+            "--drive and --data-dir belong to different nodes",
+        ));
+    }
+    Ok(identity_id.or(drive_owner_id))
+}
+
+impl<'a> Recovery<'a> {
+    /// Builds the metadata, and checks that the recovery is possible.
+    pub fn plan(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
+        let own_position = match options.from {
+            Some(_) => local_position(data, options.drives)
+                .inspect_err(|error| note(format_args!("{error}")))
+                .unwrap_or(None),
+            None => None,
+        };
+        let mut recovery = Recovery::gather(data, options)?;
+        recovery.own_position = own_position;
+        if recovery.summary.end.is_none() {
+            let damage = recovery.findings.damage.first().cloned();
+            let cause = recovery.doubt_of_drives().or(damage);
+            return Err(recovery.needs_backup(cause.as_deref().unwrap_or("it holds no metadata")));
+        }
+        if let Source::Backup(_, backup, _) = &recovery.source {
+            recovery.identify(&backup.clone(), options.node)?;
+        } else if !recovery.node.is_valid() {
+            let description = recovery.findings.description.clone();
+            let description =
+                description.ok_or_else(|| recovery.needs_backup("it has no identity"))?;
+            recovery.identify(&description, None)?;
+        }
+        recovery.survivor()?;
+        Ok(recovery)
+    }
+
+    /// Builds the best store that the node's remains allow, which may be empty.
+    fn gather(data: &'a DataDir, options: &RecoveryOptions<'a>) -> Result<Recovery<'a>> {
+        checks::choose_io(IoMode::Auto, 1)?;
+        checks::file_access(data.path())?;
+        let paths = [options.drives, &data.drive_paths()].concat();
+        let drive_locks = drives::lock_all(&paths)?;
+        let identity = identity::salvage(data.path())?;
+        let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
+        let survey = sources::survey(&paths, &id)?;
+        let node = identity.as_ref().map(|identity| identity.record.clone());
+        let node = node
+            .or_else(|| sources::node_record(&survey))
+            .unwrap_or_default();
+        let mut source = Source::Local;
+        if let Some(file) = options.from {
+            let (backup, summary) = file.read()?;
+            if node.is_valid() && node.cluster != backup.cluster {
+                return Err(Error::refused(format!(
+                    "{} is a backup of another cluster: check --from and --data-dir",
+                    file.path.display()
+                )));
+            }
+            source = Source::Backup(file, backup, summary.position());
+        }
+        let scratch = Scratch::create(data)?;
+        let best = sources::best(data, node.lineage, &survey, options, &scratch)?;
+        Ok(Recovery {
+            data,
+            drives: options.drives,
+            identity,
+            survey,
+            store: best.path,
+            _scratch: scratch,
+            _drive_locks: drive_locks,
+            rivals: best.rivals,
+            findings: best.findings,
+            node,
+            source,
+            summary: best.summary,
+            own_position: None,
+            was_interrupted: Phase::read(data.path())?.is_recovery(),
+        })
+    }
+
+    /// Returns why the metadata may lack acknowledged writes; `None` if the drives prove that it has them all.
+    pub fn doubt(&self) -> Option<String> {
+        if self
+            .others()
+            .iter()
+            .any(|member| member.is_counted() && !member.is_detached)
+        {
+            return Some("other members may have newer metadata".to_owned());
+        }
+        if !self.rivals.is_empty() {
+            return Some(
+                "the node has two histories, each with log entries that the other lacks".to_owned(),
+            );
+        }
+        self.survey.doubt(&self.findings)
+    }
+
+    /// Returns why the drives of a single node do not vouch for the metadata.
+    pub fn doubt_of_drives(&self) -> Option<String> {
+        if !self.survey.roster.as_ref()?.is_only_voter {
+            return None;
+        }
+        self.survey.doubt(&self.findings)
+    }
+
+    fn needs_backup(&self, cause: &str) -> Error {
+        Error::refused(format!(
+            "cannot recover from {}, because {cause}. If the cluster still has a quorum, run \
+             `hamster join --readmit`. Otherwise mount all of the node's drives and give them with --drive, use \
+             another member, or give a backup with --from",
+            self.data.path().display()
+        ))
+    }
+
+    /// Finds this node among the members. If its record is lost, makes it anew for the cluster that `backup` names.
+    fn identify(&mut self, backup: &BackupRecord, name: Option<&str>) -> Result<()> {
+        let id = self.node.is_valid().then(|| self.node.node.clone());
+        let id = id.or(drives::owner(self.drives)?);
+        let members = &self.summary.members;
+        let member = members.iter().find(|member| match (&id, name) {
+            (Some(id), _) => member.record.node_id.to_bytes()[..] == id[..],
+            (None, Some(name)) => member.record.name == name,
+            (None, None) => members.len() == 1,
+        });
+        let Some(member) = member else {
+            let names: Vec<&str> = members
+                .iter()
+                .map(|member| member.record.name.as_str())
+                .collect();
+            return Err(Error::refused(format!(
+                "this node is not in the backup (members: {}); pass the --data-dir, a --drive or \
+                 the --node name of one of them",
+                names.join(", ")
+            )));
+        };
+        if name.is_some_and(|name| name != member.record.name) {
+            return Err(Error::usage(format!(
+                "the data belongs to the node {}: correct or omit --node",
+                member.record.name
+            )));
+        }
+        if !self.node.is_valid() {
+            self.node = record_of(member, backup);
+        }
+        Ok(())
+    }
+
+    fn survivor(&self) -> Result<Member> {
+        let mut members = self.summary.members.iter();
+        let own = members.find(|member| member.number == self.node.number());
+        own.cloned().ok_or_else(|| {
+            Error::refused(
+                "this node was removed, or its metadata is older than its join: recover on another \
+                 member, or give a backup with --from",
+            )
+        })
+    }
+
+    /// The directories of the drives that the recovered node uses even without a `--drive`, except for the data directory.
+    pub fn claimed_drives(&self) -> Vec<PathBuf> {
+        let mut paths = self.data.drive_paths();
+        for path in drives::of_node(self.drives, &self.node.node).into_values() {
+            if !paths.contains(&path) {
+                paths.push(path);
+            }
+        }
+        paths
+    }
+
+    /// The directories of the node's further drives, which the recovered node does not use even with a `--drive`.
+    pub fn unclaimed_drives(&self) -> Vec<PathBuf> {
+        let unclaimed = if self.data.has_started() {
+            self.data.unclaimed_drives()
+        } else {
+            let own_member = self
+                .summary
+                .members
+                .iter()
+                .filter(|member| member.number == self.node.number());
+            own_member
+                .flat_map(|member| &member.record.drives)
+                .filter(|drive| drive.number != 0 && drive.state() != DriveState::Removed)
+                .map(|drive| (drive.number, PathBuf::from(&drive.path)))
+                .collect()
+        };
+        let given_numbers = drives::numbers(self.drives);
+        unclaimed
+            .into_iter()
+            .filter(|(number, _)| !given_numbers.contains(number))
+            .map(|(_, path)| path)
+            .collect()
+    }
+
+    /// The other members, as the metadata or the identity knows them.
+    pub fn others(&self) -> Vec<MemberRecord> {
+        let mut others: BTreeMap<u32, MemberRecord> = self.node.members.clone();
+        others.extend(NodeRecord::roster(&self.summary.members));
+        others.remove(&self.node.number().into());
+        others
+            .into_values()
+            .filter(|member| member.state() != MemberState::Removed)
+            .collect()
+    }
+
+    /// The names of the other members that are running, and have the recorded key or a trusted certificate. Blocks.
+    pub fn running(&self) -> Vec<String> {
+        self.others()
+            .into_iter()
+            .filter(|member| self.is_running(member))
+            .map(|member| member.name)
+            .collect()
+    }
+
+    fn is_running(&self, member: &MemberRecord) -> bool {
+        let Some(key) = key_at(&member.address) else {
+            return false;
+        };
+        if key == member.public_key {
+            return true;
+        }
+        let id = NodeId(member.node_id.to_bytes());
+        self.identity
+            .as_ref()
+            .is_some_and(|identity| answers(identity, &member.address, id))
+    }
+
+    /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.
+    pub fn run(self, confirmation: Confirmation) -> Result<Summary> {
+        let mut survivor = self.survivor()?;
+        let data = self.data;
+        let store = self.data.path().join(METADATA_DIR);
+        data.begin_recovery(match confirmation {
+            Confirmation::Required => Phase::Recovering,
+            Confirmation::Unnecessary => Phase::Restoring,
+        })?;
+        let record = NodeRecord {
+            lineage: random_u64().max(1),
+            members: BTreeMap::new(),
+            ..self.node
+        };
+        match self.identity {
+            Some(identity) => identity::save(data.path(), &Identity { record, ..identity })?,
+            None => {
+                identity::create(data, record)?;
+            }
+        }
+        survivor.record.public_key = identity::load(data.path())?.public_key()?;
+        data.adopt_drives(&survivor.record, self.drives)?;
+        data.set_aside(METADATA_DIR)?;
+        files::rename(&self.store, &store)?;
+        data.set_aside(LOG_DIR)?;
+        data.create_private_dirs()?;
+        let kv = DiskKv::open(&store).map_err(failed)?;
+        let terms = Terms {
+            is_lossless: confirmation == Confirmation::Unnecessary,
+            epoch_of_drives: self.survey.roster.as_ref().map_or(0, |roster| roster.epoch),
+            keeps_orphans_until_ms: match confirmation {
+                Confirmation::Required => 0,
+                Confirmation::Unnecessary => unix_ms() + ORPHAN_GRACE_MS,
+            },
+        };
+        let log = log_at(&data.path().join(LOG_DIR));
+        offline_work(offline::refound(&log, &kv, &survivor, terms))?;
+        let epoch = read::settings(&kv.snapshot()).map_err(failed)?.epoch;
+        match raise_epoch(&self.survey, epoch) {
+            Err(error) if !terms.is_lossless => note(format_args!("{error}")),
+            result => result?,
+        }
+        data.end_recovery()?;
+        Summary::of(&kv.snapshot())
+    }
+}
+
+/// Records a recovery on the drives, so that the former data directory refuses to start with them.
+fn raise_epoch(survey: &DriveSurvey, epoch: u32) -> Result<()> {
+    let Some(old) = &survey.roster else {
+        return Ok(());
+    };
+    let roster = Roster {
+        number: old.next_number(),
+        epoch,
+        ..old.clone()
+    };
+    let mut result = Err(Error::refused(
+        "cannot write to any of the drives: see `dmesg`",
+    ));
+    for path in survey.witnesses.values() {
+        let roster = roster.clone();
+        let written = drives::with_deadline(path, move |path| {
+            let written = engine::io::block_on(roster.write(path));
+            written
+                .and_then(|result| result)
+                .map_err(|error| error.to_string())
+        });
+        match written {
+            Ok(()) => result = Ok(()),
+            Err(cause) => note(format_args!("cannot write to {}: {cause}", path.display())),
+        }
+    }
+    result
+}
+
+/// Rebuilds the node record of a member whose identity is lost.
+fn record_of(Member { number, record }: &Member, backup: &BackupRecord) -> NodeRecord {
+    let address = record.address.parse::<SocketAddr>().ok();
+    NodeRecord {
+        cluster: backup.cluster.clone(),
+        cluster_name: backup.cluster_name.clone(),
+        node: record.node_id.to_bytes().to_vec(),
+        number: (*number).into(),
+        node_name: record.name.clone(),
+        listen: address.unwrap_or(LISTEN_ADDRESS).to_string(),
+        advertise: if address.is_some() {
+            String::new()
+        } else {
+            record.address.clone()
+        },
+        host: record.host.clone(),
+        zone: record.zone.clone(),
+        capacity_bytes: record.capacity_bytes,
+        created_unix_ms: record.joined_ms,
+        ..NodeRecord::default()
+    }
+}

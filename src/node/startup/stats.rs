@@ -1,0 +1,242 @@
+//! Collects a core's telemetry: a snapshot for the stats registry every second, and an access log
+//! line per request.
+
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use engine::budget::Class as MemoryClass;
+use engine::io::{self, sleep};
+use engine::segment::{Stats, Store};
+use engine::shard::ByteStore;
+use hdrhistogram::Histogram;
+use raft::Metadata;
+use s3::service::counters::Class;
+use s3::service::{RequestRecord, Service};
+
+use crate::cluster::peer_pool::PeerPool;
+use crate::startup::NodeContext;
+use crate::telemetry::access_log::{Entry, Logger};
+use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
+
+/// The components that a core's statistics are read from.
+pub struct Sources {
+    pub service: Option<Rc<Service>>,
+    pub bytes: ByteStore,
+    pub metadata: Metadata,
+    pub peer_pool: Rc<PeerPool>,
+}
+
+/// Maximum length of `/proc/self/status`.
+const STATUS_BYTES_MAX: u64 = 16 << 10;
+
+/// Publishes a core's statistics at every interval, forever. Core 0 also publishes those of the
+/// process.
+pub async fn publish_every(
+    interval: Duration,
+    core: usize,
+    shared: Arc<NodeContext>,
+    sources: Sources,
+) {
+    loop {
+        shared.plan.telemetry.registry.cores.publish(
+            u16::try_from(core).unwrap_or(u16::MAX),
+            core_stats(&sources),
+        );
+        if core == 0 {
+            shared
+                .plan
+                .telemetry
+                .registry
+                .publish_system(system(&shared.drives.system));
+        }
+        sleep(interval).await;
+    }
+}
+
+fn core_stats(sources: &Sources) -> CoreStats {
+    let store = sources
+        .bytes
+        .homes()
+        .map(|home| home.segments().stats())
+        .fold(Stats::default(), Stats::plus);
+    let metadata = sources.metadata.stats();
+    let (busy, total) = io::busy_share();
+    let budget = sources.bytes.budget();
+    let mut stats = CoreStats {
+        at: io::now(),
+        queues: vec![
+            ("bytes", sources.bytes.depths().requests as u64),
+            ("commit", metadata.pending as u64),
+            ("hash", sources.bytes.hashes().depth() as u64),
+            ("reclaim", metadata.reclaim_queue as u64),
+        ],
+        commit_records: store.records,
+        commit_batch_records: batch_records(&store.batch_sizes),
+        commit_us: store.commit_us,
+        failed_commits: store.failed_batches,
+        segments: vec![
+            ("log", store.log_segments as u64),
+            ("damaged", store.damaged_log_segments as u64),
+            ("free", store.free_log_segments as u64),
+            ("extent", store.extent_segments as u64),
+        ],
+        live_bytes: store.log_live_bytes + store.extent_live_bytes,
+        extent_live_bytes: store.extent_live_bytes,
+        dead_bytes: store.log_used_bytes.saturating_sub(store.log_live_bytes),
+        extent_free_bytes: store.extent_free_bytes,
+        compactions: store.compactions,
+        orphans_deleted: store.orphans_deleted,
+        index_entries: store.index_entries as u64,
+        index_bytes: store.index_bytes as u64,
+        buffers_used_bytes: (budget.memory().bodies - sources.bytes.budget_free()) as u64,
+        buffers_limit_bytes: budget.memory().bodies as u64,
+        shortages: budget.shortages(),
+        input_used_bytes: budget.held(MemoryClass::Input) as u64,
+        reserved_bytes: budget.held(MemoryClass::Space) as u64,
+        corrupt_reads: sources.bytes.corrupt_reads(),
+        damaged: store.damaged,
+        busy,
+        total,
+        cache_hits: metadata.rows.hits,
+        cache_misses: metadata.rows.misses,
+        blob_cache_hits: sources.bytes.cache_hits(),
+        peers: sources.peer_pool.stats(),
+        ..CoreStats::default()
+    };
+    if let Some(service) = &sources.service {
+        let counters = &service.counters;
+        stats.bytes_in = counters.bytes_in.get();
+        stats.bytes_out = counters.bytes_out.get();
+        stats.connections_open = counters.connections.get() as u64;
+        stats.connections_refused = counters.connections_refused.get();
+        stats.auth_failures = counters.auth_failures.get();
+        stats.auth_throttled = counters.auth_throttled.get();
+        stats.straggler_shards = service.cluster.straggler_shards();
+        stats.tls_handshake_failures = counters.tls_handshake_failures.get();
+        stats.commands_shed = service.admission.shed_commands.get();
+        stats.requests_shed = service.admission.shed.each_ref().map(std::cell::Cell::get);
+        stats.requests = counters
+            .requests
+            .borrow()
+            .iter()
+            .map(|((operation, status), count)| RequestCount {
+                operation,
+                status: *status,
+                count: *count,
+            })
+            .collect();
+        stats.latency = Class::ALL
+            .iter()
+            .zip(counters.latency_us.borrow().iter())
+            .map(|(class, histogram)| Latency {
+                class: class.name(),
+                histogram: histogram.clone(),
+            })
+            .collect();
+    }
+    stats
+}
+
+fn system(disk: &engine::drives::DiskSpace) -> SystemStats {
+    SystemStats {
+        disk_available_bytes: disk.free_bytes(),
+        disk_reserve_bytes: disk.reserve_bytes(),
+        disk_fault: disk.fault(),
+        memory_bytes: resident_bytes(),
+    }
+}
+
+/// Resident memory, from the line `VmRSS: N kB` of `/proc/self/status` (proc(5)).
+fn resident_bytes() -> Option<u64> {
+    let status = io::read_small_file(Path::new("/proc/self/status"), STATUS_BYTES_MAX).ok()?;
+    let line = std::str::from_utf8(&status)
+        .ok()?
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: u64 = line.trim().strip_suffix(" kB")?.parse().ok()?;
+    Some(kib << 10)
+}
+
+/// Builds the histogram of records per group commit from the store's counts, which are bucketed by
+/// powers of two.
+fn batch_records(sizes: &[u64]) -> Option<Histogram<u64>> {
+    let mut histogram = Histogram::new_with_max(1 << sizes.len(), 1).ok()?;
+    for (power, count) in sizes.iter().enumerate() {
+        histogram.saturating_record_n(1 << power, *count);
+    }
+    Some(histogram)
+}
+
+/// Logs the damage that recovery found in a core's segments. Damaged data stays on disk for repair,
+/// and is never dropped silently.
+pub fn log_damage(store: &Store) {
+    for damage in store.report().damage {
+        tracing::error!(
+            segment = damage.segment,
+            offset = damage.offset,
+            blob = damage.data_id.map(|id| hex::encode(id.0)),
+            "{}: recovery found a damaged segment: {}",
+            store.directory().display(),
+            damage.cause
+        );
+    }
+}
+
+/// Writes the access log line for a finished request, and one for each object that a DeleteObjects
+/// lists.
+pub fn log_request(logger: Option<&Logger>, request: &RequestRecord<'_>) {
+    let Some(logger) = logger else { return };
+    let head = request.head;
+    let name = request.principal.name();
+    let session = name
+        .zip(request.principal.session())
+        .map(|(name, session)| format!("{name}/{}/{}", session.name, session.caller));
+    let version_id = request.version_id();
+    let source = request.copy_source();
+    let claimed_access_key = request.claimed_access_key();
+    let entry = Entry {
+        unix_ms: io::unix_ms(),
+        request_id: request.request_id.as_str(),
+        remote: request.peer,
+        method: head.and_then(|head| std::str::from_utf8(head.method_text()).ok()),
+        path: head.map_or(&[], |head| head.path()),
+        query: head.map_or(&[], |head| head.query().raw()),
+        operation: request.operation.map(|operation| operation.name()),
+        bucket: request.bucket.as_deref(),
+        key: request.key.as_deref(),
+        status: request.status,
+        error: request.error.map(|code| code.name()),
+        bytes_in: request.bytes_in,
+        bytes_out: request.bytes_out,
+        duration: request.duration,
+        user_agent: head.and_then(|head| head.header_str("user-agent")),
+        access_key_id: request.principal.access_key().map(|id| &**id),
+        key_name: session.as_deref().or(name),
+        denial: request.denial.as_deref(),
+        version_id: version_id.as_deref(),
+        copy_source: source.as_ref().map(|(name, _)| name.as_str()),
+        copy_source_version_id: source.as_ref().and_then(|(_, id)| id.as_deref()),
+        bypasses_governance: request.bypasses_governance(),
+        claimed_access_key_id: claimed_access_key.as_deref(),
+        person: request.principal.person_name(),
+    };
+    for listed in &request.audit.listed {
+        logger.log(&Entry {
+            operation: Some("DeleteObjects.Object"),
+            key: Some(&listed.key),
+            version_id: listed.version_id.as_deref(),
+            status: listed.error.map_or(204, |code| code.status()),
+            error: listed.error.map(|code| code.name()),
+            // The request's own line has these, so that a thousand lines do not repeat them.
+            path: &[],
+            user_agent: None,
+            denial: None,
+            bytes_in: 0,
+            bytes_out: 0,
+            ..entry.clone()
+        });
+    }
+    logger.log(&entry);
+}

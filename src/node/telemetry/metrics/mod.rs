@@ -1,0 +1,194 @@
+//! A node's statistics: the snapshots that each core publishes, and the [`StatsRegistry`] that
+//! holds them.
+//!
+//! Each core updates its own counters, and publishes a [`CoreStats`] about once a second. The admin
+//! port and the cluster port read the latest snapshot and never touch a core. All counters start at
+//! zero with the process. Whether the node is ready is decided in [`crate::health`], not here.
+//!
+//! Metrics, dashboard, alert rules and their runbooks must agree: `monitoring_tests.rs` compares
+//! them, and generates the reference of the metrics.
+
+mod cluster;
+mod consumers;
+mod cores;
+mod families;
+mod jobs;
+#[cfg(test)]
+mod monitoring_tests;
+mod prometheus;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+pub use cluster::{ClusterStats, DriveStats};
+#[cfg(test)]
+pub use cores::histogram;
+pub use cores::{CoreSnapshots, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};
+use engine::io::Instant;
+use engine::placement::redundancy::Redundancy;
+pub use jobs::{JobProgress, JobStats};
+pub use prometheus::{Readiness, render};
+use raft::metadata::ConsumerState;
+use raft::state::record::{EncryptionRecord, UsageRecord};
+
+/// The name of the job that repairs and moves shards.
+pub const REPAIR_JOB: &str = "planner";
+
+/// The disk and memory usage of the process; `None` where a value cannot be measured.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemStats {
+    /// Bytes left on the file system of the data directory.
+    pub disk_available_bytes: Option<u64>,
+    /// Bytes that new objects leave free on that file system.
+    pub disk_reserve_bytes: u64,
+    /// The fault, if any, that keeps that file system from accepting writes.
+    pub disk_fault: Option<engine::drives::DiskFault>,
+    /// Resident memory of the process.
+    pub memory_bytes: Option<u64>,
+}
+
+/// This node's master keys, and the cluster's encryption settings.
+#[derive(Clone, Debug, Default)]
+pub struct KeyStats {
+    /// The fingerprints of the keys that this node has.
+    pub held: Vec<u64>,
+    /// The cluster's encryption settings; `None` if encryption is off.
+    pub record: Option<EncryptionRecord>,
+    /// The number of blobs that still needed the old master key at the last scan of a key rotation.
+    pub pending_blobs: u64,
+}
+
+/// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read
+/// it.
+pub struct StatsRegistry {
+    /// The recent snapshots of each core.
+    pub cores: CoreSnapshots,
+    raft: Mutex<raft::consensus::node::Stats>,
+    system: Mutex<SystemStats>,
+    keys: Mutex<KeyStats>,
+    jobs: Mutex<BTreeMap<&'static str, Arc<JobProgress>>>,
+    redundancy: Mutex<Arc<Redundancy>>,
+    cluster: Mutex<Option<ClusterStats>>,
+    buckets: Mutex<Vec<(String, UsageRecord)>>,
+    consumers: Mutex<Arc<Vec<ConsumerState>>>,
+    started: Instant,
+    access_log_dropped: AtomicU64,
+}
+
+impl StatsRegistry {
+    /// Creates a registry for `cores` cores.
+    pub fn new(cores: u16) -> Arc<Self> {
+        Arc::new(Self {
+            cores: CoreSnapshots::new(cores),
+            raft: Mutex::default(),
+            system: Mutex::default(),
+            keys: Mutex::default(),
+            jobs: Mutex::default(),
+            redundancy: Mutex::default(),
+            cluster: Mutex::default(),
+            buckets: Mutex::default(),
+            consumers: Mutex::default(),
+            started: engine::io::now(),
+            access_log_dropped: AtomicU64::new(0),
+        })
+    }
+
+    /// Publishes the Raft group's state.
+    pub fn publish_raft(&self, stats: raft::consensus::node::Stats) {
+        *lock(&self.raft) = stats;
+    }
+
+    /// Publishes the disk and memory usage.
+    pub fn publish_system(&self, system: SystemStats) {
+        *lock(&self.system) = system;
+    }
+
+    /// Publishes the state of the master keys.
+    pub fn publish_keys(&self, keys: KeyStats) {
+        *lock(&self.keys) = keys;
+    }
+
+    /// Publishes the redundancy of the stored blobs.
+    pub fn publish_redundancy(&self, redundancy: Redundancy) {
+        *lock(&self.redundancy) = Arc::new(redundancy);
+    }
+
+    /// The redundancy of the stored blobs, about a second ago.
+    pub fn redundancy(&self) -> Arc<Redundancy> {
+        lock(&self.redundancy).clone()
+    }
+
+    /// Publishes the usage of the buckets that have metrics.
+    pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
+        *lock(&self.buckets) = buckets;
+    }
+
+    /// Publishes the consumers of all change logs.
+    pub fn publish_consumers(&self, consumers: Vec<ConsumerState>) {
+        *lock(&self.consumers) = Arc::new(consumers);
+    }
+
+    /// The consumers of all change logs, a few seconds ago at most.
+    pub fn consumers(&self) -> Arc<Vec<ConsumerState>> {
+        lock(&self.consumers).clone()
+    }
+
+    /// Publishes the cluster's health.
+    pub fn publish_cluster(&self, cluster: ClusterStats) {
+        *lock(&self.cluster) = Some(cluster);
+    }
+
+    /// The cluster's health; `None` until it was first published.
+    pub fn cluster(&self) -> Option<ClusterStats> {
+        lock(&self.cluster).clone()
+    }
+
+    /// Returns where the job with this name reports its progress.
+    pub fn job(&self, name: &'static str) -> Arc<JobProgress> {
+        lock(&self.jobs)
+            .entry(name)
+            .or_insert_with(|| Arc::new(JobProgress::new(name)))
+            .clone()
+    }
+
+    /// Returns a snapshot of each job that has run, by name.
+    pub fn jobs(&self) -> Vec<JobStats> {
+        lock(&self.jobs).values().map(|job| job.stats()).collect()
+    }
+
+    /// The Raft group's state.
+    pub fn raft(&self) -> raft::consensus::node::Stats {
+        lock(&self.raft).clone()
+    }
+
+    /// The disk and memory usage.
+    pub fn system(&self) -> SystemStats {
+        *lock(&self.system)
+    }
+
+    /// The state of the master keys.
+    pub fn keys(&self) -> KeyStats {
+        lock(&self.keys).clone()
+    }
+
+    /// Time since the process started.
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    /// Counts an access log line that was dropped because the file could not keep up.
+    pub fn count_access_log_dropped(&self) {
+        self.access_log_dropped.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Access log lines dropped.
+    pub fn access_log_dropped(&self) -> u64 {
+        self.access_log_dropped.load(Ordering::Relaxed)
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,478 @@
+//! Checks that the Grafana dashboard, the alert rules and their runbooks agree with the metrics that
+//! a node exports, and generates the book's reference of those metrics.
+
+use std::collections::BTreeSet;
+
+use ::prometheus::proto::MetricType;
+
+use super::families::Family;
+use super::prometheus::gather;
+use super::{Readiness, StatsRegistry};
+use crate::generated_docs::{assert_current, escape};
+
+/// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
+const NOT_SHOWN: [(&str, &str); 10] = [
+    (
+        "hamster_tls_handshake_failures_total",
+        "a public port always has some; explains clients that cannot connect",
+    ),
+    (
+        "hamster_straggler_shards_total",
+        "explains degraded objects while all nodes are up; the event log names the drive",
+    ),
+    (
+        "hamster_cluster_generation",
+        "only relevant during an upgrade; `hamster status` shows it",
+    ),
+    (
+        "hamster_members",
+        "`hamster status` lists the members; for comparing with the number of targets",
+    ),
+    (
+        "hamster_panics_total",
+        "each is logged as an error, for which there is an alert",
+    ),
+    (
+        "hamster_log_dropped_total",
+        "explains a gap in the event log; for reading by hand",
+    ),
+    (
+        "hamster_key_rotation_pending_blobs",
+        "only relevant during a rotation; `hamster status` shows it",
+    ),
+    (
+        "hamster_peer_disk_fault",
+        "the alert comes from the node that has the disk",
+    ),
+    (
+        "hamster_raft_term",
+        "grows only by elections; for reading by hand",
+    ),
+    (
+        "hamster_orphans_deleted_total",
+        "grows only after crashes and abandoned writes; for reading by hand",
+    ),
+];
+/// Labels that Prometheus adds.
+const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];
+/// The scrape job that the rules assume.
+const SCRAPED_AS: &str = "up{job=\"hamster\"}";
+
+fn file(path: &str) -> String {
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../..")
+        .join(path);
+    std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// A query of the dashboard or a rule.
+struct Query {
+    /// The title of its panel, or the name of its alert.
+    source: String,
+    expr: String,
+    /// Labels that its legend or summary names.
+    shown: Vec<String>,
+}
+
+fn dashboard() -> serde_json::Value {
+    serde_json::from_str(&file("packaging/grafana-dashboard.json")).expect("the dashboard is JSON")
+}
+
+fn panels(dashboard: &serde_json::Value) -> &[serde_json::Value] {
+    dashboard["panels"].as_array().expect("panels")
+}
+
+fn dashboard_queries() -> Vec<Query> {
+    let panel_queries = |panel: &serde_json::Value| {
+        let source = panel["title"].as_str().expect("a title").to_owned();
+        let targets = panel["targets"].as_array().cloned().unwrap_or_default();
+        targets.into_iter().map(move |target| Query {
+            source: source.clone(),
+            expr: target["expr"].as_str().expect("an expression").to_owned(),
+            shown: braced(target["legendFormat"].as_str().expect("a legend")),
+        })
+    };
+    panels(&dashboard())
+        .iter()
+        .flat_map(panel_queries)
+        .collect()
+}
+
+/// Returns the contents of each `{{…}}`.
+fn braced(text: &str) -> Vec<String> {
+    text.split("{{")
+        .skip(1)
+        .map(|rest| {
+            rest.split("}}")
+                .next()
+                .unwrap_or_default()
+                .trim()
+                .to_owned()
+        })
+        .collect()
+}
+
+/// An alert rule, one field per line.
+struct Rule {
+    name: String,
+    fields: Vec<(String, String)>,
+}
+
+impl Rule {
+    fn field(&self, name: &str) -> &str {
+        let found = self.fields.iter().find(|(field, _)| field == name);
+        &found
+            .unwrap_or_else(|| panic!("{} has no {name}", self.name))
+            .1
+    }
+
+    fn query(&self) -> Query {
+        let labels = braced(self.field("summary")).into_iter();
+        let shown = labels
+            .filter_map(|word| word.strip_prefix("$labels.").map(str::to_owned))
+            .collect();
+        Query {
+            source: self.name.clone(),
+            expr: self.field("expr").to_owned(),
+            shown,
+        }
+    }
+}
+
+fn rules() -> Vec<Rule> {
+    let mut rules: Vec<Rule> = Vec::new();
+    for line in file("packaging/prometheus-alerts.yml").lines() {
+        let Some((field, value)) = line.trim_start_matches([' ', '-']).split_once(": ") else {
+            continue;
+        };
+        match (field, rules.last_mut()) {
+            ("alert", _) => rules.push(Rule {
+                name: value.to_owned(),
+                fields: Vec::new(),
+            }),
+            (_, Some(rule)) => rule.fields.push((field.to_owned(), value.to_owned())),
+            _ => {}
+        }
+    }
+    rules
+}
+
+/// Finds the family that the series `name` belongs to. A histogram has three series.
+fn metric<'a>(all: &'a [Family], name: &str) -> Option<&'a Family> {
+    all.iter().find(|family| match family.kind {
+        MetricType::HISTOGRAM => name
+            .strip_prefix(family.name)
+            .is_some_and(|rest| matches!(rest, "_bucket" | "_sum" | "_count")),
+        _ => family.name == name,
+    })
+}
+
+/// A metric's name in a query, the labels that its selector names, and whether a range `[…]`
+/// follows.
+struct Selector {
+    name: String,
+    labels: Vec<String>,
+    ranged: bool,
+}
+
+fn is_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+fn selectors(expr: &str) -> Vec<Selector> {
+    let starts = expr.match_indices("hamster_").map(|(at, _)| at);
+    starts
+        .filter(|&at| !expr[..at].ends_with(is_name))
+        .map(|at| {
+            let rest = &expr[at..];
+            let end = rest.find(|c| !is_name(c)).unwrap_or(rest.len());
+            let (name, rest) = rest.split_at(end);
+            let matchers = rest.strip_prefix('{').and_then(|rest| rest.split_once('}'));
+            let (matchers, rest) = matchers.unwrap_or(("", rest));
+            // Label values are in quotes; each is preceded by a label name and an operator.
+            let before_values = matchers.split('"').step_by(2);
+            let names = before_values.map(|text| text.trim_matches(|c| !is_name(c)).to_owned());
+            let labels = names.filter(|name| !name.is_empty()).collect();
+            Selector {
+                name: name.to_owned(),
+                labels,
+                ranged: rest.starts_with('['),
+            }
+        })
+        .collect()
+}
+
+/// The labels of all `by (…)` and `on (…)`.
+fn grouped_by(expr: &str) -> Vec<String> {
+    let lists = ["by (", "on ("]
+        .into_iter()
+        .flat_map(|word| expr.split(word).skip(1));
+    lists
+        .flat_map(|rest| rest.split(')').next().unwrap_or_default().split(", "))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns a description of each error in a query.
+fn query_errors(all: &[Family], query: &Query) -> Vec<String> {
+    let mut found = Vec::new();
+    let mut known: BTreeSet<&str> = LABELS_ADDED.into();
+    for selector in selectors(&query.expr) {
+        let Some(family) = metric(all, &selector.name) else {
+            found.push(format!("there is no metric {}", selector.name));
+            continue;
+        };
+        known.extend(family.labels);
+        if selector.ranged != (family.kind != MetricType::GAUGE) && !in_gauge_function(&query.expr)
+        {
+            found.push(format!(
+                "{}: use rate() or increase() on counters, and no range on gauges",
+                selector.name
+            ));
+        }
+        let unknown = |label: &&String| {
+            !family.labels.contains(&label.as_str()) && !LABELS_ADDED.contains(&label.as_str())
+        };
+        let labels = selector.labels.iter().filter(unknown);
+        found.extend(labels.map(|label| format!("{} has no label {label}", selector.name)));
+    }
+    let labels = grouped_by(&query.expr)
+        .into_iter()
+        .chain(query.shown.iter().cloned());
+    found.extend(
+        labels
+            .filter(|label| !known.contains(label.as_str()))
+            .map(|label| format!("no metric has the label {label}")),
+    );
+    found
+        .into_iter()
+        .map(|fault| format!("{}: {fault} in {}", query.source, query.expr))
+        .collect()
+}
+
+/// Whether a query uses a function that takes a range of a gauge.
+fn in_gauge_function(expr: &str) -> bool {
+    ["predict_linear(", "resets("]
+        .iter()
+        .any(|function| expr.contains(function))
+}
+
+fn assert_none(found: Vec<String>) {
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
+fn all_queries() -> Vec<Query> {
+    dashboard_queries()
+        .into_iter()
+        .chain(rules().iter().map(Rule::query))
+        .collect()
+}
+
+#[test]
+fn every_metric_and_label_that_a_panel_or_a_rule_names_exists() {
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let queries = all_queries();
+    assert!(queries.len() > 60, "{} queries found", queries.len());
+    assert_none(
+        queries
+            .iter()
+            .flat_map(|query| query_errors(metrics.all(), query))
+            .collect(),
+    );
+    for query in queries
+        .iter()
+        .filter(|query| selectors(&query.expr).is_empty())
+    {
+        assert!(
+            query.expr.contains(SCRAPED_AS),
+            "{}: {}",
+            query.source,
+            query.expr
+        );
+    }
+}
+
+/// A tile with a range query would go on showing the last value of a node that has died.
+#[test]
+fn every_tile_shows_the_present() {
+    let dashboard = dashboard();
+    let tiles = panels(&dashboard)
+        .iter()
+        .filter(|panel| panel["type"] == "stat");
+    for tile in tiles {
+        for target in tile["targets"].as_array().expect("targets") {
+            assert_eq!(target["instant"], true, "{}", tile["title"]);
+        }
+    }
+}
+
+#[test]
+fn every_metric_is_shown_or_listed_as_not_shown() {
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let names: Vec<String> = all_queries()
+        .iter()
+        .flat_map(|query| selectors(&query.expr))
+        .map(|selector| selector.name)
+        .collect();
+    let shown: BTreeSet<&str> = names
+        .iter()
+        .filter_map(|name| metric(metrics.all(), name))
+        .map(|family| family.name)
+        .collect();
+    let listed: BTreeSet<&str> = NOT_SHOWN.into_iter().map(|(name, _)| name).collect();
+    let all: BTreeSet<&str> = metrics.all().iter().map(|family| family.name).collect();
+    let hidden: BTreeSet<&str> = all.difference(&shown).copied().collect();
+    assert_eq!(
+        hidden, listed,
+        "left: neither shown nor on the list; right: the list"
+    );
+}
+
+const REFERENCE_INTRODUCTION: &str = "\
+# Metrics
+
+Each node serves its metrics at `/metrics` on the admin port, and on the `--metrics` port if it has one.
+[Monitor a cluster](../how-to/monitoring.md) shows how to collect them. For example, this query gives the number of nodes that
+can still fail:
+
+```promql
+min(hamster_tolerated_failures{domain=\"node\"})
+```
+
+Counters start at zero with the process. Times are in seconds, and sizes are in bytes.
+
+- A *blob* is the data of one object, or of one part of a multipart object.
+- Every node reports the blobs and the buckets of the whole cluster, so do not add those metrics up over the nodes.
+- The label `state` of a blob is `healthy`, or one of the states in [Health checks](health.md). The label `reason` is `repair`,
+  `drain`, `spread`, `optimize` or `rebalance`.
+- The label `drive` is the drive's number on its node, and 0 is the data directory.
+- The label `name` is a job that `hamster jobs --all` lists.
+- The label `class` of a request is `get`, `put`, `list`, `delete` or `other`.
+- The label `link` is `data` for the connections that carry object data, and `raft` for those that carry metadata.
+- `hamster_scrub_finished_timestamp_seconds` is absent until the node has completed its first scrub.
+
+| Metric | Type | Labels | Meaning |
+|---|---|---|---|
+";
+
+fn reference_row(family: &Family) -> String {
+    let kind = format!("{:?}", family.kind).to_lowercase();
+    let labels: Vec<String> = family
+        .labels
+        .iter()
+        .map(|label| format!("`{label}`"))
+        .collect();
+    format!(
+        "| `{}` | {kind} | {} | {} |\n",
+        family.name,
+        labels.join(", "),
+        escape(family.help)
+    )
+}
+
+#[test]
+fn the_reference_of_the_metrics_is_current() {
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let mut rows: Vec<String> = metrics.all().iter().map(reference_row).collect();
+    rows.sort();
+    let page = format!("{REFERENCE_INTRODUCTION}{}", rows.concat());
+    assert_current("docs/reference/metrics.md", &page);
+}
+
+#[test]
+fn every_alert_says_what_happened_and_links_to_its_runbook() {
+    let document = file("docs/reference/alerts.md");
+    let headings: BTreeSet<&str> = document
+        .lines()
+        .filter_map(|line| line.strip_prefix("### "))
+        .collect();
+    let rules = rules();
+    for rule in &rules {
+        let anchor = rule.name.to_lowercase();
+        assert_eq!(
+            rule.field("runbook_url"),
+            format!("docs/reference/alerts.md#{anchor}")
+        );
+        assert!(
+            headings.contains(rule.name.as_str()),
+            "{}: no heading in docs/reference/alerts.md",
+            rule.name
+        );
+        let severity = rule.field("labels");
+        assert!(
+            ["{severity: critical}", "{severity: warning}"].contains(&severity),
+            "{}: {severity}",
+            rule.name
+        );
+    }
+    let names: BTreeSet<&str> = rules.iter().map(|rule| rule.name.as_str()).collect();
+    assert_eq!(headings, names, "left: runbooks, right: alerts");
+}
+
+#[test]
+fn panels_do_not_overlap_and_have_units() {
+    let dashboard = dashboard();
+    let number =
+        |panel: &serde_json::Value, name: &str| panel["gridPos"][name].as_u64().expect("a number");
+    let mut cells = BTreeSet::new();
+    let mut ids = BTreeSet::new();
+    for panel in panels(&dashboard) {
+        let title = &panel["title"];
+        assert!(
+            ids.insert(panel["id"].as_u64().expect("an id")),
+            "{title}: duplicate id"
+        );
+        let x = number(panel, "x");
+        let y = number(panel, "y");
+        let w = number(panel, "w");
+        let h = number(panel, "h");
+        assert!(x + w <= 24, "{title}: wider than the grid");
+        for cell in (x..x + w).flat_map(|x| (y..y + h).map(move |y| (x, y))) {
+            assert!(
+                cells.insert(cell),
+                "{title}: overlaps another panel at {cell:?}"
+            );
+        }
+        if panel["type"] != "row" {
+            assert!(
+                panel["fieldConfig"]["defaults"]["unit"].is_string(),
+                "{title}: no unit"
+            );
+            assert_eq!(panel["datasource"]["uid"], "${datasource}", "{title}");
+        }
+    }
+}
+
+#[test]
+fn errors_in_queries_are_detected() {
+    let metrics = gather(&StatsRegistry::new(1), Readiness::NotReady);
+    let count = |expr: &str, shown: &str| {
+        let query = Query {
+            source: String::new(),
+            expr: expr.to_owned(),
+            shown: braced(shown),
+        };
+        query_errors(metrics.all(), &query).len()
+    };
+    for (expr, shown, wanted) in [
+        (
+            "sum by (core) (rate(hamster_requests_total{status=~\"5..\"}[5m]))",
+            "{{core}}",
+            0,
+        ),
+        (
+            "rate(hamster_commit_duration_seconds_bucket{le=\"0.1\"}[5m])",
+            "{{instance}}",
+            0,
+        ),
+        ("hamster_ready{instance=~\"$instance\"}", "{{core}}", 1),
+        ("hamster_readiness", "", 1),
+        ("hamster_requests_total", "", 1),
+        ("rate(hamster_ready[5m])", "", 1),
+        ("rate(hamster_commit_duration_seconds[5m])", "", 1),
+        ("rate(hamster_requests_total{code=\"200\"}[5m])", "", 1),
+        ("sum by (code) (rate(hamster_requests_total[5m]))", "", 1),
+    ] {
+        assert_eq!(count(expr, shown), wanted, "{expr}");
+    }
+}

@@ -1,0 +1,245 @@
+//! Replicates to a server other than Hamster.
+//!
+//! Such a server chooses its own version ids, and the last copy is its current object. So each copy carries its original's id in
+//! its metadata, and ids grow with time. A version that is newer than the replica's last object is appended. An older one is
+//! appended only if no copy of it is found, and the replicator then has the current version appended again.
+
+use hamster_client::copier::client::{Failure, Outcome, header};
+use hamster_client::copier::copy::ENCRYPTION;
+use hamster_client::copier::listing::Lister;
+use hamster_client::copier::placement::{ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, Placement};
+use hamster_client::copier::remote::{Absence, Head, RemoteBucket};
+use hamster_node::changes::versions::{NULL, Version};
+use raft::state::record::{Bytes16, VersionSummary};
+use s3::http::time::parse_http_date;
+use ureq::http::HeaderMap;
+
+use super::{CopyTask, IGNORES_ENCRYPTION, PAGES_MAX, not_encrypted};
+
+/// An object of the replica.
+struct Object {
+    version: Version,
+    /// The id of its original; `None` if replication did not write it.
+    original: Option<Bytes16>,
+    /// Whether the server has ignored the request to encrypt it.
+    lacks_encryption: bool,
+}
+
+impl Object {
+    fn of(headers: &HeaderMap) -> Object {
+        let text = |name| header(headers, name).unwrap_or_default();
+        Object {
+            version: Version {
+                id: header(headers, "x-amz-version-id")
+                    .unwrap_or(NULL)
+                    .to_owned(),
+                modified_ms: parse_http_date(text("last-modified").as_bytes()).unwrap_or(0) * 1000,
+                size: text("content-length").parse().unwrap_or(0),
+                etag: text("etag").trim_matches('"').to_owned(),
+                ..Version::default()
+            },
+            original: Bytes16::from_hex(text(ORIGINAL_ID_HEADER)),
+            lacks_encryption: headers.contains_key(ENCRYPTED_HEADER)
+                && !headers.contains_key(ENCRYPTION),
+        }
+    }
+
+    fn is_copy_of(&self, original: &VersionSummary) -> bool {
+        self.original == Some(original.version_id) && self.version.size == original.size
+    }
+
+    /// Whether another tool has copied this version, for example to seed the replica.
+    fn has_bytes_of(&self, original: &VersionSummary) -> bool {
+        self.original.is_none()
+            && self.version.size == original.size
+            && self.version.etag == original.etag()
+    }
+}
+
+/// Whether the headers of an object of the replica are those of a version's copy.
+pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> bool {
+    let object = Object::of(headers);
+    object.is_copy_of(original) || object.has_bytes_of(original)
+}
+
+/// The end of a key's history at the replica.
+#[derive(Default)]
+struct Top {
+    /// The last object.
+    object: Option<Object>,
+    /// The last delete marker, if it hides that object.
+    marker: Option<Version>,
+}
+
+/// One key of the replica.
+struct Key<'a> {
+    replica: RemoteBucket<'a>,
+    key: &'a str,
+}
+
+impl Key<'_> {
+    fn lister(&self) -> Lister<'_> {
+        Lister::new(self.replica.client, self.replica.name, true).within_pages(PAGES_MAX)
+    }
+
+    fn head(&self, version: &Version) -> Outcome<Object> {
+        let Head::Object(headers) =
+            self.replica
+                .head(self.key, Some(version), Absence::Presumed)?
+        else {
+            return Err(Failure::Transport(
+                "the replica has listed a version that it does not find".to_owned(),
+            ));
+        };
+        Ok(Object {
+            version: version.clone(),
+            ..Object::of(&headers)
+        })
+    }
+
+    /// Returns the top. A key that is presumed absent counts as empty, although not every server names its marker.
+    fn top(&self, absence: Absence) -> Outcome<Top> {
+        match self.replica.head(self.key, None, absence)? {
+            Head::Object(headers) => {
+                let object = Some(Object::of(&headers));
+                return Ok(Top {
+                    object,
+                    marker: None,
+                });
+            }
+            Head::Nothing if absence == Absence::Presumed => return Ok(Top::default()),
+            _ if !self.replica.is_versioned => return Ok(Top::default()),
+            Head::Nothing | Head::Marker => {}
+        }
+        let newest = self.lister().newest_of(self.key)?;
+        let object = newest.iter().rfind(|version| !version.is_marker);
+        Ok(Top {
+            object: object.map(|version| self.head(version)).transpose()?,
+            marker: newest.last().filter(|version| version.is_marker).cloned(),
+        })
+    }
+
+    /// Returns the versions that may be copies of an original: newest first, and those with its ETag before the others.
+    fn candidates(&self, original: &VersionSummary) -> Outcome<Vec<Version>> {
+        let mut versions = self.lister().versions_of(self.key)?;
+        versions.retain(|version| !version.is_marker && version.size == original.size);
+        versions.reverse();
+        let etag = original.etag();
+        versions.sort_by_key(|version| version.etag != etag);
+        Ok(versions)
+    }
+
+    fn search(&self, original: &VersionSummary) -> Outcome<Option<Object>> {
+        for candidate in self.candidates(original)? {
+            let object = self.head(&candidate)?;
+            if object.is_copy_of(original) || object.has_bytes_of(original) {
+                return Ok(Some(object));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Carries out a copy. Returns whether the replica was changed.
+pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
+    let replica = task.copier.target;
+    let key = Key {
+        replica,
+        key: task.key,
+    };
+    let original = VersionSummary::from(task.record);
+    let absence = if task.is_new && !original.is_delete_marker {
+        Absence::Presumed
+    } else {
+        Absence::Confirmed
+    };
+    let Top { object, marker } = key.top(absence)?;
+    if original.is_delete_marker && (object.is_none() || marker.is_some()) {
+        return Ok(false);
+    }
+    if let Some(last) = object {
+        let is_late = last.original > Some(original.version_id);
+        // It may have been written while the replica stood in for this cluster.
+        let is_foreign_and_newer =
+            last.original.is_none() && last.version.modified_ms > task.version.modified_ms;
+        let is_hidden_wrongly = task.is_restored && marker.is_some();
+        let is_superseded = is_late || (is_foreign_and_newer && task.record.newer.is_some());
+        if (original.is_delete_marker && is_superseded) || (is_late && !replica.is_versioned) {
+            return Ok(false);
+        }
+        let is_visible_seed = marker.is_none() && last.has_bytes_of(&original);
+        if !original.is_delete_marker
+            && !is_hidden_wrongly
+            && (last.is_copy_of(&original) || is_visible_seed)
+        {
+            return update(task, &last);
+        }
+        if (is_late || is_foreign_and_newer)
+            && replica.is_versioned
+            && !original.is_delete_marker
+            && let Some(copy) = key.search(&original)?
+        {
+            return update(task, &copy);
+        }
+        if is_foreign_and_newer {
+            return Err(Failure::Invalid(
+                "its copy would replace a newer object that replication did not write: copy that object to this bucket, or delete \
+                 it there"
+                    .to_owned(),
+            ));
+        }
+    }
+    // Other servers refuse a retention that has ended.
+    let attributes = task.attributes.clone().without_ended_retention();
+    let id = original.version_id.to_hex();
+    task.send(&attributes, Placement::Plain { original_id: &id })?;
+    Ok(true)
+}
+
+/// Like [`CopyTask::update`], but a server without tags is no failure.
+fn update(task: &CopyTask<'_>, copy: &Object) -> Outcome<bool> {
+    let is_changed = match task.update(&copy.version) {
+        Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => false,
+        result => result?,
+    };
+    if task.needs_encryption && copy.lacks_encryption {
+        return Err(not_encrypted(IGNORES_ENCRYPTION));
+    }
+    Ok(is_changed)
+}
+
+/// Deletes the copies of a version. Returns whether there was one.
+pub(super) fn delete(
+    replica: RemoteBucket<'_>,
+    key: &str,
+    deleted: &VersionSummary,
+) -> Outcome<bool> {
+    let key = Key { replica, key };
+    let mut copies = Vec::new();
+    if deleted.is_delete_marker {
+        // Markers carry no id, so only the one that hides an older object can be told.
+        let Top { object, marker } = key.top(Absence::Confirmed)?;
+        if object.is_some_and(|object| object.original < Some(deleted.version_id)) {
+            copies.extend(marker);
+        }
+    } else if replica.is_versioned {
+        for candidate in key.candidates(deleted)? {
+            if key.head(&candidate)?.is_copy_of(deleted) {
+                copies.push(candidate);
+            }
+        }
+    } else if let Some(object) = key
+        .top(Absence::Confirmed)?
+        .object
+        .filter(|object| object.is_copy_of(deleted))
+    {
+        copies.push(object.version);
+    }
+    for copy in &copies {
+        if deleted.is_hold_off {
+            replica.release_hold((key.key, copy), None)?;
+        }
+        replica.delete((key.key, copy), None)?;
+    }
+    Ok(!copies.is_empty())
+}

@@ -1,6 +1,0 @@
-//! Metrics, the event log and the access log.
-
-pub(crate) mod access_log;
-pub mod event_log;
-pub mod metrics;
-pub mod trace;

@@ -1,0 +1,5 @@
+//! The console's access to objects.
+
+pub(super) mod archive;
+pub(super) mod downloads;
+pub(super) mod objects;
