@@ -165,7 +165,7 @@ async fn serve_liveness() -> Response {
 fn router(app: Arc<App>) -> Router {
     let protected = api::routes()
         .route("/", get(assets::page))
-        .route("/assets/{name}", get(assets::file))
+        .route("/assets/{*name}", get(assets::file))
         .route(
             "/api/openapi.json",
             get(async || api::json(&openapi::document())),

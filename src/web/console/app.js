@@ -1,19 +1,19 @@
 // The console's frame: the session, navigation, the colour theme, and the choice of a page by the
 // address.
 
-import { resume, session, signOut } from "./api.js";
-import { bucketPage } from "./bucket.js";
-import { bucketsPage } from "./buckets.js";
-import { clusterPage } from "./cluster.js";
-import { href } from "./format.js";
-import { keysPage } from "./keys.js";
-import { objectPage } from "./object.js";
-import { objectsPage } from "./objects.js";
-import { overviewPage } from "./overview.js";
-import { brand, returnFromProvider, signInPage } from "./sign-in.js";
-import { cancelTasks, interruptTasks, taskPanel } from "./tasks.js";
-import { tracePage } from "./trace.js";
-import { button, empty, failure, h, header, icon, name, show } from "./ui.js";
+import { resume, session, signOut } from "./lib/api.js";
+import { bucketPage } from "./pages/bucket.js";
+import { bucketsPage } from "./pages/buckets.js";
+import { clusterPage } from "./pages/cluster.js";
+import { href } from "./lib/format.js";
+import { keysPage } from "./pages/keys.js";
+import { objectPage } from "./pages/object.js";
+import { objectsPage } from "./pages/objects.js";
+import { overviewPage } from "./pages/overview.js";
+import { brand, returnFromProvider, signInPage } from "./pages/sign-in.js";
+import { cancelTasks, interruptTasks, taskPanel } from "./lib/tasks.js";
+import { tracePage } from "./pages/trace.js";
+import { button, empty, failure, h, header, icon, name, show } from "./lib/ui.js";
 
 const SECTIONS = [
   { name: "overview", title: "Overview", needsAdmin: true, pages: { overview: overviewPage } },

@@ -1,8 +1,8 @@
 // Shows and edits the headers and the user metadata that are stored with an object.
 
-import { orNull, requireUnchanged, s3 } from "./api.js";
+import { orNull, requireUnchanged, s3 } from "../lib/api.js";
 import { copyObject } from "./copy.js";
-import { dialog, field, h, input, pairEditor } from "./ui.js";
+import { dialog, field, h, input, pairEditor } from "../lib/ui.js";
 
 const USER_PREFIX = "x-amz-meta-";
 /** The stored headers, under the names by which the node passes them on. */

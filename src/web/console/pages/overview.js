@@ -1,8 +1,8 @@
 // The overview: health, capacity and load. Also the parts that the cluster page shares.
 
-import { admin } from "./api.js";
-import { chart } from "./chart.js";
-import { blobs, bytes, counted, href, micros, number, sum } from "./format.js";
+import { admin } from "../lib/api.js";
+import { chart } from "../lib/chart.js";
+import { blobs, bytes, counted, href, micros, number, sum } from "../lib/format.js";
 import { rulesCard } from "./targets.js";
 import {
   badge,
@@ -18,7 +18,7 @@ import {
   prose,
   refresh,
   table,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 export const TONES = { OK: "ok", WARN: "warn", ERROR: "error" };
 const VERDICTS = {

@@ -1,8 +1,8 @@
 // Shows and edits the settings of a bucket that are lists of rules, and describes two of them:
 // lifecycle and CORS.
 
-import { parseXml, s3, session, setting, xml } from "./api.js";
-import { bytes, counted, words } from "./format.js";
+import { parseXml, s3, session, setting, xml } from "../lib/api.js";
+import { bytes, counted, words } from "../lib/format.js";
 import {
   badge,
   button,
@@ -19,7 +19,7 @@ import {
   refresh,
   table,
   toast,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 const METHODS = ["GET", "HEAD", "PUT", "POST", "DELETE"];
 const TAGS_MAX = 10;

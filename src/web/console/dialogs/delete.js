@@ -1,10 +1,10 @@
 // Deletes a selection of objects and folders, or empties a bucket.
 
-import { orNull, s3, xml } from "./api.js";
-import { bytes, counted, number } from "./format.js";
-import { expand, measure } from "./listing.js";
-import { CHANGES, startTask } from "./tasks.js";
-import { checkbox, dialog, field, h, input, lazy, nameList, notice, show } from "./ui.js";
+import { orNull, s3, xml } from "../lib/api.js";
+import { bytes, counted, number } from "../lib/format.js";
+import { expand, measure } from "../lib/listing.js";
+import { CHANGES, startTask } from "../lib/tasks.js";
+import { checkbox, dialog, field, h, input, lazy, nameList, notice, show } from "../lib/ui.js";
 
 /** A dialog stops counting here. */
 const COUNTED_MAX = 10000;

@@ -1,8 +1,8 @@
 // The list of buckets, and the header that the pages of one bucket share.
 
-import { allPages, s3, session } from "./api.js";
-import { bytes, href, number, time } from "./format.js";
-import { bucketRights, publicBadge, rightsAt, withRights } from "./rights.js";
+import { allPages, s3, session } from "../lib/api.js";
+import { bytes, href, number, time } from "../lib/format.js";
+import { bucketRights, publicBadge, rightsAt, withRights } from "../lib/rights.js";
 import {
   button,
   checkbox,
@@ -18,7 +18,7 @@ import {
   name,
   notice,
   table,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 /** `rights` is a promise of the rights at the page, and `actions(rights)` returns its buttons. */
 export function bucketHeader(bucket, current, rights, actions) {

@@ -1,9 +1,9 @@
 // Shows the content of an object. Text becomes a text node, and all else comes from a link on which
 // the node fixes the type, so no object runs in the console's origin.
 
-import { previewLink, readStart } from "./api.js";
-import { bytes } from "./format.js";
-import { button, empty, h, lazy, show } from "./ui.js";
+import { previewLink, readStart } from "../lib/api.js";
+import { bytes } from "../lib/format.js";
+import { button, empty, h, lazy, show } from "../lib/ui.js";
 
 const TEXT_BYTES_MAX = 256 << 10;
 /** A larger image is loaded only on request. */

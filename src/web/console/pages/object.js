@@ -13,15 +13,15 @@ import {
   setting,
   shareLink,
   xml,
-} from "./api.js";
+} from "../lib/api.js";
 import { MODES } from "./bucket.js";
-import { copyObject } from "./copy.js";
-import { bytes, href, localTime, time } from "./format.js";
-import { folderOf } from "./listing.js";
-import { metadataDialog, storedHeaders, userMetadata } from "./metadata.js";
+import { copyObject } from "../dialogs/copy.js";
+import { bytes, href, localTime, time } from "../lib/format.js";
+import { folderOf } from "../lib/listing.js";
+import { metadataDialog, storedHeaders, userMetadata } from "../dialogs/metadata.js";
 import { breadcrumbs } from "./objects.js";
 import { preview } from "./preview.js";
-import { publicBadge, rightsAt, withRights } from "./rights.js";
+import { publicBadge, rightsAt, withRights } from "../lib/rights.js";
 import {
   badge,
   button,
@@ -45,7 +45,7 @@ import {
   show,
   table,
   toast,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 const PAGE_VERSIONS = 50;
 const TAGS_MAX = 10;

@@ -1,10 +1,10 @@
 // The replication rules of a bucket.
 
-import { mayOperate, parseXml, s3, xml } from "./api.js";
-import { counted } from "./format.js";
+import { mayOperate, parseXml, s3, xml } from "../lib/api.js";
+import { counted } from "../lib/format.js";
 import { others, ruleList } from "./rules.js";
 import { progressOf, rulesOf, targetField, targetsOf } from "./targets.js";
-import { badge, checkbox, field, h, input, name, notice, prose } from "./ui.js";
+import { badge, checkbox, field, h, input, name, notice, prose } from "../lib/ui.js";
 
 const BUCKET_ARN = "arn:aws:s3:::";
 /** A rule whose name ends with this deletes versions. Unlike `DeleteReplication`, it survives the AWS SDKs. */

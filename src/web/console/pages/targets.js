@@ -1,8 +1,8 @@
 // What notifications and replication share: their targets, and their progress on the overview and
 // on a bucket's page.
 
-import { admin, session } from "./api.js";
-import { bytes, counted, duration, number } from "./format.js";
+import { admin, session } from "../lib/api.js";
+import { bytes, counted, duration, number } from "../lib/format.js";
 import {
   badge,
   button,
@@ -16,7 +16,7 @@ import {
   prose,
   select,
   table,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 const TONES = {
   active: "ok",

@@ -1,9 +1,9 @@
 // Creates, restricts, rotates and revokes access keys.
 
-import { admin, allPages, mayOperate, requireUnchanged } from "./api.js";
-import { localTime, time, words } from "./format.js";
-import { bucketRights } from "./rights.js";
-import { pairDialog } from "./snippets.js";
+import { admin, allPages, mayOperate, requireUnchanged } from "../lib/api.js";
+import { localTime, time, words } from "../lib/format.js";
+import { bucketRights } from "../lib/rights.js";
+import { pairDialog } from "../dialogs/snippets.js";
 import {
   badge,
   button,
@@ -20,7 +20,7 @@ import {
   select,
   table,
   toast,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 const HOUR_MS = 3600000;
 const GRACE_PERIODS = [

@@ -1,8 +1,8 @@
 // Uploads files and folders, several files at a time and large ones in parts.
 
-import { put } from "./api.js";
-import { bytes, counted, number, sum } from "./format.js";
-import { UPLOADS, startTask } from "./tasks.js";
+import { put } from "../lib/api.js";
+import { bytes, counted, number, sum } from "../lib/format.js";
+import { UPLOADS, startTask } from "../lib/tasks.js";
 import { writeAll, writeInParts } from "./write.js";
 
 const PART_BYTES = 16 << 20;

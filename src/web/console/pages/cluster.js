@@ -1,8 +1,8 @@
 // The cluster page: a compact map of zones, nodes, drives and cores, the details and actions of the
 // selected node or drive, and the jobs.
 
-import { admin, mayOperate } from "./api.js";
-import { blobs, bytes, counted, duration, micros, number, sum } from "./format.js";
+import { admin, mayOperate } from "../lib/api.js";
+import { blobs, bytes, counted, duration, micros, number, sum } from "../lib/format.js";
 import { healthNotice, live, reportOf } from "./overview.js";
 import {
   badge,
@@ -19,7 +19,7 @@ import {
   prose,
   table,
   toast,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 function predictionNotice(report) {
   if (!report.has_quorum)

@@ -1,7 +1,7 @@
 // Shows a new pair, with the settings that common clients need for it.
 
-import { s3Endpoint, session } from "./api.js";
-import { button, copyText, copyable, dialog, field, h, input, notice, select } from "./ui.js";
+import { s3Endpoint, session } from "../lib/api.js";
+import { button, copyText, copyable, dialog, field, h, input, notice, select } from "../lib/ui.js";
 
 /** The snippet of each client. Ids, secrets, names and regions have nothing that needs quoting. */
 const CLIENTS = {

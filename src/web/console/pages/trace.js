@@ -1,8 +1,8 @@
 // The S3 requests of all nodes, as they end.
 
-import { admin } from "./api.js";
-import { bytes, counted, micros, words } from "./format.js";
-import { bucketRights, publicBadge } from "./rights.js";
+import { admin } from "../lib/api.js";
+import { bytes, counted, micros, words } from "../lib/format.js";
+import { bucketRights, publicBadge } from "../lib/rights.js";
 import {
   badge,
   button,
@@ -20,7 +20,7 @@ import {
   refresh,
   select,
   table,
-} from "./ui.js";
+} from "../lib/ui.js";
 
 const ROWS_MAX = 200;
 const POLL_MS = 500;

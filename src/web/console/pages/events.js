@@ -1,9 +1,9 @@
 // The notification rules of a bucket.
 
-import { s3, xml } from "./api.js";
+import { s3, xml } from "../lib/api.js";
 import { others, ruleList } from "./rules.js";
 import { progressOf, rulesOf, targetField, targetsOf } from "./targets.js";
-import { checkbox, field, h, input, name, notice, prose } from "./ui.js";
+import { checkbox, field, h, input, name, notice, prose } from "../lib/ui.js";
 
 /** The events that the form offers. It also has any others that a rule names. */
 const EVENTS = new Map([

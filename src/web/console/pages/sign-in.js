@@ -1,7 +1,7 @@
 // The pages before a session: signing in with an access key, or through an OpenID provider.
 
-import { chooseRole, finishSso, signIn, ssoOffer, startSso } from "./api.js";
-import { button, field, form, h, input, notice, prose, show } from "./ui.js";
+import { chooseRole, finishSso, signIn, ssoOffer, startSso } from "../lib/api.js";
+import { button, field, form, h, input, notice, prose, show } from "../lib/ui.js";
 
 export const brand = () => h(".brand", h("img", { src: "assets/logo.svg", alt: "" }), "Hamster");
 

@@ -1,8 +1,8 @@
 // The website configuration of a bucket.
 
-import { replaceSetting, s3, session, setting, xml } from "./api.js";
-import { counted } from "./format.js";
-import { edit, facts, field, h, input, name, notice, prose } from "./ui.js";
+import { replaceSetting, s3, session, setting, xml } from "../lib/api.js";
+import { counted } from "../lib/format.js";
+import { edit, facts, field, h, input, name, notice, prose } from "../lib/ui.js";
 
 /** Returns the address of the bucket's site at this node; null if it has no website port. */
 function addressOf(bucket) {

@@ -1,12 +1,12 @@
 // Copies and moves objects and folders. The node copies the bytes.
 
-import { s3 } from "./api.js";
-import { visibleBuckets } from "./buckets.js";
-import { counted, number } from "./format.js";
-import { expand } from "./listing.js";
-import { bucketRights } from "./rights.js";
-import { CHANGES, startTask } from "./tasks.js";
-import { dialog, field, h, input, nameList, select } from "./ui.js";
+import { s3 } from "../lib/api.js";
+import { visibleBuckets } from "../pages/buckets.js";
+import { counted, number } from "../lib/format.js";
+import { expand } from "../lib/listing.js";
+import { bucketRights } from "../lib/rights.js";
+import { CHANGES, startTask } from "../lib/tasks.js";
+import { dialog, field, h, input, nameList, select } from "../lib/ui.js";
 import { writeAll, writeInParts } from "./write.js";
 
 /** S3's limit on one CopyObject, and the size of the parts of a larger copy. */

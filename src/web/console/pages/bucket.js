@@ -10,13 +10,13 @@ import {
   session,
   setting,
   xml,
-} from "./api.js";
+} from "../lib/api.js";
 import { bucketHeader, quotaUse } from "./buckets.js";
-import { emptyDialog } from "./delete.js";
+import { emptyDialog } from "../dialogs/delete.js";
 import { events } from "./events.js";
-import { bytes, counted, href, number } from "./format.js";
+import { bytes, counted, href, number } from "../lib/format.js";
 import { replication } from "./replication.js";
-import { rightsAt } from "./rights.js";
+import { rightsAt } from "../lib/rights.js";
 import { cors, count, lifecycle } from "./rules.js";
 import {
   badge,
@@ -34,7 +34,7 @@ import {
   notice,
   reloadPage,
   select,
-} from "./ui.js";
+} from "../lib/ui.js";
 import { website } from "./website.js";
 
 export const MODES = [

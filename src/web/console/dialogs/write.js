@@ -1,8 +1,8 @@
 // What uploads and copies share: multipart uploads, and the one question about replacing objects.
 
-import { s3, xml } from "./api.js";
-import { counted, number } from "./format.js";
-import { dialog, h, nameList, toast } from "./ui.js";
+import { s3, xml } from "../lib/api.js";
+import { counted, number } from "../lib/format.js";
+import { dialog, h, nameList, toast } from "../lib/ui.js";
 
 const PARTS_MAX = 10000;
 

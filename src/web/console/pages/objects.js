@@ -1,12 +1,12 @@
 // Browses a bucket by prefix, and acts on a selection of its objects and folders.
 
-import { download, downloadArchive, s3 } from "./api.js";
+import { download, downloadArchive, s3 } from "../lib/api.js";
 import { bucketHeader } from "./buckets.js";
-import { copyDialog } from "./copy.js";
-import { deleteDialog } from "./delete.js";
-import { bytes, counted, href, number, time } from "./format.js";
-import { folderOf, listPage, measure } from "./listing.js";
-import { rightsAt, rightsOf, withRights } from "./rights.js";
+import { copyDialog } from "../dialogs/copy.js";
+import { deleteDialog } from "../dialogs/delete.js";
+import { bytes, counted, href, number, time } from "../lib/format.js";
+import { folderOf, listPage, measure } from "../lib/listing.js";
+import { rightsAt, rightsOf, withRights } from "../lib/rights.js";
 import {
   badge,
   button,
@@ -23,8 +23,8 @@ import {
   refresh,
   table,
   toast,
-} from "./ui.js";
-import { chosenFiles, droppedFiles, upload } from "./upload.js";
+} from "../lib/ui.js";
+import { chosenFiles, droppedFiles, upload } from "../dialogs/upload.js";
 
 const PAGE_ENTRIES = 100;
 /** S3 lists only by name, so any other order needs the whole folder. */
