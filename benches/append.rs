@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::format::BlobHeader;
 use engine::frame::frame;
 use engine::ids::{DataId, Origin};
@@ -45,7 +45,7 @@ async fn write(store: Store, writer: u32, rounds: u64) {
 
 /// Runs the requested rounds on an executor that outlives the samples: opening a store fills segments with zeros.
 async fn serve(directory: &Path, writers: u64, requests: flume::Receiver<Sample>) {
-    let store = Store::open(Config::new(&DiskSpace::new(directory), 0))
+    let store = Store::open(Config::new(&Disk::new(directory), 0))
         .await
         .expect("a store");
     let mut tasks = 0;

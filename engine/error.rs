@@ -8,7 +8,7 @@ use std::sync::Arc;
 /// Result of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why an operation of the byte store failed.
+/// Why an operation of the shard store failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Error {
     /// An invalid argument, such as a length over its limit or an empty list.

@@ -1,4 +1,4 @@
-//! Hamster's storage engine (the byte store): executors and I/O, buffers, segments, erasure coding, placement.
+//! Hamster's storage engine (the shard store): executors and I/O, buffers, segments, erasure coding, placement.
 //!
 //! This crate knows no HTTP, no S3 and no Raft. Everything that touches time, randomness, disk, network or tasks goes
 //! through [`io`], so that the same code runs on io_uring and in a simulated world.

@@ -23,7 +23,7 @@ pub enum Error {
     OutcomeUnknown,
     /// The command was applied or cancelled, but this node caught up from a snapshot and so missed its outcome.
     OutcomeLost,
-    /// The byte store failed to store the blob that belongs to a command.
+    /// The shard store failed to store the blob that belongs to a command.
     Bytes(engine::shard::Error),
     /// The metadata store failed and accepts no more writes; the process must restart.
     Store(String),

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{Listener, Stream, block_on, unix_ms};
-use engine::shard::{self, ByteStore, ClusterView};
+use engine::shard::{self, ClusterView, ShardStore};
 use engine::transport::link_pool::Links;
 use hmac::Mac;
 use raft::GroupConfig;
@@ -37,14 +37,14 @@ pub fn head(headers: &str) -> RequestHead {
 /// Passes the service and the address of its S3 port.
 pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-    let disk = DiskSpace::new(directory.path());
+    let disk = Disk::new(directory.path());
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
     let mut config = GroupConfig::new(1, directory.path().join("raft"), disk, 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
     let drives = config.drives.clone();
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     block_on(async {
-        let bytes = ByteStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
+        let bytes = ShardStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
             .await
             .unwrap();
         let metadata = metadata.pop().unwrap().start(&bytes);

@@ -9,7 +9,7 @@ use crate::erasure::Position;
 use crate::error::Result;
 use crate::frame::block_count;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
-use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+use crate::shard::{BlobRef, Hold, Holder, ShardReader, ShardStore};
 
 /// What is known of one shard.
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub enum Source {
 ///
 /// # Errors
 /// A drive or node does not respond, or no memory is free: the answer is then unknown.
-pub async fn is_recoverable(bytes: &ByteStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
+pub async fn is_recoverable(bytes: &ShardStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
     let layout = blob.layout();
     let mut readers = Vec::new();
     for (index, source) in (0..).zip(sources) {

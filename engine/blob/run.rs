@@ -12,7 +12,7 @@ use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, content_of, verify_block};
 use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
-use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder, ShardReader};
+use crate::shard::{BlobRef, Drive, Hold, Holder, ShardReader, ShardStore};
 
 /// The intact blocks of a run.
 #[derive(Default)]
@@ -102,7 +102,7 @@ fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
 /// # Errors
 /// The errors of the read, if no block is intact.
 pub(super) async fn read_run(
-    bytes: ByteStore,
+    bytes: ShardStore,
     reader: Rc<ShardReader>,
     blob: BlobRef,
     index: u8,
@@ -152,7 +152,7 @@ const ATTEMPTS: usize = 3;
 /// # Errors
 /// The drive is missing or faulty, or the node is busy or stopping: the state of the shard is then unknown.
 pub async fn verify_shard(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     holder: &Holder,
     blob: BlobRef,
     index: u8,

@@ -30,7 +30,7 @@ pub use open_files::OpenFiles;
 pub(crate) use open_files::SegmentKey;
 pub use pending::{Arrivals, Suspects, UnconfirmedShard};
 pub use recent_errors::RecentErrors;
-pub use space::{Claim, DiskSpace, StoreUsage, reserve_for};
+pub use space::{Claim, Disk, StoreUsage, reserve_for};
 pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
@@ -54,8 +54,8 @@ pub struct DriveConfig {
     /// The drive's number on the node; 0 for the data directory.
     pub number: u16,
     /// The drive's directory, free space and health. A drive that is already
-    /// [missing](DiskSpace::set_missing) is not opened.
-    pub disk: Arc<DiskSpace>,
+    /// [missing](Disk::set_missing) is not opened.
+    pub disk: Arc<Disk>,
     /// The number of stores on the drive: at least 1, and never changed.
     pub stores: u16,
 }
@@ -66,7 +66,7 @@ pub struct NodeDrive {
     /// The drive's id.
     pub id: DriveId,
     /// The drive's directory, free space and health.
-    pub disk: Arc<DiskSpace>,
+    pub disk: Arc<Disk>,
     /// The number of stores on the drive.
     pub stores: usize,
     /// The drive's open segment files.
@@ -104,7 +104,7 @@ impl NodeDrive {
     }
 
     /// Records that the drive has compared its contents with the placement index, and reported what it lacks.
-    /// `lost_files` is the value of [`DiskSpace::lost_files`] from before the comparison.
+    /// `lost_files` is the value of [`Disk::lost_files`] from before the comparison.
     pub fn set_verified(&self, lost_files: u64) {
         self.verified_losses.store(lost_files, Ordering::Relaxed);
     }
@@ -121,7 +121,7 @@ pub struct NodeDrives {
     /// This node's number.
     pub node: u16,
     /// The disk of the data directory, which holds the metadata.
-    pub system: Arc<DiskSpace>,
+    pub system: Arc<Disk>,
     /// The shards that peers have stored here and that no applied command references yet.
     pub arrivals: Arrivals,
     /// The shards that reads found missing or corrupt.
@@ -145,7 +145,7 @@ impl NodeDrives {
     pub fn new(
         node: u16,
         cores: usize,
-        system: Arc<DiskSpace>,
+        system: Arc<Disk>,
         drives: Vec<DriveConfig>,
     ) -> Arc<NodeDrives> {
         let node_drives = NodeDrives {
@@ -241,7 +241,7 @@ impl NodeDrives {
     }
 
     /// Describes a node whose only drive is its data directory, with one store per core.
-    pub fn single(node: u16, cores: usize, disk: Arc<DiskSpace>) -> Arc<NodeDrives> {
+    pub fn single(node: u16, cores: usize, disk: Arc<Disk>) -> Arc<NodeDrives> {
         let drive = DriveConfig {
             number: 0,
             disk: disk.clone(),
@@ -305,7 +305,7 @@ impl NodeDrives {
     }
 
     /// Sets the room that new objects leave for a checkpoint on the disk of the data directory, in
-    /// addition to [`DiskSpace::metadata_reserve_bytes`].
+    /// addition to [`Disk::metadata_reserve_bytes`].
     pub fn set_checkpoint_bytes(&self, bytes: u64) {
         self.system.checkpoint.store(bytes, Ordering::Relaxed);
     }

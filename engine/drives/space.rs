@@ -35,7 +35,7 @@ pub struct StoreUsage {
 
 /// The free space, claims and health of one file system.
 #[derive(Debug)]
-pub struct DiskSpace {
+pub struct Disk {
     path: PathBuf,
     /// Bytes that files are about to grow by.
     claimed: AtomicU64,
@@ -60,16 +60,16 @@ pub struct DiskSpace {
 /// Bytes that a file is about to grow by. [`Claim::settle`] it once the file has grown or has failed to grow.
 #[derive(Debug)]
 pub struct Claim {
-    space: Arc<DiskSpace>,
+    space: Arc<Disk>,
     bytes: u64,
 }
 
-impl DiskSpace {
+impl Disk {
     /// Creates the accounting for the file system that holds `path`, and gives that directory threads of its own. All
     /// writers in it must share one instance.
-    pub fn new(path: impl Into<PathBuf>) -> Arc<DiskSpace> {
+    pub fn new(path: impl Into<PathBuf>) -> Arc<Disk> {
         let path = path.into();
-        Arc::new(DiskSpace {
+        Arc::new(Disk {
             _threads: isolate(&path),
             path,
             claimed: AtomicU64::new(0),
@@ -91,7 +91,7 @@ impl DiskSpace {
     }
 
     /// Whether the failure of one disk is known to harm both file systems.
-    pub fn shares_disk_with(&self, other: &DiskSpace) -> bool {
+    pub fn shares_disk_with(&self, other: &Disk) -> bool {
         let (Some(own), Some(other)) = (self.device(), other.device()) else {
             return false;
         };
@@ -99,7 +99,7 @@ impl DiskSpace {
     }
 
     /// Claims `bytes`, if that leaves `reserve` bytes free.
-    pub async fn claim(self: &Arc<DiskSpace>, bytes: u64, reserve: u64) -> Option<Claim> {
+    pub async fn claim(self: &Arc<Disk>, bytes: u64, reserve: u64) -> Option<Claim> {
         let needed_bytes = |already_claimed: u64| {
             already_claimed
                 .saturating_add(bytes)
@@ -138,7 +138,7 @@ impl DiskSpace {
             .map_or(u64::MAX, |size| size.free_bytes)
     }
 
-    /// Like [`DiskSpace::measure`], but returns the whole result; `None` if the query fails.
+    /// Like [`Disk::measure`], but returns the whole result; `None` if the query fails.
     pub(super) async fn measure_size(&self) -> Option<FileSystemSize> {
         let size = measure_file_system(&self.path).await.ok();
         self.total
@@ -239,7 +239,7 @@ impl DiskSpace {
         self.lost_files.load(Ordering::Acquire)
     }
 
-    /// Records that a restart would lose the records of a log, until [`DiskSpace::end_rescue`].
+    /// Records that a restart would lose the records of a log, until [`Disk::end_rescue`].
     pub(crate) fn begin_rescue(&self) {
         self.rescues.fetch_add(1, Ordering::AcqRel);
     }
@@ -253,7 +253,7 @@ impl DiskSpace {
         self.rescues.load(Ordering::Acquire) > 0
     }
 
-    /// How often [`DiskSpace::note_orphans`] was called.
+    /// How often [`Disk::note_orphans`] was called.
     pub fn orphan_events(&self) -> u64 {
         self.orphan_events.load(Ordering::Acquire)
     }
@@ -282,11 +282,11 @@ mod tests {
     #[test]
     fn new_objects_leave_room_for_the_metadata_and_a_checkpoint() {
         const GIB: u64 = 1 << 30;
-        let system = DiskSpace::new("data");
+        let system = Disk::new("data");
         system
             .free
             .store(system.metadata_reserve_bytes() + 3 * GIB, Ordering::Relaxed);
-        let other = DiskSpace::new("drive");
+        let other = Disk::new("drive");
         other.free.store(RESERVE_BYTES + 9 * GIB, Ordering::Relaxed);
         let configs = (0..)
             .zip([system.clone(), other])
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn the_reserve_and_the_steps_of_growth_shrink_with_the_file_system() {
-        let disk = DiskSpace::new("drive");
+        let disk = Disk::new("drive");
         for (total_mib, reserve_mib, growth_mib) in [(24, 16, 1), (192, 64, 2), (4096, 256, 64)] {
             disk.total.store(total_mib << 20, Ordering::Relaxed);
             assert_eq!(disk.reserve_bytes(), reserve_mib << 20);
@@ -321,7 +321,7 @@ mod tests {
     fn claims_of_all_cores_together_leave_the_reserve() {
         let directory =
             tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
-        let space = DiskSpace::new(directory.path());
+        let space = Disk::new(directory.path());
         let free = block_on(space.measure());
         // Other processes use the disk too, so the claims are orders of magnitude larger than their likely usage.
         let step = free / 16;
@@ -358,7 +358,7 @@ mod tests {
     fn a_claim_that_is_too_large_does_not_get_others_refused() {
         let directory =
             tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
-        let space = DiskSpace::new(directory.path());
+        let space = Disk::new(directory.path());
         let free = block_on(space.measure());
         let done = std::sync::atomic::AtomicBool::new(false);
         let fitted = std::thread::scope(|threads| {

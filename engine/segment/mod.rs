@@ -53,7 +53,7 @@ pub use recovery::{Damage, Report};
 pub use stats::Stats;
 pub use store::{PublishItem, Store};
 
-use crate::drives::{DiskSpace, OpenFiles};
+use crate::drives::{Disk, OpenFiles};
 pub use crate::format::Class;
 use crate::limits;
 
@@ -99,7 +99,7 @@ pub struct Config {
     /// The drive's directory, which contains the store's own directory.
     pub data_dir: PathBuf,
     /// Free-space accounting for the directory's file system, shared by all cores.
-    pub disk: Arc<DiskSpace>,
+    pub disk: Arc<Disk>,
     /// The drive's open segment files, shared by all cores.
     pub open_files: Arc<OpenFiles>,
     /// The store's number on its drive, which names its directory `core-NN`. Any core may own the store.
@@ -119,7 +119,7 @@ pub struct Config {
 
 impl Config {
     /// Creates the default configuration ([`crate::limits`]) for `core` in the `data` directory of `disk`.
-    pub fn new(disk: &Arc<DiskSpace>, core: usize) -> Config {
+    pub fn new(disk: &Arc<Disk>, core: usize) -> Config {
         Config {
             data_dir: disk.path().to_owned(),
             disk: disk.clone(),

@@ -16,7 +16,7 @@ use super::recovery::Report;
 use super::state::{blob_slot, slot_offset};
 use super::stats::Stats;
 use super::{Class, Config, Location, open};
-use crate::drives::{DiskSpace, StoreUsage};
+use crate::drives::{Disk, StoreUsage};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
     BlobHeader, EntryKind, Publish, RecordKind, SegmentEntry, Tombstone, UNIT_BYTES,
@@ -635,7 +635,7 @@ impl Store {
     }
 
     /// The disk that holds the segments.
-    pub fn disk(&self) -> &Arc<DiskSpace> {
+    pub fn disk(&self) -> &Arc<Disk> {
         &self.shared.config.disk
     }
 

@@ -34,7 +34,7 @@ type Listing = BTreeMap<(Class, u32), u64>;
 
 /// What a segment's name led to when it last changed.
 #[derive(Clone)]
-struct Sighting {
+struct SeenInode {
     /// `None` if the name was absent.
     inode: Option<u64>,
     /// The handle that was open then. One that was opened later may be of another file.
@@ -43,7 +43,7 @@ struct Sighting {
 
 /// What a store knows about the files behind its segments.
 pub(super) struct FileWatch {
-    sightings: RefCell<BTreeMap<(Class, u32), Sighting>>,
+    sightings: RefCell<BTreeMap<(Class, u32), SeenInode>>,
     /// The writer's log and handle, which the table of open files may have evicted.
     active_log: RefCell<(u32, Weak<File>)>,
     /// The logs whose files have vanished, until they are retired.
@@ -155,7 +155,7 @@ impl SharedStore {
             self.watch
                 .sightings
                 .borrow_mut()
-                .insert(segment, Sighting { inode, file });
+                .insert(segment, SeenInode { inode, file });
         }
     }
 

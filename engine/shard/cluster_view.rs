@@ -16,7 +16,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::stragglers::StragglerBudget;
-use super::{ByteStore, Drive, Holder, Placement, RemoteDrive, ShardAddress};
+use super::{Drive, Holder, Placement, RemoteDrive, ShardAddress, ShardStore};
 use crate::drives::{DiskFault, DriveStatus};
 use crate::error::{Error, Result};
 use crate::frame::framed_len;
@@ -37,7 +37,7 @@ const COMMON_CAUSE_WINDOW: Duration = Duration::from_secs(2);
 const LIMPING_SHARE: usize = 3;
 
 struct ClusterViewInner {
-    local: ByteStore,
+    local: ShardStore,
     links: Links,
     layout: RefCell<Rc<Layout>>,
     stragglers: StragglerBudget,
@@ -52,7 +52,7 @@ pub struct ClusterView(Rc<ClusterViewInner>);
 impl ClusterView {
     /// Creates the view of a node that reaches its peers through `links`. Until a layout is set,
     /// new blobs go to this node's first drive.
-    pub fn new(local: ByteStore, links: Links) -> ClusterView {
+    pub fn new(local: ShardStore, links: Links) -> ClusterView {
         links.report_drives(local.node_drives());
         links.probe_with(super::client::probe_request);
         ClusterView(Rc::new(ClusterViewInner {
@@ -93,7 +93,7 @@ impl ClusterView {
     }
 
     /// The shards of this node.
-    pub fn local(&self) -> &ByteStore {
+    pub fn local(&self) -> &ShardStore {
         &self.0.local
     }
 

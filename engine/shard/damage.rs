@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::{ByteStore, Drive, ShardReader};
+use super::{Drive, ShardReader, ShardStore};
 use crate::drives::UnconfirmedShard;
 use crate::error::Error;
 use crate::io::{Instant, now, spawn};
@@ -33,7 +33,7 @@ impl Reported {
     }
 }
 
-impl ByteStore {
+impl ShardStore {
     /// Number of corrupt blocks that reads on this core have found.
     pub fn corrupt_reads(&self) -> u64 {
         self.0.corrupt_reads.get()

@@ -7,7 +7,7 @@ use std::task::{Poll, ready};
 use std::time::Duration;
 
 use super::LocalDrive;
-use crate::drives::DiskSpace;
+use crate::drives::Disk;
 use crate::error::{Error, Result};
 use crate::io::sleep;
 use crate::limits::DISK_TIMEOUT;
@@ -46,7 +46,7 @@ pub(super) async fn wait<F: Future>(
 
 /// Waits for an operation that writes to a disk.
 pub(super) async fn wait_for_write<F: Future>(
-    disk: &DiskSpace,
+    disk: &Disk,
     write: Pin<&mut F>,
 ) -> Result<F::Output> {
     wait(write, DISK_TIMEOUT, || disk.is_hung())

@@ -3,7 +3,7 @@
 //!
 //! Each store of a drive belongs to one core, its home core ([`crate::drives`]). [`Home`] executes operations on that
 //! store, and [`LocalDrive`] routes them to it. Higher layers send their own requests between cores the same way
-//! ([`ByteStore::request`]).
+//! ([`ShardStore::request`]).
 //!
 //! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
 //! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
@@ -345,15 +345,15 @@ impl Responder {
     }
 }
 
-/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ByteStore::open`].
-pub struct ByteStoreInit {
+/// One core's endpoint of the mesh between the cores of a node, to be passed to [`ShardStore::open`].
+pub struct ShardStoreInit {
     mesh: MeshInit<MeshRequest, MeshResponse>,
     /// The sizes of the core's buffers and caches.
     pub memory: CoreMemory,
 }
 
 /// Creates the endpoints of a node's mesh, one per core.
-pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
+pub fn mesh_inits(cores: usize) -> Vec<ShardStoreInit> {
     let (min_capacity, max_capacity) = PEER_OPERATIONS_PER_PAIR;
     let meshes = mesh::mesh(
         cores,
@@ -361,7 +361,7 @@ pub fn mesh_inits(cores: usize) -> Vec<ByteStoreInit> {
     );
     meshes
         .into_iter()
-        .map(|mesh| ByteStoreInit {
+        .map(|mesh| ShardStoreInit {
             mesh,
             memory: CoreMemory::default(),
         })
@@ -399,7 +399,7 @@ impl MeshServer {
     }
 }
 
-struct ByteStoreInner {
+struct ShardStoreInner {
     drives: Arc<NodeDrives>,
     slots: Rc<slots::Slots>,
     mesh: Mesh<MeshRequest, MeshResponse>,
@@ -425,19 +425,19 @@ struct ByteStoreInner {
 /// One core's access to all shards on the node, and the resources that its requests share: open files, the budget of
 /// buffer memory, and the hashing service.
 #[derive(Clone)]
-pub struct ByteStore(Rc<ByteStoreInner>);
+pub struct ShardStore(Rc<ShardStoreInner>);
 
-impl ByteStore {
+impl ShardStore {
     /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
     ///
     /// # Errors
     /// The errors of [`Home::open`] for the data directory. Any other drive that fails is marked as missing.
     pub async fn open(
-        init: ByteStoreInit,
+        init: ShardStoreInit,
         drives: Arc<NodeDrives>,
         configure: impl Fn(Config) -> Config,
-    ) -> Result<ByteStore> {
-        let ByteStoreInit { mesh: init, memory } = init;
+    ) -> Result<ShardStore> {
+        let ShardStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
         let slots = Rc::new(slots::Slots::open(drives.clone(), init.core(), configure).await?);
         let handler = Rc::<OnceCell<RequestHandler>>::default();
@@ -448,7 +448,7 @@ impl ByteStore {
             handler: handler.clone(),
         };
         let mesh = init.start(move |request, replier| server.serve(request, replier));
-        Ok(ByteStore(Rc::new(ByteStoreInner {
+        Ok(ShardStore(Rc::new(ShardStoreInner {
             cache: drives.block_cache(memory.block_cache),
             cache_hits: Cell::new(0),
             drives,

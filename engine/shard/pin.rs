@@ -11,7 +11,7 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::local::DRIVE_MISSING;
-use super::{BlobRef, ByteStore, Drive, Hold, Holder, LocatedShard};
+use super::{BlobRef, Drive, Hold, Holder, LocatedShard, ShardStore};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{now, spawn, timeout};
@@ -50,7 +50,7 @@ pub(super) struct PinTable(pub(super) RefCell<BTreeMap<ShardName, (Rc<LocatedSha
 
 /// Pins shards of this node until it is dropped.
 pub(super) struct LocalPins {
-    bytes: ByteStore,
+    bytes: ShardStore,
     names: Vec<ShardName>,
 }
 
@@ -69,7 +69,7 @@ impl Drop for LocalPins {
     }
 }
 
-impl ByteStore {
+impl ShardStore {
     /// Locates a shard, even if it is deleted but still pinned.
     ///
     /// # Errors

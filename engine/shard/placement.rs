@@ -5,7 +5,7 @@ use std::rc::Rc;
 
 use smallvec::SmallVec;
 
-use super::{ByteStore, ClusterView, Drive, InFlightGuard, InFlightWrites, LocalDrive};
+use super::{ClusterView, Drive, InFlightGuard, InFlightWrites, LocalDrive, ShardStore};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::placement::{DriveId, DriveIds, Partition, Profile};
@@ -48,7 +48,7 @@ impl Placement {
     /// # Errors
     /// [`Error::Invalid`] if the profile needs a different number of drives.
     pub fn over(
-        local: &ByteStore,
+        local: &ShardStore,
         profile: Profile,
         drives: impl IntoIterator<Item = Drive>,
     ) -> Result<Placement> {

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{ByteStore, Home, Lane, LocalDrive, MeshRequest, MeshResponse, deadline};
+use super::{Home, Lane, LocalDrive, MeshRequest, MeshResponse, ShardStore, deadline};
 use crate::drives::{DiskFault, DriveConfig, NO_FREE_SLOT, NodeDrives};
 use crate::error::{Error, Result};
 use crate::io::{JoinHandle, Semaphore, spawn};
@@ -199,7 +199,7 @@ impl Slots {
     }
 }
 
-impl ByteStore {
+impl ShardStore {
     /// Opens a drive on all cores, and starts using it. If it was open before, its old handle must
     /// be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the
     /// core that runs the monitors.

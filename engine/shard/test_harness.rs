@@ -1,17 +1,17 @@
-//! Test helpers: a [`ByteStore`] on a temporary directory, and functions that write, read and corrupt blobs.
+//! Test helpers: a [`ShardStore`] on a temporary directory, and functions that write, read and corrupt blobs.
 
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use super::{
-    BlobRef, ByteStore, ByteStoreInit, Drive, Holder, Home, LocalDrive, Placement, Result,
+    BlobRef, Drive, Holder, Home, LocalDrive, Placement, Result, ShardStore, ShardStoreInit,
     mesh_inits,
 };
 use crate::blob::read::BlobReader;
 use crate::blob::write::{BlobWriter, Finished};
 use crate::buf::Buf;
-use crate::drives::{DiskSpace, DriveConfig, NodeDrives, UnconfirmedShard};
+use crate::drives::{Disk, DriveConfig, NodeDrives, UnconfirmedShard};
 use crate::hash::{Digests, Plan};
 use crate::ids::DataId;
 use crate::io;
@@ -30,7 +30,7 @@ pub(crate) fn pattern(len: usize) -> Vec<u8> {
 }
 
 /// Opens one core's stores, with small segments and no background work.
-pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteStore {
+pub(crate) async fn open(init: ShardStoreInit, drives: Arc<NodeDrives>) -> ShardStore {
     let sizes = Sizes {
         log_segment_bytes: 4 << 20,
         ..Sizes::default()
@@ -41,14 +41,14 @@ pub(crate) async fn open(init: ByteStoreInit, drives: Arc<NodeDrives>) -> ByteSt
         background: false,
         ..config
     };
-    ByteStore::open(init, drives, configure)
+    ShardStore::open(init, drives, configure)
         .await
         .expect("opened")
 }
 
 /// Starts a node with one core and one drive.
-pub(crate) async fn start(node: u16, directory: &Path) -> ByteStore {
-    let drives = NodeDrives::single(node, 1, DiskSpace::new(directory));
+pub(crate) async fn start(node: u16, directory: &Path) -> ShardStore {
+    let drives = NodeDrives::single(node, 1, Disk::new(directory));
     open(mesh_inits(1).pop().expect("one"), drives).await
 }
 
@@ -64,19 +64,19 @@ pub(crate) fn drives_in(
         std::fs::create_dir_all(&path).expect("created");
         DriveConfig {
             number,
-            disk: DiskSpace::new(path),
+            disk: Disk::new(path),
             stores,
         }
     };
     NodeDrives::new(
         1,
         cores,
-        DiskSpace::new(directory),
+        Disk::new(directory),
         (1..=count).map(drive).collect(),
     )
 }
 
-impl ByteStore {
+impl ShardStore {
     /// The first drive, which is the only one in most tests.
     pub(crate) fn first_drive(&self) -> LocalDrive {
         self.drives().next().expect("a drive")
@@ -93,30 +93,30 @@ impl ByteStore {
     }
 }
 
-impl From<ByteStore> for Drive {
-    fn from(node: ByteStore) -> Drive {
+impl From<ShardStore> for Drive {
+    fn from(node: ShardStore) -> Drive {
         Drive::Local(node.first_drive())
     }
 }
 
-impl From<ByteStore> for Holder {
-    fn from(node: ByteStore) -> Holder {
+impl From<ShardStore> for Holder {
+    fn from(node: ShardStore) -> Holder {
         Drive::from(node).into()
     }
 }
 
 /// The shards of a blob that has never moved, one on each of these nodes.
-pub(crate) fn holders(nodes: &[ByteStore]) -> Vec<Holder> {
+pub(crate) fn holders(nodes: &[ShardStore]) -> Vec<Holder> {
     nodes.iter().cloned().map(Holder::from).collect()
 }
 
 /// Places one shard on each of these nodes.
-pub(crate) fn place(profile: Profile, nodes: &[ByteStore]) -> Result<Placement> {
+pub(crate) fn place(profile: Profile, nodes: &[ShardStore]) -> Result<Placement> {
     Placement::over(&nodes[0], profile, nodes.iter().cloned().map(Drive::from))
 }
 
 /// Runs a test on one core.
-pub(crate) fn on_one_core<T, F: Future<Output = T>>(test: impl FnOnce(ByteStore) -> F) -> T {
+pub(crate) fn on_one_core<T, F: Future<Output = T>>(test: impl FnOnce(ShardStore) -> F) -> T {
     let directory = directory();
     io::block_on(async {
         let bytes = start(1, directory.path()).await;
@@ -142,7 +142,7 @@ pub(crate) async fn fill(writer: &mut BlobWriter, payload: &[u8], step: usize) -
 }
 
 /// Creates a reader for a range of a blob whose only shard is on this node.
-pub(crate) fn reader(bytes: &ByteStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
+pub(crate) fn reader(bytes: &ShardStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
     BlobReader::new(
         bytes,
         &[bytes.clone().into()],
@@ -154,7 +154,7 @@ pub(crate) fn reader(bytes: &ByteStore, blob: BlobRef, range: Range<u64>) -> Blo
 }
 
 pub(crate) async fn write(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     partition: Partition,
     id: u8,
     payload: &[u8],

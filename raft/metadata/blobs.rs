@@ -49,12 +49,12 @@ impl Metadata {
         if let Ok(outcome) = timeout(time_limit, &mut outcome).await {
             return outcome.unwrap_or(Err(Error::OutcomeUnknown));
         }
-        let byte_store = self.0.bytes.clone();
+        let shard_store = self.0.bytes.clone();
         spawn(async move {
             // Apply does not release the blob of a stale command, and the caller no longer waits
             // to delete it, so its shards are orphans.
             if let Ok(Ok(Outcome::Stale(_))) = outcome.await {
-                for drive in byte_store.drives() {
+                for drive in shard_store.drives() {
                     drive.disk().note_orphans();
                 }
             }

@@ -44,7 +44,7 @@ use engine::io::{
 };
 use engine::placement::DriveId;
 use engine::placement::{home_core, partition_of_key};
-use engine::shard::{ByteStore, Lane, Responder, SmallBlob};
+use engine::shard::{Lane, Responder, ShardStore, SmallBlob};
 use hashbrown::HashMap;
 pub use index::IndexCursor;
 pub use keys::KeyTable;
@@ -125,7 +125,7 @@ struct CoreMetadata {
     writers: Writers,
     /// Notified when the feed has brought the keys, the settings, the members and the encryption settings.
     loaded: Event,
-    bytes: ByteStore,
+    bytes: ShardStore,
     /// Current objects of this core's keys. The cache key is the bucket, a NUL, and the object key.
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
@@ -172,8 +172,8 @@ pub struct MetadataStats {
 }
 
 impl MetadataInit {
-    /// Starts the metadata tasks on the current core, using that core's byte store.
-    pub fn start(self, bytes: &ByteStore) -> Metadata {
+    /// Starts the metadata tasks on the current core, using that core's shard store.
+    pub fn start(self, bytes: &ShardStore) -> Metadata {
         let MetadataInit(init) = self;
         let inner = CoreMetadata {
             core: bytes.core(),

@@ -30,7 +30,7 @@ use engine::crypto::KeyRing;
 use engine::ids::IdGenerator;
 use engine::io::{self, Event};
 use engine::lru::LruCache;
-use engine::shard::{ByteStore, ClusterView};
+use engine::shard::{ClusterView, ShardStore};
 use futures_lite::future::BoxedLocal;
 use health::{HealthPath, Probe};
 use raft::Metadata;
@@ -134,7 +134,7 @@ pub struct ServiceConfig {
 /// The S3 front end of one core.
 pub struct Service {
     pub(crate) metadata: Metadata,
-    pub(crate) shard_store: ByteStore,
+    pub(crate) shard_store: ShardStore,
     /// This core's view of the nodes that store shards.
     pub cluster: ClusterView,
     /// The master keys that this node has.
@@ -170,7 +170,7 @@ impl Service {
     pub fn new(
         config: ServiceConfig,
         metadata: Metadata,
-        shard_store: ByteStore,
+        shard_store: ShardStore,
         cluster: ClusterView,
     ) -> Rc<Service> {
         let mut ids = IdGenerator::new();

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use engine::drives::{DiskSpace, DriveConfig};
+use engine::drives::{Disk, DriveConfig};
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, NodeId};
 use engine::io::{ALIGNMENT, read_small_file};
@@ -135,13 +135,13 @@ impl Drive {
     }
 
     /// Describes it to a process that is about to start, whose data directory is on `system`.
-    pub fn open(&self, system: &Arc<DiskSpace>) -> (DriveConfig, DriveRecord) {
+    pub fn open(&self, system: &Arc<Disk>) -> (DriveConfig, DriveRecord) {
         let number = self.id.number();
         let path = path(self.id);
         let disk = if self.is_system() {
             system.clone()
         } else {
-            DiskSpace::new(&path)
+            Disk::new(&path)
         };
         if self.detached.get() > 0 {
             disk.set_missing("its directory is empty or absent".to_owned());
@@ -190,7 +190,7 @@ impl DriveSource for Mounts {
         _: &[u16],
         _: &[u32],
     ) -> hamster_node::error::Result<FoundDrive> {
-        let disk = DiskSpace::new(old.disk.path());
+        let disk = Disk::new(old.disk.path());
         disk.expect_marker(MARKER_FILE, vec![old.number as u8; ALIGNMENT]);
         if !self.is_mounted(old) {
             disk.set_missing("it was unmounted again".to_owned());

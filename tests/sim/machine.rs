@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use engine::drives::{DiskSpace, NodeDrives};
+use engine::drives::{Disk, NodeDrives};
 use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
 use engine::io::{Executors, run_executors, sleep};
@@ -405,7 +405,7 @@ impl Machine {
     }
 
     /// Describes the drives to a new process, except those that its metadata shows as removed.
-    fn open_drives(&self, system: &Arc<DiskSpace>) -> (Arc<NodeDrives>, Vec<DriveRecord>) {
+    fn open_drives(&self, system: &Arc<Disk>) -> (Arc<NodeDrives>, Vec<DriveRecord>) {
         let own = placement::members(&self.kv())
             .into_iter()
             .find(|member| member.number == self.number);
@@ -426,7 +426,7 @@ impl Machine {
 
     /// The configuration of its Raft group.
     pub fn group(&self) -> GroupConfig {
-        let disk = DiskSpace::new(DATA_DIR);
+        let disk = Disk::new(DATA_DIR);
         let mut group = GroupConfig::new(
             self.number.into(),
             Machine::wal_dir(),

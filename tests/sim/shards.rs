@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::blob::read::BlobReader;
 use engine::blob::write::BlobWriter;
 use engine::crypto::{DataKey, KEY_BYTES, WrappingKey};
-use engine::drives::{DiskSpace, DriveConfig, NodeDrives};
+use engine::drives::{Disk, DriveConfig, NodeDrives};
 use engine::hash::Plan;
 use engine::ids::DataId;
 use engine::io::sim::{FaultRates, NodeId, Random, control};
@@ -17,7 +17,7 @@ use engine::io::{sleep, spawn, timeout};
 use engine::limits::{BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, EXTENT_SEGMENT_BYTES, SMALL_BLOB_BYTES};
 use engine::placement::{DriveId, PARTITIONS, Profile};
 use engine::segment::{Config, Sizes};
-use engine::shard::{BlobRef, ByteStore, Drive, Holder, LocalDrive, Placement, mesh_inits};
+use engine::shard::{BlobRef, Drive, Holder, LocalDrive, Placement, ShardStore, mesh_inits};
 use engine::{Error, Result};
 
 use crate::report::Report;
@@ -69,7 +69,7 @@ struct Rig {
 
 /// The stores that a process has opened.
 struct Stores {
-    bytes: ByteStore,
+    bytes: ShardStore,
     /// One drive per disk.
     by_disk: Vec<LocalDrive>,
     /// Whether every disk's store could be opened.
@@ -118,13 +118,13 @@ impl Rig {
     async fn open(&self) -> Result<Stores> {
         let config = |disk| DriveConfig {
             number: disk as u16 + 1,
-            disk: DiskSpace::new(disk_dir(disk)),
+            disk: Disk::new(disk_dir(disk)),
             stores: 1,
         };
         let drives = NodeDrives::new(
             1,
             1,
-            DiskSpace::new("/"),
+            Disk::new("/"),
             (0..self.disks.len()).map(config).collect(),
         );
         let configure = |config| Config {
@@ -133,7 +133,7 @@ impl Rig {
             ..config
         };
         let bytes =
-            ByteStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
+            ShardStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
         let mut by_disk = Vec::from_iter(bytes.drives());
         let mut all_opened = true;
         for disk in 0..by_disk.len() {
@@ -314,7 +314,7 @@ async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
 /// decrypt only at its own index.
 async fn check_ciphertext(
     rig: &Rig,
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     key: &DataKey,

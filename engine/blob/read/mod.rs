@@ -39,14 +39,14 @@ use crate::limits::{
     SMALL_BLOB_BYTES,
 };
 use crate::placement::Profile;
-use crate::shard::{BlobRef, ByteStore, Hold, Holder, LocalDrive, LocatedShard, ShardReader};
+use crate::shard::{BlobRef, Hold, Holder, LocalDrive, LocatedShard, ShardReader, ShardStore};
 
 /// While memory is plentiful, a piece has [`PIECE_BLOCKS`] for each of up to this many data shards.
 const PIECE_SHARDS_MAX: usize = 4;
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
-    bytes: ByteStore,
+    bytes: ShardStore,
     holder: Rc<BudgetHolder>,
     class: MemoryClass,
     blob: BlobRef,
@@ -134,7 +134,7 @@ impl BlobReader {
     /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
     /// `shards` are its shards, in order. `located` is the location of the only shard on this node, if the caller knows it.
     pub fn new(
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         shards: &[Holder],
         holder: &Rc<BudgetHolder>,
         blob: BlobRef,
@@ -608,7 +608,7 @@ pub async fn locate(
 /// # Errors
 /// As [`BlobReader::next`]; [`Error::Invalid`] if the range is longer than `limit` bytes.
 pub async fn read_to_vec(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     located: Option<LocatedShard>,

@@ -19,7 +19,7 @@ use crate::error::{Corrupt, Error, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, verify_block};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
-use crate::shard::{BlobRef, ByteStore, Hold, Holder, ShardReader};
+use crate::shard::{BlobRef, Hold, Holder, ShardReader, ShardStore};
 
 /// How long a release waits for the pin of one shard before it tries another shard.
 const PIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -219,7 +219,7 @@ impl ShardedReader {
     /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
     pub(super) async fn read(
         &self,
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         blocks: Range<u64>,
         pinning: Pinning,
         mut held: BudgetPermit,
@@ -291,7 +291,7 @@ impl ShardedReader {
 
     /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
     /// returns the shards that are missing or corrupt.
-    async fn fetch(&self, bytes: &ByteStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
+    async fn fetch(&self, bytes: &ShardStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
         let k = u32::from(self.blob.profile.k);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
@@ -434,7 +434,7 @@ impl ShardedReader {
     /// arrive. Returns the framed block.
     pub(super) async fn restore(
         &self,
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         piece: &Piece,
         block: u64,
     ) -> Result<Vec<u8>> {

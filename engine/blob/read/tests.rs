@@ -15,7 +15,7 @@ use crate::shard::test_harness::{
 const LIMIT: usize = 1 << 30;
 
 /// Writes a payload and stores the blob, small or large.
-async fn stored(bytes: &ByteStore, partition: u16, id: u8, payload: &[u8]) -> BlobRef {
+async fn stored(bytes: &ShardStore, partition: u16, id: u8, payload: &[u8]) -> BlobRef {
     let (finished, _) = write(bytes, partition, id, payload, true).await;
     keep(finished).await
 }
@@ -201,7 +201,7 @@ fn a_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
 
 /// Deletes blob 0 and overwrites the segment that held it: writes more than a log segment holds, then the same amount
 /// again, which reuses a free segment.
-async fn delete_and_write_over(bytes: &ByteStore) {
+async fn delete_and_write_over(bytes: &ShardStore) {
     for _ in 0..2 {
         let others = (1..=200).map(|id| {
             let bytes = bytes.clone();
@@ -278,7 +278,7 @@ fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
 #[test]
 fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
     let directory = directory();
-    let drives = NodeDrives::single(1, 2, crate::drives::DiskSpace::new(directory.path()));
+    let drives = NodeDrives::single(1, 2, crate::drives::Disk::new(directory.path()));
     let inits = Arc::new(Mutex::new(
         mesh_inits(2).into_iter().map(Some).collect::<Vec<_>>(),
     ));

@@ -27,7 +27,7 @@ use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardWriter,
+    BlobRef, Blocks, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardStore, ShardWriter,
     SmallShard,
 };
 
@@ -48,7 +48,7 @@ pub struct Target {
 /// [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, [`Error::Unreachable`] if too few can be
 /// reached, [`Error::Busy`], [`Error::Full`], [`Error::Io`].
 pub async fn rebuild_shard(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     holders: &[Holder],
     blob: BlobRef,
     target: Target,
@@ -182,7 +182,7 @@ async fn write_extents(
 
 /// The existing shards of a blob.
 struct Sources {
-    bytes: ByteStore,
+    bytes: ShardStore,
     blob: BlobRef,
     /// The shard to write.
     index: u8,
@@ -193,7 +193,7 @@ struct Sources {
 
 impl Sources {
     fn new(
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         holders: &[Holder],
         blob: BlobRef,
         index: u8,

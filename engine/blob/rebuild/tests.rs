@@ -24,7 +24,7 @@ fn new_id() -> DataId {
 
 /// Writes a new instance of a shard to a drive, and keeps it. Returns it and the number of bytes that were read.
 pub(crate) async fn rebuild(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     index: u8,
@@ -60,14 +60,14 @@ pub(crate) async fn rebuild(
 
 /// A blob on the first drives of a node. The last drive is spare.
 struct Stored {
-    bytes: ByteStore,
+    bytes: ShardStore,
     blob: BlobRef,
     shards: Vec<Holder>,
     payload: Vec<u8>,
     key: Option<DataKey>,
 }
 
-fn on_drives(count: u16, test: impl AsyncFnOnce(ByteStore)) {
+fn on_drives(count: u16, test: impl AsyncFnOnce(ShardStore)) {
     let directory = directory();
     io::block_on(async {
         let bytes = open(
@@ -90,7 +90,7 @@ fn on_drives(count: u16, test: impl AsyncFnOnce(ByteStore)) {
 }
 
 impl Stored {
-    async fn write(bytes: &ByteStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
+    async fn write(bytes: &ShardStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
         let profile = Profile { k, m };
         let id = new_id();
         let payload = pattern(len);

@@ -13,7 +13,7 @@ const PARTITION: Partition = 7;
 /// Returns a writer for an encrypted blob, and its data key.
 fn writer(
     profile: Profile,
-    stores: &[ByteStore],
+    stores: &[ShardStore],
     id: DataId,
     size: Option<u64>,
 ) -> (Box<BlobWriter>, DataKey) {
@@ -33,7 +33,7 @@ fn writer(
 
 async fn write(
     profile: Profile,
-    stores: &[ByteStore],
+    stores: &[ShardStore],
     id: u8,
     payload: &[u8],
 ) -> (BlobRef, DataKey) {
@@ -48,7 +48,7 @@ async fn write(
     (keep(finished).await, key)
 }
 
-fn reader(stores: &[ByteStore], blob: BlobRef) -> BlobReader {
+fn reader(stores: &[ShardStore], blob: BlobRef) -> BlobReader {
     let nodes = holders(stores);
     BlobReader::new(
         &stores[0],
@@ -243,7 +243,7 @@ fn a_copy_with_wrong_bytes_and_the_right_checksum_is_not_copied() {
             .await
             .expect("written");
         keep(forger.finish().await.expect("finished").0).await;
-        let stored = async |nodes: &[ByteStore], key: Option<DataKey>| {
+        let stored = async |nodes: &[ShardStore], key: Option<DataKey>| {
             let mut reader = reader(nodes, blob).as_stored(key);
             let mut all = Vec::new();
             while let Some((_, block)) = reader.next_as_stored().await.expect("read") {

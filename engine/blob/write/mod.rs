@@ -49,13 +49,13 @@ use crate::limits::{
 use crate::placement::ack::write_quorum;
 use crate::placement::{DriveIds, Partition, Profile};
 use crate::shard::{
-    BlobRef, Blocks, ByteStore, Claim, Durable, InFlightGuard, Placement, ShardWriter, ShardWrites,
-    SmallBlob, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
+    BlobRef, Blocks, Claim, Durable, InFlightGuard, Placement, ShardStore, ShardWriter,
+    ShardWrites, SmallBlob, UploadProgress, enough_durable, failure_of_shard, log_failed_shard,
 };
 
 /// Writes one blob as its bytes arrive.
 pub struct BlobWriter {
-    bytes: ByteStore,
+    bytes: ShardStore,
     holder: Rc<BudgetHolder>,
     blob: BlobHeader,
     /// The exact payload size, if it was announced.
@@ -202,7 +202,7 @@ impl BlobWriter {
     /// # Errors
     /// [`Error::Busy`] if no disk space is left to reserve; this is checked before any bytes are received and hashed.
     pub fn new(
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         placement: Placement,
         holder: &Rc<BudgetHolder>,
         partition: Partition,

@@ -15,14 +15,14 @@ use crate::limits::{EXTENT_BYTES, SMALL_BLOB_BYTES, SPACE_BUDGET_BYTES};
 use crate::placement::Profile;
 use crate::segment::{self, Location};
 use crate::shard::test_harness::{directory, fill, flip, holders, keep, pattern, place, start};
-use crate::shard::{BlobRef, ByteStore, Drive, Hold, Holder};
+use crate::shard::{BlobRef, Drive, Hold, Holder, ShardStore};
 
 const PARTITION: u16 = 7;
 
 /// Runs a test over the nodes that a profile needs, and one more.
 pub(super) fn on_nodes<F: Future<Output = ()>>(
     nodes: usize,
-    test: impl FnOnce(Profile, Vec<ByteStore>, ByteStore) -> F,
+    test: impl FnOnce(Profile, Vec<ShardStore>, ShardStore) -> F,
 ) {
     let directories: Vec<_> = (0..=nodes).map(|_| directory()).collect();
     io::block_on(async {
@@ -48,7 +48,7 @@ pub(super) fn on_nodes<F: Future<Output = ()>>(
 
 async fn write(
     profile: Profile,
-    stores: &[ByteStore],
+    stores: &[ShardStore],
     id: u8,
     payload: &[u8],
     known: bool,
@@ -80,7 +80,7 @@ async fn write(
     keep(finished).await
 }
 
-async fn read(stores: &[ByteStore], blob: BlobRef, range: Range<u64>) -> crate::Result<Vec<u8>> {
+async fn read(stores: &[ShardStore], blob: BlobRef, range: Range<u64>) -> crate::Result<Vec<u8>> {
     let nodes = holders(stores);
     read_to_vec(&stores[0], &nodes, blob, None, range, 100 << 20).await
 }

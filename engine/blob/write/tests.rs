@@ -12,7 +12,7 @@ use crate::shard::{Hold, LocatedShard};
 
 const LIMIT: usize = 1 << 30;
 
-fn writer(bytes: &ByteStore, id: u8, size: Option<u64>, plan: Plan) -> Box<BlobWriter> {
+fn writer(bytes: &ShardStore, id: u8, size: Option<u64>, plan: Plan) -> Box<BlobWriter> {
     let data_id = DataId([id; 16]);
     BlobWriter::new(
         bytes,
@@ -251,7 +251,7 @@ impl std::task::Wake for Woken {
     }
 }
 
-async fn settled(bytes: &ByteStore) -> u64 {
+async fn settled(bytes: &ShardStore) -> u64 {
     // Writes in flight hold their space and their share of the budget until they end.
     while bytes.budget_free() < BODY_BUDGET_BYTES {
         io::yield_now().await;

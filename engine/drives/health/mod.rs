@@ -1,6 +1,6 @@
 //! Detects a disk that hangs, fails, is slow or corrupts data, and its recovery.
 //!
-//! Operations are reported with [`DiskSpace::track`], and a periodic probe write checks an idle disk. Once a second the monitor
+//! Operations are reported with [`Disk::track`], and a periodic probe write checks an idle disk. Once a second the monitor
 //! gives the counts to the [`detector`]. A disk that completes writes, however long its queue, is busy and not hung. A probe can
 //! only prove a fault: a disk whose segments have failed must pass a *trial*, which is a real write in each of its stores.
 
@@ -19,7 +19,7 @@ use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
 
-use super::DiskSpace;
+use super::Disk;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, File, Instant, now, sleep, spawn_urgent, sync_dir};
 
@@ -212,7 +212,7 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl DiskSpace {
+impl Disk {
     /// Returns the disk's current fault, or `None` if it is healthy.
     pub fn fault(&self) -> Option<DiskFault> {
         match self.health.missing.get() {
@@ -286,7 +286,7 @@ impl DiskSpace {
         self.health.device.get_or_init(|| device);
     }
 
-    /// Returns whether a trial is due. If so, the caller must run one and call [`DiskSpace::end_trial`].
+    /// Returns whether a trial is due. If so, the caller must run one and call [`Disk::end_trial`].
     pub(crate) fn begin_trial(&self) -> bool {
         let mut trial = lock(&self.health.trial);
         let is_due = *trial == Trial::Due;
@@ -368,7 +368,7 @@ impl DiskSpace {
     }
 
     /// Sets the [`probe_count`] from which this disk continues. Call it before
-    /// [`DiskSpace::start_monitor`].
+    /// [`Disk::start_monitor`].
     pub fn set_probe_count(&self, count: u64) {
         self.health.probe_count.store(count, Relaxed);
     }
@@ -464,9 +464,9 @@ impl DiskSpace {
         }
     }
 
-    /// Keeps [`DiskSpace::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
+    /// Keeps [`Disk::fault`] and the free space current for as long as this core runs. Call it on one core. `system` is the disk of
     /// the data directory, which may be this one.
-    pub fn start_monitor(self: &Arc<DiskSpace>, system: &Arc<DiskSpace>) {
+    pub fn start_monitor(self: &Arc<Disk>, system: &Arc<Disk>) {
         self.health.is_probing.store(true, Relaxed);
         spawn_urgent(self.clone().probe(system.clone()));
         spawn_urgent(self.clone().monitor());
@@ -500,7 +500,7 @@ impl DiskSpace {
         self.missing_cause().is_none() && !self.health.is_stopped.load(Relaxed)
     }
 
-    async fn keep_measuring(self: Arc<DiskSpace>) {
+    async fn keep_measuring(self: Arc<Disk>) {
         let mut first_device = None;
         while self.is_in_use() {
             // A copy of the drive has the same marker, while the open files still belong to the original.
@@ -517,7 +517,7 @@ impl DiskSpace {
         }
     }
 
-    async fn monitor(self: Arc<DiskSpace>) {
+    async fn monitor(self: Arc<Disk>) {
         let mut detector = Detector::default();
         while !self.health.is_stopped.load(Relaxed) || self.is_probing() {
             sleep(TICK).await;
@@ -600,7 +600,7 @@ impl DiskSpace {
         &self,
         path: &Path,
         open_file: &mut Option<File>,
-        system: &DiskSpace,
+        system: &Disk,
     ) -> io::Result<()> {
         self.check_marker().await?;
         self.check_stores().await?;
@@ -621,7 +621,7 @@ impl DiskSpace {
         Ok(())
     }
 
-    async fn probe(self: Arc<DiskSpace>, system: Arc<DiskSpace>) {
+    async fn probe(self: Arc<Disk>, system: Arc<Disk>) {
         let path = self.path().join(PROBE_FILE);
         let mut open_file = None;
         let mut was_failing = false;
@@ -668,7 +668,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_after_three_slow_probes_in_a_row_until_three_fast_ones() {
-        let disk = DiskSpace::new("");
+        let disk = Disk::new("");
         let mut streak = 0;
         let states = [1, 1, 0, 1, 1, 1, 0, 0, 1, 0, 0, 0].map(|seconds| {
             disk.note_probe(Duration::from_secs(seconds), &mut streak);
@@ -688,7 +688,7 @@ mod tests {
         ];
         for (contents, cause) in found {
             let directory = crate::shard::test_harness::directory();
-            let disk = DiskSpace::new(directory.path());
+            let disk = Disk::new(directory.path());
             let marker = directory.path().join("drive");
             disk.expect_marker("drive", b"drive 1".to_vec());
             contents.inspect(|contents| std::fs::write(&marker, contents).expect("written"));

@@ -28,7 +28,7 @@ fn config(data: &Path) -> Config {
         free_log_segments: 2,
         reserve_bytes: Some(0),
         background: false,
-        ..Config::new(&crate::drives::DiskSpace::new(data), 3)
+        ..Config::new(&crate::drives::Disk::new(data), 3)
     }
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 use super::deadline;
 use super::slots::DriveResources;
 use super::{
-    ByteStore, Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace,
+    Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, ShardStore,
     SmallShard, StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
-use crate::drives::{DiskSpace, NodeDrive, NodeDrives};
+use crate::drives::{Disk, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{sleep, spawn};
@@ -27,12 +27,12 @@ const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct LocalDrive {
-    pub(super) bytes: ByteStore,
+    pub(super) bytes: ShardStore,
     /// The drive's slot in [`NodeDrives`].
     pub(super) slot: usize,
 }
 
-impl ByteStore {
+impl ShardStore {
     /// The drives of this node, as all cores share them.
     pub fn node_drives(&self) -> &Arc<NodeDrives> {
         &self.0.drives
@@ -97,7 +97,7 @@ impl LocalDrive {
     }
 
     /// The drive's directory, free space and health.
-    pub fn disk(&self) -> &Arc<DiskSpace> {
+    pub fn disk(&self) -> &Arc<Disk> {
         &self.shared().disk
     }
 

@@ -18,7 +18,7 @@ const PARTITIONS: u16 = 6;
 fn on_node(
     drives: Arc<NodeDrives>,
     cores: usize,
-    test: impl AsyncFn(ByteStore) + Send + Sync + 'static,
+    test: impl AsyncFn(ShardStore) + Send + Sync + 'static,
 ) {
     let inits = Mutex::new(mesh_inits(cores).into_iter().map(Some).collect::<Vec<_>>());
     let shared = Arc::new((inits, test, AtomicUsize::new(0), AtomicUsize::new(0)));
@@ -66,7 +66,7 @@ fn blobs() -> impl Iterator<Item = BlobRef> {
     })
 }
 
-async fn write_all(bytes: ByteStore) {
+async fn write_all(bytes: ShardStore) {
     for BlobRef {
         data_id,
         partition,
@@ -95,7 +95,7 @@ async fn write_all(bytes: ByteStore) {
     }
 }
 
-async fn read_all(bytes: &ByteStore) {
+async fn read_all(bytes: &ShardStore) {
     let shards: Vec<Holder> = bytes
         .drives()
         .map(|drive| Drive::Local(drive).into())

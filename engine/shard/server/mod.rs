@@ -21,7 +21,7 @@ use super::local::DRIVE_MISSING;
 use super::pin::ShardName;
 use super::reader::read_located;
 use super::writer::LocalWriter;
-use super::{Blocks, ByteStore, Hold, LocalDrive, SmallShard, StoreRequest};
+use super::{Blocks, Hold, LocalDrive, ShardStore, SmallShard, StoreRequest};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
@@ -323,7 +323,7 @@ fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
 }
 
 /// Handles the request that another node sends on a channel.
-pub async fn serve(bytes: ByteStore, mut channel: Channel) {
+pub async fn serve(bytes: ShardStore, mut channel: Channel) {
     let Ok(request) = channel.receive().await else {
         return;
     };
@@ -339,7 +339,7 @@ pub async fn serve(bytes: ByteStore, mut channel: Channel) {
     channel.finish(response).await.ok();
 }
 
-fn drive_of(bytes: &ByteStore, drive: u32) -> Result<LocalDrive> {
+fn drive_of(bytes: &ShardStore, drive: u32) -> Result<LocalDrive> {
     bytes.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
 }
 
@@ -369,7 +369,7 @@ fn done() -> Message {
     message(ShardOp::Done, &(), Buf::empty())
 }
 
-async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> Result<Message> {
+async fn handle(bytes: &ShardStore, channel: &mut Channel, request: Message) -> Result<Message> {
     let Message { kind, body, bulk } = request;
     match ShardOp::try_from(i32::from(kind)) {
         Ok(ShardOp::Store) => {
@@ -428,7 +428,7 @@ async fn handle(bytes: &ByteStore, channel: &mut Channel, request: Message) -> R
 }
 
 /// Reads consecutive blocks of a shard.
-async fn read(bytes: &ByteStore, request: ReadBlocks) -> Result<Buf> {
+async fn read(bytes: &ShardStore, request: ReadBlocks) -> Result<Buf> {
     if !(1..=LINK_BULK_BYTES as u64).contains(&request.bytes) {
         return Err(MALFORMED);
     }
@@ -475,7 +475,7 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
 }
 
 /// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
-async fn write(bytes: &ByteStore, channel: &mut Channel, write: Write) -> Result<()> {
+async fn write(bytes: &ShardStore, channel: &mut Channel, write: Write) -> Result<()> {
     let partition = partition_of(write.partition)?;
     let shard = shard_of(write.shard)?;
     let drive = drive_of(bytes, write.drive)?;

@@ -38,7 +38,7 @@ async fn peer(serve: impl Fn(Channel) + 'static) -> (Drive, Link, Link) {
 }
 
 async fn write_blob(
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     nodes: &[Drive],
     id: u8,
     payload: &[u8],
@@ -283,7 +283,7 @@ async fn until(condition: impl Fn() -> bool) {
         .expect("the condition is met");
 }
 
-async fn read(bytes: &ByteStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
+async fn read(bytes: &ShardStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
     let shards: Vec<Holder> = nodes[..blob.profile.shards()]
         .iter()
         .cloned()
@@ -411,7 +411,7 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         read_without(&down).await;
         read_without(&silent).await;
 
-        let disk = crate::drives::DiskSpace::new("hung");
+        let disk = crate::drives::Disk::new("hung");
         disk.set_fault(Some(DiskFault::Hung));
         there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;

@@ -620,7 +620,7 @@ impl<K: Kv> ApplyThread<K> {
         updates: &mut [Applied],
     ) -> crate::Result<(Batch, Option<usize>)> {
         let snapshot = prefetched.over(self.kv.snapshot());
-        let mut session = self.applier.begin(&snapshot);
+        let mut transaction = self.applier.begin(&snapshot);
         let mut changes = Vec::new();
         for (position, entry) in entries.iter().enumerate() {
             let proposal = match &entry.payload {
@@ -644,7 +644,7 @@ impl<K: Kv> ApplyThread<K> {
                     .digests
                     .add(entry.log_id.index, proposal.bytes(), stamp.digest)?;
             }
-            session.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
+            transaction.begin_entry(stamp.unwrap_or(Stamp::at(at_ms)))?;
             for command in commands {
                 let id = command.command_id;
                 let partition = command
@@ -664,7 +664,7 @@ impl<K: Kv> ApplyThread<K> {
                 let arrived_shards: SmallVec<[_; 2]> = shards
                     .filter(|shard| is_foreign && shard.drive.node() == self.drives.node)
                     .collect();
-                let Some(outcome) = session.apply(command, &mut changes)? else {
+                let Some(outcome) = transaction.apply(command, &mut changes)? else {
                     continue;
                 };
                 for change in &changes {
@@ -694,11 +694,11 @@ impl<K: Kv> ApplyThread<K> {
                     update.outcomes.push((id, outcome));
                 }
             }
-            if session.begins_check {
-                return Ok((session.finish(), Some(position + 1)));
+            if transaction.begins_check {
+                return Ok((transaction.finish(), Some(position + 1)));
             }
         }
-        Ok((session.finish(), None))
+        Ok((transaction.finish(), None))
     }
 
     fn record_stats(&self, entries: usize, total_us: u128) {

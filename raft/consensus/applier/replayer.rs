@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine::drives::{DiskSpace, NodeDrives};
+use engine::drives::{Disk, NodeDrives};
 use engine::io::mailbox;
 
 use super::{AppliedState, ApplyThread, GenerationGuard};
@@ -56,7 +56,7 @@ impl<K: Kv> ApplyThread<K> {
             recent_writes: RecentWrites::default(),
             wake_writer,
             // Its path must not take over the threads of any real directory.
-            drives: NodeDrives::single(0, 1, DiskSpace::new("/dev/null")),
+            drives: NodeDrives::single(0, 1, Disk::new("/dev/null")),
             kv: Arc::new(WriteBehind::new(store)),
             feeds: vec![feed],
             progress: Arc::new(Progress::new(1)),

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::{DiskSpace, NodeDrive, NodeDrives};
+use engine::drives::{Disk, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn, spawn_urgent, timeout};
 use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{Layout, Role};
@@ -277,7 +277,7 @@ impl Copies {
         stats.wanted_copies = self.wanted.get();
     }
 
-    pub(super) fn config_for(&self, disk: &Arc<DiskSpace>) -> WalConfig {
+    pub(super) fn config_for(&self, disk: &Arc<Disk>) -> WalConfig {
         WalConfig {
             directory: roster::copy_directory(disk.path(), self.provenance.lineage),
             disk: disk.clone(),
@@ -641,7 +641,7 @@ async fn remove_copies(drive: &std::path::Path, kept: Option<u64>) -> io::Result
 }
 
 /// Runs work on a drive, and gives it up if the drive's monitor finds a fault.
-async fn unless_faulty<T>(disk: &DiskSpace, work: impl Future<Output = T>) -> Option<T> {
+async fn unless_faulty<T>(disk: &Disk, work: impl Future<Output = T>) -> Option<T> {
     let mut work = std::pin::pin!(work);
     while disk.fault().is_none() {
         if let Ok(output) = timeout(DURABILITY_INTERVAL, &mut work).await {

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{remove_file, sleep, sync_dir};
 use engine::limits::FILE_CHECK_INTERVAL;
 use futures_lite::future;
@@ -25,7 +25,7 @@ use crate::limits::DURABILITY_INTERVAL;
 pub struct Follower {
     /// The number of its drive.
     pub drive: u16,
-    pub disk: Arc<DiskSpace>,
+    pub disk: Arc<Disk>,
     /// The last entry that is durable in it.
     pub durable: Cell<Option<LogId>>,
     /// Whether it has the checkpoint that its log continues, or needs none.
@@ -67,7 +67,7 @@ pub async fn remove_copy(directory: &Path) -> io::Result<()> {
 }
 
 impl Follower {
-    pub fn new(drive: u16, disk: Arc<DiskSpace>) -> Follower {
+    pub fn new(drive: u16, disk: Arc<Disk>) -> Follower {
         Follower {
             drive,
             disk,

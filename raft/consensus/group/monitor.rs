@@ -8,14 +8,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{Instant, now, sleep, spawn, spawn_urgent, timeout, unix_ms};
 use engine::limits::BREAKER_BACKOFF;
 use openraft::async_runtime::WatchReceiver;
 
 use super::RaftHandle;
 use super::message::{PeerState, Probe, Voters};
-use super::succession::{self, Demand};
+use super::succession::{self, RequiredLinkHealth};
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::PROBE_INTERVAL;
 
@@ -76,7 +76,7 @@ impl fmt::Display for Unavailable {
 /// This node's view of the group's health.
 pub struct Monitor {
     raft: RaftHandle,
-    disk: Arc<DiskSpace>,
+    disk: Arc<Disk>,
     /// When the leader last returned a read index.
     quorum_at: Cell<Option<Instant>>,
     /// The oldest read index that is not applied yet, and when it was received.
@@ -92,7 +92,7 @@ pub struct Monitor {
 
 impl Monitor {
     /// Starts the monitoring tasks, which run until Raft stops.
-    pub fn start(raft: RaftHandle, disk: Arc<DiskSpace>) -> Rc<Monitor> {
+    pub fn start(raft: RaftHandle, disk: Arc<Disk>) -> Rc<Monitor> {
         let monitor = Rc::new(Monitor {
             raft,
             disk,
@@ -415,17 +415,17 @@ impl Monitor {
     }
 
     /// Decides how good a successor must be, for a leader that has led for `tenure` and should hand over.
-    fn demand_on_successor(&self, tenure: Duration) -> Demand {
+    fn demand_on_successor(&self, tenure: Duration) -> RequiredLinkHealth {
         let (_, longest_backoff) = BREAKER_BACKOFF;
         // Give a new leader time: the stall may have been its predecessor's fault.
         if tenure > APPLY_TIMEOUT && self.waits_for_a_commit() {
-            Demand::Any
+            RequiredLinkHealth::Any
         } else if self.fault().is_some() {
-            Demand::Working
+            RequiredLinkHealth::Working
         } else if tenure > longest_backoff {
-            Demand::Better
+            RequiredLinkHealth::Better
         } else {
-            Demand::Sound
+            RequiredLinkHealth::Sound
         }
     }
 

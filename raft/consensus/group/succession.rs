@@ -53,7 +53,7 @@ fn reported_health(states: &BTreeMap<u64, PeerState>, reporter: u64, other: u64)
 
 /// How good the links of a successor must be.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Demand {
+pub enum RequiredLinkHealth {
     /// The leader is new, and leadership must not circle while all links flap.
     Sound,
     /// Better than the leader's.
@@ -68,7 +68,7 @@ pub enum Demand {
 /// the `demand`.
 pub fn successor(
     leader: u64,
-    demand: Demand,
+    demand: RequiredLinkHealth,
     voters: &BTreeSet<u64>,
     states: &BTreeMap<u64, PeerState>,
 ) -> Option<u64> {
@@ -85,10 +85,10 @@ pub fn successor(
     });
     let (health, _, member) = ranked.max()?;
     let is_good_enough = match demand {
-        Demand::Sound => health == LinkHealth::Sound,
-        Demand::Better => health > health_of_quorum(leader, voters, states),
-        Demand::Working => health >= LinkHealth::OnProbation,
-        Demand::Any => true,
+        RequiredLinkHealth::Sound => health == LinkHealth::Sound,
+        RequiredLinkHealth::Better => health > health_of_quorum(leader, voters, states),
+        RequiredLinkHealth::Working => health >= LinkHealth::OnProbation,
+        RequiredLinkHealth::Any => true,
     };
     is_good_enough.then_some(member)
 }
@@ -124,7 +124,10 @@ mod tests {
         // A slow node finds all its links equally slow, so only the others blame it.
         let slow_leader = states(&[&[], &[1], &[1]]);
         assert!(!has_sound_quorum(1, &voters, &slow_leader));
-        assert_eq!(successor(1, Demand::Better, &voters, &slow_leader), Some(3));
+        assert_eq!(
+            successor(1, RequiredLinkHealth::Better, &voters, &slow_leader),
+            Some(3)
+        );
     }
 
     #[test]
@@ -133,7 +136,7 @@ mod tests {
         let lossy_follower = states(&[&[3], &[], &[1, 2]]);
         assert!(has_sound_quorum(1, &voters, &lossy_follower));
         assert_eq!(
-            successor(1, Demand::Sound, &voters, &lossy_follower),
+            successor(1, RequiredLinkHealth::Sound, &voters, &lossy_follower),
             Some(2)
         );
     }
@@ -143,11 +146,21 @@ mod tests {
     fn a_leader_that_cannot_commit_is_replaced_even_if_all_links_are_faulty() {
         let voters = BTreeSet::from([1, 2, 3]);
         assert_eq!(
-            successor(1, Demand::Any, &voters, &states(&[&[2, 3], &[3], &[]])),
+            successor(
+                1,
+                RequiredLinkHealth::Any,
+                &voters,
+                &states(&[&[2, 3], &[3], &[]])
+            ),
             Some(3)
         );
         assert_eq!(
-            successor(1, Demand::Any, &voters, &states(&[&[3], &[], &[1, 2]])),
+            successor(
+                1,
+                RequiredLinkHealth::Any,
+                &voters,
+                &states(&[&[3], &[], &[1, 2]])
+            ),
             Some(2),
             "sound links come first"
         );
@@ -159,12 +172,21 @@ mod tests {
         let voters = BTreeSet::from([1, 2, 3]);
         let mut states = states(&[&[2, 3], &[3], &[]]);
         states.get_mut(&2).unwrap().links_on_probation = vec![3];
-        assert_eq!(successor(1, Demand::Better, &voters, &states), Some(3));
-        assert_eq!(successor(1, Demand::Sound, &voters, &states), None);
-        states.get_mut(&1).unwrap().links_on_probation = vec![2];
-        assert_eq!(successor(1, Demand::Working, &voters, &states), Some(3));
         assert_eq!(
-            successor(1, Demand::Better, &voters, &states),
+            successor(1, RequiredLinkHealth::Better, &voters, &states),
+            Some(3)
+        );
+        assert_eq!(
+            successor(1, RequiredLinkHealth::Sound, &voters, &states),
+            None
+        );
+        states.get_mut(&1).unwrap().links_on_probation = vec![2];
+        assert_eq!(
+            successor(1, RequiredLinkHealth::Working, &voters, &states),
+            Some(3)
+        );
+        assert_eq!(
+            successor(1, RequiredLinkHealth::Better, &voters, &states),
             None,
             "equal links do not depose a leader"
         );
@@ -175,7 +197,7 @@ mod tests {
         assert_eq!(
             successor(
                 1,
-                Demand::Better,
+                RequiredLinkHealth::Better,
                 &BTreeSet::from([1, 2, 3]),
                 &states(&[&[2, 3], &[3], &[]])
             ),
@@ -184,7 +206,7 @@ mod tests {
         assert_eq!(
             successor(
                 1,
-                Demand::Better,
+                RequiredLinkHealth::Better,
                 &BTreeSet::from([1, 2]),
                 &states(&[&[2], &[], &[]])
             ),

@@ -14,7 +14,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use engine::drives::{DiskSpace, NodeDrives};
+use engine::drives::{Disk, NodeDrives};
 use engine::io::{
     Pacer, Receiver, Semaphore, Sender, Writers, mailbox, mailboxes, random_u64, sleep, spawn,
     timeout, unix_ms,
@@ -105,7 +105,7 @@ impl GroupConfig {
     pub fn new(
         node_id: u64,
         directory: PathBuf,
-        disk: Arc<DiskSpace>,
+        disk: Arc<Disk>,
         cores: usize,
         on_fatal: OnFatal,
     ) -> GroupConfig {

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{block_on, run_executors};
-use engine::shard::ByteStore;
+use engine::shard::ShardStore;
 use openraft::BasicNode;
 use openraft::storage::IOFlushed;
 
@@ -127,7 +127,7 @@ fn create_bucket(number: u8) -> CommandKind {
 /// Starts a node of one core, creates some buckets, and stops it. Returns its buckets, or why it did not start.
 fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<Vec<u8>> {
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
-    let mut config = GroupConfig::new(1, dir.join("raft"), DiskSpace::new(dir), 1, on_fatal);
+    let mut config = GroupConfig::new(1, dir.join("raft"), Disk::new(dir), 1, on_fatal);
     config.wal.segment_bytes = 256 << 10;
     let drives = config.drives.clone();
     let (node, mut cores) = assemble(config, kv.clone())?;
@@ -141,7 +141,7 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
         async move {
             let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
             let mesh = engine::shard::mesh_inits(1).remove(0);
-            let bytes = ByteStore::open(mesh, drives, |config| config)
+            let bytes = ShardStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
             let metadata = metadata.start(&bytes);
@@ -247,10 +247,8 @@ fn a_group_with_only_its_founding_entry_durable_gets_a_leader() {
     let dir = temp_dir();
     let kv = Arc::new(MemoryKv::new());
     block_on(async {
-        let mut config = crate::consensus::wal::WalConfig::new(
-            dir.path().join("raft"),
-            DiskSpace::new(dir.path()),
-        );
+        let mut config =
+            crate::consensus::wal::WalConfig::new(dir.path().join("raft"), Disk::new(dir.path()));
         config.segment_bytes = 256 << 10;
         let wal = Wal::open(config, |why| panic!("{why}"))
             .await

@@ -30,7 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{
     ALIGNMENT, Event, File, JoinHandle, OneshotSender, WaitQueue, align_up, oneshot, sleep,
     spawn_urgent,
@@ -68,7 +68,7 @@ pub struct WalConfig {
     /// The directory of the segments.
     pub directory: PathBuf,
     /// The free-space accounting of the file system, shared by the whole node.
-    pub disk: Arc<DiskSpace>,
+    pub disk: Arc<Disk>,
     /// The greatest length of a segment, bytes; a multiple of 4096, and 64 KiB or more.
     pub segment_bytes: u64,
     /// Entries kept in memory for readers, bytes.
@@ -78,7 +78,7 @@ pub struct WalConfig {
 impl WalConfig {
     /// Returns the defaults: segments of up to 64 MiB, and 4 MiB of cached entries (about 10,000; apply needs the last few
     /// hundred).
-    pub fn new(directory: PathBuf, disk: Arc<DiskSpace>) -> WalConfig {
+    pub fn new(directory: PathBuf, disk: Arc<Disk>) -> WalConfig {
         WalConfig {
             directory,
             disk,

@@ -1,7 +1,7 @@
 use std::path::Path;
 
 use engine::buf::Buf;
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{File, block_on, read_dir};
 use openraft::storage::IOFlushed;
 
@@ -26,7 +26,7 @@ fn config(directory: &Path) -> WalConfig {
     WalConfig {
         segment_bytes: SEGMENT,
         cache_bytes: 16 << 10,
-        ..WalConfig::new(directory.to_owned(), DiskSpace::new(directory))
+        ..WalConfig::new(directory.to_owned(), Disk::new(directory))
     }
 }
 

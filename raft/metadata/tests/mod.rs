@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Mutex;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{Receiver, now, run_executors};
 
 mod buckets;
@@ -28,7 +28,7 @@ fn config(directory: &Path) -> GroupConfig {
     let mut config = GroupConfig::new(
         1,
         directory.join("raft"),
-        DiskSpace::new(directory),
+        Disk::new(directory),
         CORES,
         Arc::new(|why: &str| panic!("{why}")),
     );
@@ -118,7 +118,7 @@ fn on_a_node_with_late_cores<F>(
         .collect();
     type Seeds = (
         Option<NodeInit>,
-        Vec<Option<(MetadataInit, engine::shard::ByteStoreInit)>>,
+        Vec<Option<(MetadataInit, engine::shard::ShardStoreInit)>>,
     );
     let shared: Arc<Mutex<Seeds>> = Arc::new(Mutex::new((Some(node), seeds)));
     run_executors(CORES, move |core| {
@@ -131,7 +131,7 @@ fn on_a_node_with_late_cores<F>(
                 .take()
                 .expect("one seed a core");
             seed.0.feed = delayed(seed.0.feed, late(core));
-            let bytes = ByteStore::open(mesh, drives, |config| config)
+            let bytes = ShardStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
             let metadata = seed.start(&bytes);

@@ -128,10 +128,10 @@ impl Applier {
 
     /// Starts a batch of commands on top of `reader`, which must include the writes of all earlier batches. The
     /// commands see each other's changes.
-    pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Session<'a, R> {
+    pub fn begin<'a, R: Reader>(&'a mut self, reader: &'a R) -> Transaction<'a, R> {
         self.derived.begin_batch();
         let rows = Overlay::new(reader);
-        Session {
+        Transaction {
             applier: self,
             rows,
             command_id: Bytes16::default(),
@@ -148,7 +148,7 @@ impl Applier {
 }
 
 /// Commands that are written as one batch.
-pub struct Session<'a, R> {
+pub struct Transaction<'a, R> {
     pub(super) applier: &'a mut Applier,
     pub(super) rows: Overlay<'a, R>,
     /// The id of the command that is executed.
@@ -167,11 +167,11 @@ pub struct Session<'a, R> {
     pub(super) requester: Option<Requester>,
     /// Whether a command has asked for a check of the rows, so that the batch must end with its entry.
     pub(crate) begins_check: bool,
-    /// The change logs that this session has changed, by bucket.
+    /// The change logs that this transaction has changed, by bucket.
     pub(super) change_logs: BTreeMap<String, ChangeLog>,
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Executes the entry's next command, and appends its changes to `changes`. Returns `None`, and changes nothing, if
     /// the command is a duplicate or its incarnation has ended. After an `Err` the node must stop, because the
     /// applier's caches may be ahead of the store.
@@ -190,12 +190,12 @@ impl<R: Reader> Session<'_, R> {
         kind.apply(self, changes).map(Some)
     }
 
-    /// Returns a view of the rows that includes this session's changes.
+    /// Returns a view of the rows that includes this transaction's changes.
     pub fn rows(&self) -> &impl Reader {
         &self.rows
     }
 
-    /// Returns the batch of all writes of this session.
+    /// Returns the batch of all writes of this transaction.
     pub fn finish(mut self) -> Batch {
         self.write_released();
         self.write_census();

@@ -1,7 +1,7 @@
 //! The commands of targets, change logs and consumers.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{
     DEFERRED_EVENTS_GENERATION, ESTIMATE_GENERATION, FAILOVER_GENERATION, OLDEST_GENERATION,
@@ -46,10 +46,10 @@ impl CommandSpec for ChangeTarget {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_target(self)
+        transaction.change_target(self)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -92,10 +92,10 @@ impl CommandSpec for WatchBucket {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.watch_bucket(&self, changes)
+        transaction.watch_bucket(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -136,10 +136,10 @@ impl CommandSpec for TrimLog {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.trim_log(&self, changes)
+        transaction.trim_log(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -182,10 +182,10 @@ impl CommandSpec for ClaimConsumer {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.claim_consumer(&self)
+        transaction.claim_consumer(&self)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -244,10 +244,10 @@ impl CommandSpec for SaveConsumer {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.save_consumer(self)
+        transaction.save_consumer(self)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -307,10 +307,10 @@ impl CommandSpec for SteerConsumer {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.steer_consumer(&self)
+        transaction.steer_consumer(&self)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::limits::TRIM_EVENTS;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TrimLog, WatchBucket};
 use crate::state::key::{self, Name};
 use crate::state::kv::Reader;
@@ -99,7 +99,7 @@ pub(crate) enum Standing<'a> {
     Uncovers(&'a VersionRecord),
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Appends an event, if the bucket has a reader for it. Returns its sequence number if a replica must follow it.
     pub(crate) fn log_event(
         &mut self,
@@ -167,7 +167,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(())
     }
 
-    /// Returns a bucket's log for a change, and creates it if there is none. [`Session::finish`] writes it.
+    /// Returns a bucket's log for a change, and creates it if there is none. [`Transaction::finish`] writes it.
     pub(super) fn change_log(&mut self, bucket: &str) -> Result<&mut ChangeLog> {
         if !self.change_logs.contains_key(bucket) {
             let start = self.change_counters()?.last_sequence;
@@ -188,7 +188,7 @@ impl<R: Reader> Session<'_, R> {
             || self.rows.get(&key::change_log(bucket))?.is_some())
     }
 
-    /// Writes the logs that this session has changed, and notes them for those who wait for events.
+    /// Writes the logs that this transaction has changed, and notes them for those who wait for events.
     pub(crate) fn write_change_logs(&mut self) {
         self.applier.changed_logs.clear();
         for (bucket, log) in std::mem::take(&mut self.change_logs) {

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::limits::DEFERRED_PER_SAVE;
-use crate::state::apply::Session;
+use crate::state::apply::Transaction;
 use crate::state::command::{ClaimConsumer, Outcome, SaveConsumer, SteerConsumer, Steering};
 use crate::state::key;
 use crate::state::kv::Reader;
@@ -26,7 +26,7 @@ impl ConsumerRecord {
     }
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn claim_consumer(&mut self, command: &ClaimConsumer) -> Result<Outcome> {
         let consumer = self.record::<ConsumerRecord>(&key::consumer(command.id))?;
         let Some(mut consumer) = consumer.filter(|found| found.revision == command.revision) else {

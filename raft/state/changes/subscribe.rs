@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::Result;
 use crate::error::corrupt;
 use crate::limits::{CONSUMERS_MAX, CONSUMERS_PER_BUCKET_MAX};
-use crate::state::apply::Session;
+use crate::state::apply::Transaction;
 use crate::state::command::TargetRefusal;
 use crate::state::key;
 use crate::state::kv::Reader;
@@ -15,7 +15,7 @@ use crate::state::record::{
     ReplicationRule, Scan, TargetRecord, is_valid_target_name,
 };
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Gives a bucket new notification rules, with one consumer for each target. After a refusal nothing has changed.
     pub(crate) fn set_notifications(
         &mut self,

@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::limits::TARGETS_MAX;
-use crate::state::apply::Session;
+use crate::state::apply::Transaction;
 use crate::state::command::{ChangeTarget, Outcome, TargetRefusal};
 use crate::state::key;
 use crate::state::kv::Reader;
@@ -137,7 +137,7 @@ pub fn is_valid_target_name(name: &str) -> bool {
     (1..=64).contains(&name.len()) && name.bytes().all(is_allowed)
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn change_target(&mut self, command: ChangeTarget) -> Result<Outcome> {
         let is_valid = is_valid_target_name(&command.name)
             && command

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::CHECK_GENERATION;
 use crate::state::key;
@@ -52,15 +52,15 @@ impl CommandSpec for CheckRows {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let Ok(node) = u16::try_from(self.node) else {
             return Ok(Outcome::InvalidRecord);
         };
         match self.result {
-            Some(result) => session.rows.put(key::check(node), result.to_row()),
-            None => session.begins_check = true,
+            Some(result) => transaction.rows.put(key::check(node), result.to_row()),
+            None => transaction.begins_check = true,
         }
         Ok(Outcome::Done)
     }

@@ -12,7 +12,7 @@
 
 use engine::placement::{DriveId, Partition, partition_of_key};
 
-use super::apply::{Change, Session};
+use super::apply::{Change, Transaction};
 pub use super::catalog::access_key::command::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::command::{AccessVersion, Authorised, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
@@ -232,7 +232,7 @@ pub(crate) trait CommandSpec {
     /// Executes the command, and appends what the cores must learn to `changes`.
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome>;
 
@@ -366,10 +366,10 @@ impl CommandKind {
 
     pub(crate) fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        dispatch!(self, |command| command.apply(session, changes))
+        dispatch!(self, |command| command.apply(transaction, changes))
     }
 
     pub(crate) fn is_s3_write(&self) -> bool {

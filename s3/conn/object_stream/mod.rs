@@ -21,7 +21,7 @@ use engine::budget::{BudgetHolder, BudgetPermit, Class};
 use engine::ids::DataId;
 use engine::io::spawn;
 use engine::limits::{LOCATED_PARTS, SMALL_BLOB_BYTES};
-use engine::shard::{self, ByteStore, ClusterView, Hold, LocalDrive, LocatedShard, Pins};
+use engine::shard::{self, ClusterView, Hold, LocalDrive, LocatedShard, Pins, ShardStore};
 use raft::Metadata;
 use raft::state::command::Selector;
 use raft::state::record::{BlobRecord, VersionRecord};
@@ -36,7 +36,7 @@ const WINDOW: usize = if cfg!(test) { 40 } else { LOCATED_PARTS };
 
 /// A stream over a byte range of an object version.
 pub(crate) struct ObjectStream {
-    shard_store: ByteStore,
+    shard_store: ShardStore,
     cluster: ClusterView,
     holder: Rc<BudgetHolder>,
     key_resolver: KeyResolver,
@@ -78,7 +78,7 @@ pub(crate) struct Reclaimed(Option<Arc<VersionRecord>>);
 
 /// What a stream needs in order to read and decrypt blobs.
 pub(crate) struct BlobAccess<'a> {
-    pub(crate) shard_store: &'a ByteStore,
+    pub(crate) shard_store: &'a ShardStore,
     pub(crate) cluster: &'a ClusterView,
     pub(crate) key_resolver: KeyResolver,
 }
@@ -440,7 +440,7 @@ fn record_mismatch() -> S3Error {
     Code::InternalError.with("The object's stored data does not match its metadata.")
 }
 
-/// Converts a blob record to the byte store's reference type.
+/// Converts a blob record to the shard store's reference type.
 fn blob_ref(blob: &BlobRecord) -> S3Result<shard::BlobRef> {
     blob.to_ref().ok_or_else(record_mismatch)
 }

@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{self, Listener, Stream};
-use engine::shard::{self, ByteStore, ClusterView};
+use engine::shard::{self, ClusterView, ShardStore};
 use engine::transport::link_pool::Links;
 use raft::GroupConfig;
 use raft::metadata::KeyTable;
@@ -81,14 +81,14 @@ pub fn small_put() -> Vec<u8> {
 /// Starts a node, runs `test` on its core, and stops the node.
 pub fn run(test: impl AsyncFnOnce(&Node)) {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let disk = DiskSpace::new(directory.path());
+    let disk = Disk::new(directory.path());
     let on_fatal = Arc::new(|why: &str| panic!("{why}"));
     let config = GroupConfig::new(1, directory.path().join("raft"), disk, 1, on_fatal);
     let drives = config.drives.clone();
     let (group, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     io::block_on(async {
         let mesh = shard::mesh_inits(1).pop().unwrap();
-        let bytes = ByteStore::open(mesh, drives, |config| config)
+        let bytes = ShardStore::open(mesh, drives, |config| config)
             .await
             .unwrap();
         let metadata = metadata.pop().unwrap().start(&bytes);

@@ -5,8 +5,8 @@ use s3::http::time::iso8601_string;
 use serde::Deserialize;
 use ureq::http::HeaderMap;
 
-use super::client::{Failure, Outcome, parse};
-use super::placement::is_from_s3;
+use super::client::{Failure, Result, parse};
+use super::copy_mode::is_from_s3;
 use super::remote::{RemoteBucket, misrouted};
 
 pub const MODE: &str = "x-amz-object-lock-mode";
@@ -34,7 +34,7 @@ pub enum Governance {
 }
 
 /// Fails if the response to a PUT is a proxy's own.
-fn confirm((headers, _): (HeaderMap, String)) -> Outcome<()> {
+fn confirm((headers, _): (HeaderMap, String)) -> Result<()> {
     if !is_from_s3(&headers) {
         return Err(misrouted("PUT"));
     }
@@ -43,14 +43,14 @@ fn confirm((headers, _): (HeaderMap, String)) -> Outcome<()> {
 
 impl RemoteBucket<'_> {
     /// Fetches the document of a version's sub-resource, such as `tagging`.
-    fn fetch_document(&self, version: (&str, &Version), name: &str) -> Outcome<String> {
+    fn fetch_document(&self, version: (&str, &Version), name: &str) -> Result<String> {
         let call = self.call_version("GET", version, &[(name, "")]);
         let (_, xml) = call.fetch()?;
         Ok(xml)
     }
 
     /// Fetches a version's `retention` or `legal-hold`.
-    fn fetch_lock(&self, version: (&str, &Version), name: &str) -> Outcome<Lock> {
+    fn fetch_lock(&self, version: (&str, &Version), name: &str) -> Result<Lock> {
         match self.fetch_document(version, name) {
             Err(failure) if failure.is("NoSuchObjectLockConfiguration") => Ok(Lock::default()),
             xml => parse(&xml?),
@@ -59,7 +59,7 @@ impl RemoteBucket<'_> {
 
     /// Reads the attributes of a version. The object's headers are not enough, because servers omit
     /// those that the caller may not see.
-    pub fn attributes(&self, version: (&str, &Version)) -> Outcome<Attributes> {
+    pub fn attributes(&self, version: (&str, &Version)) -> Result<Attributes> {
         let mut tags = match self.fetch_document(version, "tagging") {
             Err(failure) if failure.is("NoSuchTagSet") || failure.status() == Some(501) => {
                 Vec::new()
@@ -76,7 +76,7 @@ impl RemoteBucket<'_> {
     }
 
     /// Releases the legal hold of a version, if it has one, and a Hamster has not placed it after `as_of_ms`.
-    pub fn release_hold(&self, version: (&str, &Version), as_of_ms: Option<u64>) -> Outcome<()> {
+    pub fn release_hold(&self, version: (&str, &Version), as_of_ms: Option<u64>) -> Result<()> {
         if self.fetch_lock(version, "legal-hold")?.status == "ON" {
             let document = legal_hold_xml(&Attributes::default());
             self.put_document(version, "legal-hold", &document, as_of_ms)?;
@@ -91,7 +91,7 @@ impl RemoteBucket<'_> {
         name: &str,
         document: &str,
         as_of_ms: Option<u64>,
-    ) -> Outcome<bool> {
+    ) -> Result<bool> {
         let put = self
             .call_version("PUT", version, &[(name, "")])
             .headers(as_of_ms.map(|ms| (s3::REPLICA_HEADER, format!("modified={ms}"))));
@@ -109,7 +109,7 @@ impl RemoteBucket<'_> {
         desired: &Attributes,
         governance: Governance,
         as_of: Option<AsOf>,
-    ) -> Outcome<bool> {
+    ) -> Result<bool> {
         let mut is_changed = false;
         if desired.tags != current.tags {
             let as_of_ms = as_of.map(|as_of| as_of.tags_ms);

@@ -53,7 +53,8 @@ pub enum Failure {
     Invalid(String),
 }
 
-pub type Outcome<T> = Result<T, Failure>;
+/// The result of a call to a server.
+pub type Result<T, E = Failure> = std::result::Result<T, E>;
 
 impl Failure {
     /// The HTTP status, if a server has refused.
@@ -94,16 +95,16 @@ impl fmt::Display for Failure {
 /// Repeats a step, with pauses, while it fails in a way that `may_retry` accepts.
 pub fn retry<T>(
     may_retry: impl Fn(&Failure) -> bool,
-    step: impl FnMut() -> Outcome<T>,
-) -> Outcome<T> {
+    step: impl FnMut() -> Result<T>,
+) -> Result<T> {
     retry_after(&PAUSES_MS, may_retry, step)
 }
 
 fn retry_after<T>(
     pauses_ms: &[u64],
     may_retry: impl Fn(&Failure) -> bool,
-    mut step: impl FnMut() -> Outcome<T>,
-) -> Outcome<T> {
+    mut step: impl FnMut() -> Result<T>,
+) -> Result<T> {
     for &pause_ms in pauses_ms {
         match step() {
             Err(failure) if may_retry(&failure) => park_timeout(Duration::from_millis(pause_ms)),
@@ -122,7 +123,7 @@ fn is_certificate_error(error: &ureq::Error) -> bool {
 }
 
 /// Parses an XML document.
-pub fn parse<T: DeserializeOwned>(xml: &str) -> Outcome<T> {
+pub fn parse<T: DeserializeOwned>(xml: &str) -> Result<T> {
     quick_xml::de::from_str(xml)
         .map_err(|error| Failure::Invalid(storable(&format!("cannot parse a response: {error}"))))
 }
@@ -144,7 +145,7 @@ pub type Observer = Box<dyn Fn(Option<&Failure>) + Send + Sync>;
 
 /// How long a client keeps trying.
 #[derive(Clone, Copy)]
-pub struct Patience {
+pub struct RetryPolicy {
     /// A transfer is given up if it is slower than this, bytes per second.
     pub rate_min: u64,
     /// The pauses between the attempts of a request that is safe to repeat, milliseconds.
@@ -158,7 +159,7 @@ pub struct Client {
     /// `None` if the server trusts the connection.
     signer: Option<Signer>,
     observer: Observer,
-    patience: Patience,
+    retry_policy: RetryPolicy,
     may_write: bool,
     /// The flag with which the operator gives the server's CA.
     ca_flag: &'static str,
@@ -183,7 +184,7 @@ impl Client {
             agent,
             signer,
             observer: Box::new(|_| ()),
-            patience: Patience {
+            retry_policy: RetryPolicy {
                 rate_min: 256 << 10,
                 pauses_ms: &PAUSES_MS,
             },
@@ -197,9 +198,12 @@ impl Client {
         Client { observer, ..self }
     }
 
-    /// Replaces the default patience, which outlasts an election.
-    pub fn with_patience(self, patience: Patience) -> Client {
-        Client { patience, ..self }
+    /// Replaces the default retry_policy, which outlasts an election.
+    pub fn with_retry_policy(self, retry_policy: RetryPolicy) -> Client {
+        Client {
+            retry_policy,
+            ..self
+        }
     }
 
     /// Names another flag than `--ca` in the error about an untrusted certificate.
@@ -213,8 +217,8 @@ impl Client {
     }
 
     /// Repeats a step that is safe to repeat, as patiently as this client, while it may succeed later.
-    pub(super) fn retry<T>(&self, step: impl FnMut() -> Outcome<T>) -> Outcome<T> {
-        retry_after(self.patience.pauses_ms, Failure::is_transient, step)
+    pub(super) fn retry<T>(&self, step: impl FnMut() -> Result<T>) -> Result<T> {
+        retry_after(self.retry_policy.pauses_ms, Failure::is_transient, step)
     }
 
     /// Lets the client send all requests.
@@ -266,7 +270,7 @@ impl Call<'_> {
     }
 
     /// Sends the request once, without a body.
-    pub fn send(&self) -> Outcome<Response<Body>> {
+    pub fn send(&self) -> Result<Response<Body>> {
         if matches!(self.method, "PUT" | "POST") {
             self.send_stream(&mut &[][..], 0)
         } else {
@@ -275,23 +279,23 @@ impl Call<'_> {
     }
 
     /// Sends the request once, with `length` bytes from a reader.
-    pub fn send_stream(&self, body: &mut dyn Read, length: u64) -> Outcome<Response<Body>> {
+    pub fn send_stream(&self, body: &mut dyn Read, length: u64) -> Result<Response<Body>> {
         self.run(SendBody::from_reader(body), Some(length))
     }
 
     /// Sends the request once, with a document. Returns the headers and the document of the response.
-    pub fn send_document(self, document: &str) -> Outcome<(HeaderMap, String)> {
+    pub fn send_document(self, document: &str) -> Result<(HeaderMap, String)> {
         let call = self.headers([("content-md5", STANDARD.encode(Md5::digest(document)))]);
         call.read(call.send_stream(&mut document.as_bytes(), document.len() as u64)?)
     }
 
     /// Sends a request that is safe to repeat until it has a definite result. Returns the headers and the document of the response.
-    pub fn fetch(&self) -> Outcome<(HeaderMap, String)> {
+    pub fn fetch(&self) -> Result<(HeaderMap, String)> {
         self.client.retry(|| self.read(self.send()?))
     }
 
     /// Like [`Call::fetch`], but ignores the body of the response. The HEAD of an object must state its size.
-    pub fn fetch_headers(&self) -> Outcome<HeaderMap> {
+    pub fn fetch_headers(&self) -> Result<HeaderMap> {
         self.client.retry(|| {
             let (head, _) = self.send()?.into_parts();
             let length = header(&head.headers, "content-length");
@@ -307,7 +311,7 @@ impl Call<'_> {
     }
 
     /// Receives the headers and the document of a response.
-    pub fn read(&self, response: Response<Body>) -> Outcome<(HeaderMap, String)> {
+    pub fn read(&self, response: Response<Body>) -> Result<(HeaderMap, String)> {
         let (head, body) = response.into_parts();
         let is_error = !head.status.is_success();
         let text = read_document(
@@ -331,7 +335,7 @@ impl Call<'_> {
         ))
     }
 
-    fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
+    fn run(&self, body: SendBody<'_>, length: Option<u64>) -> Result<Response<Body>> {
         let result = self.exchange(body, length);
         (self.client.observer)(
             result
@@ -342,7 +346,7 @@ impl Call<'_> {
         result
     }
 
-    fn exchange(&self, body: SendBody<'_>, length: Option<u64>) -> Outcome<Response<Body>> {
+    fn exchange(&self, body: SendBody<'_>, length: Option<u64>) -> Result<Response<Body>> {
         let Client {
             endpoint,
             agent,
@@ -373,7 +377,7 @@ impl Call<'_> {
                 .map_err(Failure::Invalid)?;
         }
         let limit =
-            REQUEST_TIMEOUT + Duration::from_secs(self.bytes / self.client.patience.rate_min);
+            REQUEST_TIMEOUT + Duration::from_secs(self.bytes / self.client.retry_policy.rate_min);
         let request = agent
             .configure_request(request)
             .timeout_global(Some(limit))

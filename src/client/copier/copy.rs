@@ -20,9 +20,9 @@ use ureq::Body;
 use ureq::http::{HeaderMap, Response};
 
 use super::attributes::{HOLD, MODE, UNTIL};
-use super::client::{Call, Failure, Outcome, header, parse};
-use super::placement::{
-    ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, Placement, harmless_name, version_id_of,
+use super::client::{Call, Failure, Result, header, parse};
+use super::copy_mode::{
+    CopyMode, ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, harmless_name, version_id_of,
 };
 use super::remote::{RemoteBucket, Upload, UploadScope};
 use crate::net::http::s3_target;
@@ -201,7 +201,7 @@ struct VersionCopy<'a> {
     original: &'a Original<'a>,
     key: &'a str,
     version: &'a Version,
-    placement: Placement<'a>,
+    mode: CopyMode<'a>,
 }
 
 /// The result of copying a version.
@@ -214,13 +214,13 @@ struct CopyResult {
 
 impl Copier<'_> {
     /// Copies a version or a delete marker.
-    pub fn copy(&self, original: &Original<'_>, placement: Placement<'_>) -> Outcome<Copied> {
+    pub fn copy(&self, original: &Original<'_>, mode: CopyMode<'_>) -> Result<Copied> {
         let Original { key, version, .. } = *original;
         let mut notes = Vec::new();
         if version.is_marker {
             let delete = self.target.call("DELETE", key, &[]);
-            let response = delete.headers(placement.commit_header(version)).send()?;
-            placement.check_response(self.target, version, response.headers())?;
+            let response = delete.headers(mode.commit_header(version)).send()?;
+            mode.check_response(self.target, version, response.headers())?;
             return Ok(Copied {
                 id: version_id_of(response.headers()).to_owned(),
                 notes,
@@ -232,7 +232,7 @@ impl Copier<'_> {
             original,
             key,
             version,
-            placement,
+            mode,
         };
         let parts = split_etag(&version.etag).and_then(|(_, parts)| parts);
         let CopyResult {
@@ -244,7 +244,7 @@ impl Copier<'_> {
         } else {
             copy.copy_with_put(&mut notes)?
         };
-        placement.check_response(self.target, version, &target_headers)?;
+        mode.check_response(self.target, version, &target_headers)?;
         if etag != version.etag {
             notes.insert(
                 0,
@@ -280,7 +280,7 @@ impl VersionCopy<'_> {
         &self,
         source_headers: &HeaderMap,
         notes: &mut Vec<String>,
-    ) -> Outcome<Vec<(String, String)>> {
+    ) -> Result<Vec<(String, String)>> {
         let mut headers = Vec::new();
         for (name, value) in source_headers
             .iter()
@@ -303,7 +303,7 @@ impl VersionCopy<'_> {
                 _ => {}
             }
         }
-        if let Placement::Plain { original_id } = self.placement {
+        if let CopyMode::Plain { original_id } = self.mode {
             headers.retain(|(name, _)| name != "x-amz-storage-class");
             for (name, _) in &mut headers {
                 *name = harmless_name(std::mem::take(name));
@@ -347,7 +347,7 @@ impl VersionCopy<'_> {
         response: Response<Body>,
         length: u64,
         put: Call<'_>,
-    ) -> Outcome<(HeaderMap, [u8; 16])> {
+    ) -> Result<(HeaderMap, [u8; 16])> {
         let body = response.into_body().into_reader();
         let mut transfer = Transfer {
             body,
@@ -362,14 +362,14 @@ impl VersionCopy<'_> {
         Ok((headers, transfer.md5.finalize().into()))
     }
 
-    fn md5_of_range(&self, range: Range<u64>) -> Outcome<[u8; 16]> {
+    fn md5_of_range(&self, range: Range<u64>) -> Result<[u8; 16]> {
         self.copier
             .source
             .md5_of_range((self.key, self.version), range)
     }
 
     /// Copies the version with one PUT. If its bytes do not match its ETag, they must match a second read.
-    fn copy_with_put(&self, notes: &mut Vec<String>) -> Outcome<CopyResult> {
+    fn copy_with_put(&self, notes: &mut Vec<String>) -> Result<CopyResult> {
         let has_opaque_etags = self.copier.has_opaque_etags;
         if !has_opaque_etags.load(Ordering::Relaxed) {
             match self.put(None, notes) {
@@ -389,7 +389,7 @@ impl VersionCopy<'_> {
     }
 
     /// Sends the version, which the target commits only if it has the MD5 `expected`, or by default that in its ETag.
-    fn put(&self, expected: Option<[u8; 16]>, notes: &mut Vec<String>) -> Outcome<CopyResult> {
+    fn put(&self, expected: Option<[u8; 16]>, notes: &mut Vec<String>) -> Result<CopyResult> {
         let get = self
             .source("GET", &[])
             .headers([("x-amz-checksum-mode", "ENABLED")])
@@ -414,13 +414,13 @@ impl VersionCopy<'_> {
         let put = self
             .target("PUT", &[])
             .headers(self.headers_for_copy(&source_headers, notes)?)
-            .headers(checksum.filter(|_| !self.placement.is_plain()));
+            .headers(checksum.filter(|_| !self.mode.is_plain()));
         let put = put
-            .headers(self.placement.commit_header(self.version))
+            .headers(self.mode.commit_header(self.version))
             .headers(expected_digest.map(|md5| ("content-md5", STANDARD.encode(md5))));
         let (target_headers, md5) = self.transfer(response, self.version.size, put)?;
         if !self.has_arrived(&target_headers, md5, expected_digest) {
-            if !matches!(self.placement, Placement::Import { .. }) {
+            if !matches!(self.mode, CopyMode::Import { .. }) {
                 return Err(Failure::Transport(
                     "the target's response does not confirm the bytes of the copy".to_owned(),
                 ));
@@ -452,7 +452,7 @@ impl VersionCopy<'_> {
     ) -> bool {
         let etag = etag_of(response);
         etag == hex::encode(md5)
-            || (self.placement.is_plain() && !etag.is_empty() && announced == Some(md5))
+            || (self.mode.is_plain() && !etag.is_empty() && announced == Some(md5))
     }
 
     /// Copies the version as a multipart upload. Keeps the source's part boundaries if the source
@@ -461,7 +461,7 @@ impl VersionCopy<'_> {
         &self,
         source_parts: Option<u32>,
         notes: &mut Vec<String>,
-    ) -> Outcome<CopyResult> {
+    ) -> Result<CopyResult> {
         let size = self.version.size;
         // Unlike a HEAD, a GET states why it is refused.
         let source_headers = self
@@ -479,7 +479,7 @@ impl VersionCopy<'_> {
         let result =
             self.finish_upload(&upload_id, uploaded_parts, division, source_headers, notes);
         if let Err(failure) = &result
-            && !self.placement.keeps_upload(failure)
+            && !self.mode.keeps_upload(failure)
             && let Err(cause) = self.copier.target.abort(self.key, &upload_id)
         {
             tracing::warn!(key = self.key, %cause, "cannot abort an upload at the replica");
@@ -495,7 +495,7 @@ impl VersionCopy<'_> {
         division: Division<'_>,
         source_headers: HeaderMap,
         notes: &mut Vec<String>,
-    ) -> Outcome<CopyResult> {
+    ) -> Result<CopyResult> {
         let size = self.version.size;
         let (part_count, must_keep_etag) = match division {
             Division::Known(parts) => (parts.len() as u32, true),
@@ -535,7 +535,7 @@ impl VersionCopy<'_> {
         }
         let complete = self
             .target("POST", &[("uploadId", upload_id)])
-            .headers(self.placement.commit_header(self.version))
+            .headers(self.mode.commit_header(self.version))
             .transferring(size);
         let (target_headers, document) = complete.send_document(&format!(
             "<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"
@@ -554,7 +554,7 @@ impl VersionCopy<'_> {
     }
 
     /// Whether the source sends the same bytes again for these ranges, each with its MD5.
-    fn matches_second_read(&self, parts: Vec<(Range<u64>, [u8; 16])>) -> Outcome<bool> {
+    fn matches_second_read(&self, parts: Vec<(Range<u64>, [u8; 16])>) -> Result<bool> {
         for (range, md5) in parts {
             if self.md5_of_range(range)? != md5 {
                 return Ok(false);
@@ -565,7 +565,7 @@ impl VersionCopy<'_> {
 
     /// Whether the source sends the parts of the version by the numbers 1 to `count`. If the numbers of its upload had gaps,
     /// MinIO refuses some of these, and sends the wrong part for others.
-    fn has_parts(&self, count: u32) -> Outcome<bool> {
+    fn has_parts(&self, count: u32) -> Result<bool> {
         let mut offset = 0;
         for number in 1..=count {
             let head = self.source("HEAD", &[("partNumber", &number.to_string())]);
@@ -589,10 +589,10 @@ impl VersionCopy<'_> {
     }
 
     /// Finds the upload that an earlier run has begun for this version, or begins one. Returns its id and its parts.
-    fn open_upload(&self, headers: Vec<(String, String)>) -> Outcome<(String, Parts)> {
+    fn open_upload(&self, headers: Vec<(String, String)>) -> Result<(String, Parts)> {
         let mark = upload_mark(self.key, self.version, &headers);
         let mut parts = BTreeMap::new();
-        let mark_header = self.placement.mark_header();
+        let mark_header = self.mode.mark_header();
         let mut uploads = Vec::new();
         if mark_header.is_some() {
             uploads = self.copier.target.uploads(UploadScope::Key(self.key))?;
@@ -641,7 +641,7 @@ impl VersionCopy<'_> {
         number: u32,
         division: Division<'_>,
         offset: u64,
-    ) -> Outcome<(PartDigest, String)> {
+    ) -> Result<(PartDigest, String)> {
         let number_text = number.to_string();
         let mut bytes_left = self.version.size.saturating_sub(offset);
         let mut expected = None;
@@ -694,7 +694,7 @@ impl VersionCopy<'_> {
     }
 }
 
-fn length_of(headers: &HeaderMap) -> Outcome<u64> {
+fn length_of(headers: &HeaderMap) -> Result<u64> {
     let length = header(headers, "content-length").and_then(|length| length.parse().ok());
     length.ok_or_else(|| Failure::Invalid("the source's response has no Content-Length".to_owned()))
 }

@@ -10,7 +10,7 @@ use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::client::{Client, Failure, Outcome, parse};
+use super::client::{Client, Failure, Result, parse};
 
 /// The maximum number of pages of buckets, and of pages that complete no key.
 const PAGES_IN_A_ROW_MAX: u32 = 10_000;
@@ -58,7 +58,7 @@ impl Entry {
         Some(tags)
     }
 
-    fn into_listed(self, is_marker: bool, is_encoded: bool) -> Outcome<ListedVersion> {
+    fn into_listed(self, is_marker: bool, is_encoded: bool) -> Result<ListedVersion> {
         let modified_ms = parse_iso8601_ms(self.last_modified.as_bytes()).ok_or_else(|| {
             Failure::Invalid(format!(
                 "a listing has the invalid time \"{}\"",
@@ -139,7 +139,7 @@ struct ListedVersion {
 }
 
 /// Decodes a key in a listing, if the listing `is_encoded`.
-fn decode_key(text: String, is_encoded: bool) -> Outcome<String> {
+fn decode_key(text: String, is_encoded: bool) -> Result<String> {
     if !is_encoded {
         return Ok(text);
     }
@@ -224,7 +224,7 @@ impl<'a> Lister<'a> {
     }
 
     /// Returns the next keys with as few requests as possible, and whether they are the last ones.
-    pub fn page(mut self) -> Outcome<(Vec<History>, bool)> {
+    pub fn page(mut self) -> Result<(Vec<History>, bool)> {
         let mut histories = Vec::new();
         while let Some(history) = self.next() {
             histories.push(history?);
@@ -236,7 +236,7 @@ impl<'a> Lister<'a> {
     }
 
     /// Returns the versions of one key, oldest first.
-    pub fn versions_of(self, key: &'a str) -> Outcome<Vec<Version>> {
+    pub fn versions_of(self, key: &'a str) -> Result<Vec<Version>> {
         let first = Lister {
             prefix: key,
             is_one_key: true,
@@ -251,7 +251,7 @@ impl<'a> Lister<'a> {
     }
 
     /// Returns the newest versions of one key, oldest first: those of one short page.
-    pub fn newest_of(self, key: &'a str) -> Outcome<Vec<Version>> {
+    pub fn newest_of(self, key: &'a str) -> Result<Vec<Version>> {
         let mut lister = Lister {
             prefix: key,
             is_one_key: true,
@@ -261,7 +261,7 @@ impl<'a> Lister<'a> {
         lister.ended().versions_of(key)
     }
 
-    fn fetch(&mut self, markers: &[(&'static str, String)]) -> Outcome<()> {
+    fn fetch(&mut self, markers: &[(&'static str, String)]) -> Result<()> {
         self.pages_left = self
             .pages_left
             .checked_sub(1)
@@ -302,7 +302,7 @@ impl<'a> Lister<'a> {
         }
     }
 
-    fn add_page(&mut self, xml: &str) -> Outcome<()> {
+    fn add_page(&mut self, xml: &str) -> Result<()> {
         let Page { elements } = parse(xml)?;
         let is_encoded = elements
             .iter()
@@ -346,9 +346,9 @@ impl<'a> Lister<'a> {
 }
 
 impl Iterator for Lister<'_> {
-    type Item = Outcome<History>;
+    type Item = Result<History>;
 
-    fn next(&mut self) -> Option<Outcome<History>> {
+    fn next(&mut self) -> Option<Result<History>> {
         let mut pages = 0;
         while self.needs_next_page()
             && let Some(markers) = self.next.take()
@@ -403,7 +403,7 @@ struct BucketName {
 }
 
 /// Returns the names of all buckets.
-pub fn buckets(client: &Client) -> Outcome<Vec<String>> {
+pub fn buckets(client: &Client) -> Result<Vec<String>> {
     let mut names = Vec::new();
     let mut token = None;
     for _ in 0..PAGES_IN_A_ROW_MAX {

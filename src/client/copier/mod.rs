@@ -5,6 +5,6 @@
 pub mod attributes;
 pub mod client;
 pub mod copy;
+pub mod copy_mode;
 pub mod listing;
-pub mod placement;
 pub mod remote;

@@ -11,8 +11,8 @@ use s3::http::uri::{Plus, decode_str};
 use serde::Deserialize;
 use ureq::http::HeaderMap;
 
-use super::client::{Call, Client, DELETE_MARKER, Failure, Outcome, parse};
-use super::placement::{is_from_s3, version_id_of};
+use super::client::{Call, Client, DELETE_MARKER, Failure, Result, parse};
+use super::copy_mode::{is_from_s3, version_id_of};
 
 const BUFFER_BYTES: usize = 256 << 10;
 /// The maximum number of pages of the open uploads of one key, and of a prefix.
@@ -98,7 +98,7 @@ impl<'a> RemoteBucket<'a> {
     }
 
     /// Looks up a version, or else the key's current one.
-    pub fn head(&self, key: &str, version: Option<&Version>, absence: Absence) -> Outcome<Head> {
+    pub fn head(&self, key: &str, version: Option<&Version>, absence: Absence) -> Result<Head> {
         let call = |method| match version {
             Some(version) => self.call_version(method, (key, version), &[]),
             None => self.call(method, key, &[]),
@@ -131,7 +131,7 @@ impl<'a> RemoteBucket<'a> {
     }
 
     /// Deletes a version, with a request that may have a further header.
-    pub fn delete(&self, version: (&str, &Version), header: Option<(&str, &str)>) -> Outcome<()> {
+    pub fn delete(&self, version: (&str, &Version), header: Option<(&str, &str)>) -> Result<()> {
         let (headers, _) = self
             .call_version("DELETE", version, &[])
             .headers(header)
@@ -143,7 +143,7 @@ impl<'a> RemoteBucket<'a> {
     }
 
     /// Returns the key and id of the open uploads that copies have begun.
-    pub(super) fn uploads(&self, scope: UploadScope<'_>) -> Outcome<Vec<Upload>> {
+    pub(super) fn uploads(&self, scope: UploadScope<'_>) -> Result<Vec<Upload>> {
         let (UploadScope::Key(prefix) | UploadScope::Prefix(prefix)) = scope;
         let mut uploads = Vec::new();
         let mut last = Upload::default();
@@ -188,14 +188,14 @@ impl<'a> RemoteBucket<'a> {
     }
 
     /// Aborts the uploads that interrupted runs have left under a prefix, once no version needs them.
-    pub fn abort_uploads(&self, prefix: &str) -> Outcome<()> {
+    pub fn abort_uploads(&self, prefix: &str) -> Result<()> {
         for upload in self.uploads(UploadScope::Prefix(prefix))? {
             self.abort(&upload.key, &upload.upload_id)?;
         }
         Ok(())
     }
 
-    pub(super) fn abort(&self, key: &str, upload_id: &str) -> Outcome<()> {
+    pub(super) fn abort(&self, key: &str, upload_id: &str) -> Result<()> {
         match self.call("DELETE", key, &[("uploadId", upload_id)]).fetch() {
             Err(failure) if !failure.is("NoSuchUpload") => Err(failure),
             _ => Ok(()),
@@ -204,7 +204,7 @@ impl<'a> RemoteBucket<'a> {
 
     /// Returns the MD5 of a range of a version. It is read in two unequal requests, so that a fault on the way is unlikely to hit
     /// the same bytes as it does in a copy.
-    pub fn md5_of_range(&self, version: (&str, &Version), range: Range<u64>) -> Outcome<[u8; 16]> {
+    pub fn md5_of_range(&self, version: (&str, &Version), range: Range<u64>) -> Result<[u8; 16]> {
         let split = range.start + (range.end - range.start) / 3;
         let mut md5 = Md5::new();
         for piece in [range.start..split, split..range.end] {
@@ -220,7 +220,7 @@ impl<'a> RemoteBucket<'a> {
         (key, version): (&str, &Version),
         range: Range<u64>,
         md5: &mut Md5,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let length = range.end - range.start;
         let get = self.call_version("GET", (key, version), &[]).headers([
             ("range", format!("bytes={}-{}", range.start, range.end - 1)),

@@ -7,9 +7,9 @@ use hamster_node::changes::versions::{NULL, Version};
 use super::compare::{Comparison, compare, may_differ_in_content};
 use super::{Bucket, Event, Severity, Side, total_bytes};
 use crate::copier::attributes::{BYPASS, Governance};
-use crate::copier::client::{DELETE_MARKER, Failure, Outcome, header, retry};
+use crate::copier::client::{DELETE_MARKER, Failure, Result, header, retry};
 use crate::copier::copy::{Copier, Original};
-use crate::copier::placement::Placement;
+use crate::copier::copy_mode::CopyMode;
 
 /// The result of comparing a version with its copy.
 enum Update {
@@ -95,7 +95,7 @@ impl Bucket<'_> {
     }
 
     /// Whether the source has a key that it does not list. MinIO hides `a/b` while the object `a` exists.
-    fn is_hidden(&self, key: &str) -> Outcome<bool> {
+    fn is_hidden(&self, key: &str) -> Result<bool> {
         match self.call(Side::Source, "HEAD", key, &[]).fetch() {
             Err(failure) if matches!(failure.status(), Some(400 | 404)) => {
                 Ok(failure.is(DELETE_MARKER))
@@ -105,7 +105,7 @@ impl Bucket<'_> {
     }
 
     /// Whether Hamster has nothing of a hidden key but the version that the source serves. No other version can be compared.
-    fn matches_hidden(&self, key: &str) -> Outcome<bool> {
+    fn matches_hidden(&self, key: &str) -> Result<bool> {
         let copies = self.list_copies(key)?;
         let copy = match copies.as_slice() {
             [copy] if !copy.is_marker => copy,
@@ -121,11 +121,11 @@ impl Bucket<'_> {
     }
 
     /// Returns the versions of a key in Hamster, oldest first.
-    fn list_copies(&self, key: &str) -> Outcome<Vec<Version>> {
+    fn list_copies(&self, key: &str) -> Result<Vec<Version>> {
         self.list_target().versions_of(key)
     }
 
-    fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Outcome<()> {
+    fn synchronise(&self, key: &str, source: &[Version], attempt: &mut Attempt) -> Result<()> {
         if source.is_empty() && self.is_hidden(key)? {
             let reason = if self.matches_hidden(key)? {
                 "the source has this key but does not list it, so Hamster's copy was left as it is"
@@ -231,7 +231,7 @@ impl Bucket<'_> {
         version: &Version,
         follows: Option<&str>,
         attempt: &mut Attempt,
-    ) -> Outcome<String> {
+    ) -> Result<String> {
         if self.importer.options.is_dry_run {
             self.importer.send(Event::Sent(version.size));
             return Ok(version.id.clone());
@@ -252,7 +252,7 @@ impl Bucket<'_> {
             attributes: None,
             parts: None,
         };
-        let copied = copier.copy(&original, Placement::Import { follows })?;
+        let copied = copier.copy(&original, CopyMode::Import { follows })?;
         if !copied.notes.is_empty() {
             attempt.findings.push((
                 Severity::Differs,
@@ -280,7 +280,7 @@ impl Bucket<'_> {
         source: &[Version],
         target: Vec<Version>,
         attempt: &mut Attempt,
-    ) -> Outcome<Vec<Version>> {
+    ) -> Result<Vec<Version>> {
         let comparison = compare(source, &target);
         if comparison.extra.is_empty() {
             return Ok(target);
@@ -321,7 +321,7 @@ impl Bucket<'_> {
         self.list_copies(key)
     }
 
-    fn delete_version(&self, key: &str, version: &Version) -> Outcome<()> {
+    fn delete_version(&self, key: &str, version: &Version) -> Result<()> {
         if !self.importer.options.is_dry_run {
             let delete = self.call(Side::Target, "DELETE", key, &[("versionId", &version.id)]);
             delete
@@ -333,7 +333,7 @@ impl Bucket<'_> {
 
     /// Whether a version and a copy with another ETag have different bytes. Only an ETag that a copy would keep raises that
     /// suspicion, and only their bytes confirm it, because an ETag can look like a digest and be none.
-    fn content_differs(&self, key: &str, original: &Version, copy: &Version) -> Outcome<bool> {
+    fn content_differs(&self, key: &str, original: &Version, copy: &Version) -> Result<bool> {
         let head = self
             .remote(Side::Source)
             .call_version("HEAD", (key, original), &[]);
@@ -358,7 +358,7 @@ impl Bucket<'_> {
         original: &Version,
         copy: &Version,
         attempt: &mut Attempt,
-    ) -> Outcome<Update> {
+    ) -> Result<Update> {
         if original.is_marker {
             return Ok(Update::Unchanged);
         }

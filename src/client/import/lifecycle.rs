@@ -8,7 +8,7 @@ use quick_xml::events::Event;
 use raft::state::record::LifecycleRule;
 
 use super::settings::Adapted;
-use crate::copier::client::{Failure, Outcome};
+use crate::copier::client::{Failure, Result};
 use crate::copier::listing::ServerKind;
 
 /// The actions that Hamster lacks. Without them a rule deletes less, or the same.
@@ -37,7 +37,7 @@ fn element(name: &str, content: &str) -> String {
     format!("<{name}>{content}</{name}>")
 }
 
-fn children(xml: &str) -> Outcome<Vec<Child<'_>>> {
+fn children(xml: &str) -> Result<Vec<Child<'_>>> {
     let invalid = |error| Failure::Invalid(format!("cannot parse the lifecycle rules: {error}"));
     let mut reader = Reader::from_str(xml);
     reader.config_mut().expand_empty_elements = true;
@@ -60,7 +60,7 @@ fn children(xml: &str) -> Outcome<Vec<Child<'_>>> {
 }
 
 /// Returns the rules of a `LifecycleConfiguration` that Hamster accepts.
-pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Outcome<Adapted> {
+pub(super) fn keep_known(configuration: &str, source: ServerKind) -> Result<Adapted> {
     let mut kept = String::new();
     let mut differences = Vec::new();
     let mut version_limits = VersionLimits::default();
@@ -102,7 +102,7 @@ struct VersionLimits<'a>(Vec<&'a str>);
 
 impl<'a> VersionLimits<'a> {
     /// Whether MinIO applies the next rule's limit, if it has one, to all the objects that its filter selects.
-    fn applies_as_written(&mut self, rule: &[Child<'a>]) -> Outcome<bool> {
+    fn applies_as_written(&mut self, rule: &[Child<'a>]) -> Result<bool> {
         let content_of = |name: &str| {
             rule.iter()
                 .find(|part| part.name == name)
@@ -168,7 +168,7 @@ fn has_same_effect(first: &LifecycleRule, second: &LifecycleRule) -> bool {
 }
 
 /// Returns the XML of a rule, and adds the names of the actions that it leaves out to `left_out`.
-fn without_unknown_actions(parts: &[Child<'_>], left_out: &mut Vec<String>) -> Outcome<String> {
+fn without_unknown_actions(parts: &[Child<'_>], left_out: &mut Vec<String>) -> Result<String> {
     let mut rule = String::new();
     for part in parts {
         if UNKNOWN_ACTIONS.contains(&part.name.as_str()) {
@@ -189,7 +189,7 @@ fn without_unknown_actions(parts: &[Child<'_>], left_out: &mut Vec<String>) -> O
     Ok(element("Rule", &rule))
 }
 
-fn expiration(content: &str, left_out: &mut Vec<String>) -> Outcome<String> {
+fn expiration(content: &str, left_out: &mut Vec<String>) -> Result<String> {
     let fields = children(content)?;
     let has_time = fields
         .iter()

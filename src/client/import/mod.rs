@@ -21,12 +21,12 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 
 use engine::FixedState;
 use hamster_node::changes::versions::{History, Version};
-use hamster_node::error::{Error, Result};
+use hamster_node::error::Error;
 pub use report::{Event, Summary};
 use report::{Finding, Severity};
 
 pub use crate::copier::client::Client;
-use crate::copier::client::{Call, Failure, Observer, Outcome};
+use crate::copier::client::{Call, Failure, Observer, Result};
 use crate::copier::listing;
 use crate::copier::listing::{Lister, ServerKind};
 use crate::copier::remote::RemoteBucket;
@@ -123,7 +123,7 @@ impl Importer {
     ///
     /// # Errors
     /// A server does not respond, or the source does not list its buckets. Every other failure is a [`Finding`].
-    pub fn run(self) -> Result<()> {
+    pub fn run(self) -> Result<(), Error> {
         let names = if self.options.buckets.is_empty() {
             listing::buckets(&self.source)
                 .map_err(|why| Error::refused(format!("cannot list the buckets: {why}")))?
@@ -188,7 +188,7 @@ impl Importer {
         self.send(Event::CountEnded);
     }
 
-    fn import_bucket(&self, name: &str) -> Result<()> {
+    fn import_bucket(&self, name: &str) -> Result<(), Error> {
         self.send(Event::Bucket(name.to_owned()));
         let mut bucket = Bucket::new(self, name);
         match bucket.prepare().and_then(|()| bucket.import()) {
@@ -255,8 +255,8 @@ struct Copies<'a> {
 
 impl Copies<'_> {
     /// Returns the versions of a key; none if the listing does not have it next.
-    fn take(&mut self, key: &str) -> Outcome<Vec<Version>> {
-        let is_due = |listed: &Outcome<History>| {
+    fn take(&mut self, key: &str) -> Result<Vec<Version>> {
+        let is_due = |listed: &Result<History>| {
             !listed
                 .as_ref()
                 .is_ok_and(|history| history.key.as_str() > key)
@@ -333,14 +333,14 @@ impl<'a> Bucket<'a> {
         lister.under(&self.importer.options.prefix)
     }
 
-    fn import(&self) -> Outcome<()> {
+    fn import(&self) -> Result<()> {
         let options = &self.importer.options;
         let mut source_key_hashes = BTreeSet::new();
         let mut copies = Copies {
             listing: self.list_target().with_tags(ServerKind::Hamster).peekable(),
             has_passed_keys: false,
         };
-        let mut keep_if_changed = |listed: Outcome<History>| {
+        let mut keep_if_changed = |listed: Result<History>| {
             let history = listed?;
             source_key_hashes.insert(FixedState.hash_one(&history.key));
             let is_skipped = self.skip_if_unchanged(&history.versions, &copies.take(&history.key)?);
@@ -440,9 +440,9 @@ impl<'a> Bucket<'a> {
     /// Calls `work` for each key, on several threads.
     fn for_each(
         &self,
-        keys: impl Iterator<Item = Outcome<History>>,
+        keys: impl Iterator<Item = Result<History>>,
         work: impl Fn(History) + Sync,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let (queue, histories) = flume::bounded(self.importer.options.jobs);
         std::thread::scope(|scope| {
             for _ in 0..self.importer.options.jobs {

@@ -4,14 +4,14 @@ use serde::Deserialize;
 use serde_json::Value;
 use ureq::http::HeaderMap;
 
-use crate::copier::client::{Client, Outcome, header};
+use crate::copier::client::{Client, Result, header};
 use crate::copier::listing::ServerKind;
 
 /// MinIO gives all buckets this owner.
 const MINIO_OWNER: &str = "02d6176db174dc93cb1b899f7c6078f08654445fe8cf1b6ce98d8855f66bdbf4";
 
 /// Recognises a server's software. A proxy may replace the header `Server`, so the owner of the buckets counts too.
-pub fn kind_of(client: &Client, bucket: &str) -> Outcome<ServerKind> {
+pub fn kind_of(client: &Client, bucket: &str) -> Result<ServerKind> {
     let (headers, listing) = client
         .call("GET", bucket, "", &[("max-keys", "1")])
         .fetch()?;
@@ -35,7 +35,7 @@ pub fn kind_of(client: &Client, bucket: &str) -> Outcome<ServerKind> {
 }
 
 /// Sends the preflight of an upload from an origin that nobody has configured.
-fn preflight(client: &Client, bucket: &str) -> Outcome<HeaderMap> {
+fn preflight(client: &Client, bucket: &str) -> Result<HeaderMap> {
     let call = client.call("OPTIONS", bucket, "object", &[]).headers([
         ("origin", "https://any-origin.invalid"),
         ("access-control-request-method", "PUT"),
@@ -44,7 +44,7 @@ fn preflight(client: &Client, bucket: &str) -> Outcome<HeaderMap> {
 }
 
 /// Whether Hamster has CORS rules for a bucket: its own, or the cluster's default.
-pub fn has_cors_rules(hamster: &Client, bucket: &str) -> Outcome<bool> {
+pub fn has_cors_rules(hamster: &Client, bucket: &str) -> Result<bool> {
     match preflight(hamster, bucket) {
         Ok(_) => Ok(true),
         Err(failure) if failure.is_transient() => Err(failure),
@@ -56,7 +56,7 @@ pub fn has_cors_rules(hamster: &Client, bucket: &str) -> Outcome<bool> {
 }
 
 /// Whether a server lets pages from all origins upload to a bucket.
-pub fn allows_any_origin(client: &Client, bucket: &str) -> Outcome<bool> {
+pub fn allows_any_origin(client: &Client, bucket: &str) -> Result<bool> {
     match preflight(client, bucket) {
         Ok(headers) => Ok(headers.contains_key("access-control-allow-origin")),
         Err(failure) if failure.is_transient() && failure.status().is_none() => Err(failure),

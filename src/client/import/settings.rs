@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{Bucket, Event, Severity, Side, lifecycle, minio, server};
-use crate::copier::client::{Failure, Outcome, parse, retry};
+use crate::copier::client::{Failure, Result, parse, retry};
 use crate::copier::listing::ServerKind;
 
 /// The settings that are copied after the objects: the parameter of each, and a text that its document has if it is set. The
@@ -58,11 +58,7 @@ pub(super) struct Adapted {
 
 impl Bucket<'_> {
     /// Returns the document of a setting; `None` if it is not set, or the server does not have it.
-    pub(super) fn setting(
-        &self,
-        side: Side,
-        (name, mark): (&str, &str),
-    ) -> Outcome<Option<String>> {
+    pub(super) fn setting(&self, side: Side, (name, mark): (&str, &str)) -> Result<Option<String>> {
         match self.call(side, "GET", "", &[(name, "")]).fetch() {
             // MinIO's document for a feature that it lacks has an example in a comment.
             Ok((_, document)) if name == "logging" && document.contains("<!--") => Ok(None),
@@ -77,7 +73,7 @@ impl Bucket<'_> {
         }
     }
 
-    pub(super) fn set(&self, name: &str, document: &str) -> Outcome<()> {
+    pub(super) fn set(&self, name: &str, document: &str) -> Result<()> {
         if self.importer.options.is_dry_run {
             let note = format!(
                 "the {name} setting of {} would be set as at the source",
@@ -94,14 +90,14 @@ impl Bucket<'_> {
     }
 
     /// Finds out whether the source's bucket has versions. Returns the document of that setting.
-    pub(super) fn read_versioning(&mut self) -> Outcome<Option<String>> {
+    pub(super) fn read_versioning(&mut self) -> Result<Option<String>> {
         let versioning = self.setting(Side::Source, VERSIONING)?;
         self.is_versioned = versioning.is_some();
         Ok(versioning)
     }
 
     /// Creates the bucket, with the settings that its versions need.
-    pub(super) fn prepare(&mut self) -> Outcome<()> {
+    pub(super) fn prepare(&mut self) -> Result<()> {
         let versioning = self.read_versioning()?;
         let lock = self.setting(Side::Source, OBJECT_LOCK)?;
         self.has_lock = lock.is_some();
@@ -146,7 +142,7 @@ impl Bucket<'_> {
     }
 
     /// Creates the bucket unless it exists, and checks that the target takes imports.
-    fn create(&mut self) -> Outcome<()> {
+    fn create(&mut self) -> Result<()> {
         if s3::name::BucketName::parse(self.target_name).is_err() {
             return Err(Failure::Invalid(
                 "Hamster takes only names that are valid at AWS: import it alone, with --to-bucket"
@@ -188,7 +184,7 @@ impl Bucket<'_> {
     }
 
     /// Copies the other settings.
-    pub(super) fn finish(&self) -> Outcome<()> {
+    pub(super) fn finish(&self) -> Result<()> {
         if self.importer.options.merges {
             self.report_difference("with --merge, its policy, lifecycle rules and other settings are not copied, and those in Hamster stay");
             return Ok(());
@@ -219,7 +215,7 @@ impl Bucket<'_> {
     }
 
     /// Reports the cross-origin requests that the source allows without a rule of the bucket.
-    fn report_implicit_cors(&self) -> Outcome<()> {
+    fn report_implicit_cors(&self) -> Result<()> {
         const ANY_ORIGIN: &str = "the source allows browsers from any origin without a CORS rule, and Hamster does not; for \
                                   this bucket and all others, run `hamster tune --default-cors '*'`, or name your origins there";
         if self
@@ -240,14 +236,14 @@ impl Bucket<'_> {
     }
 
     /// Whether the bucket in Hamster has a setting that can be absent. Hamster reports a default for the others.
-    pub(super) fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<bool> {
+    pub(super) fn target_has_setting(&self, setting @ (name, _): (&str, &str)) -> Result<bool> {
         Ok(self.exists_in_target
             && ["tagging", "cors", "website", "lifecycle", "policy"].contains(&name)
             && self.setting(Side::Target, setting)?.is_some())
     }
 
     /// Copies one setting. Returns the reason if it is left out.
-    fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<&'static str>> {
+    fn copy_setting(&self, setting @ (name, _): (&str, &str)) -> Result<Option<&'static str>> {
         let original = self.setting(Side::Source, setting)?;
         let is_set_at_source = original.is_some();
         let document = match original {
@@ -320,7 +316,7 @@ impl Bucket<'_> {
     }
 
     /// Returns the document of a setting that means the same in Hamster as the source's does there.
-    pub(super) fn adapt(&self, name: &str, original: String) -> Outcome<Adapted> {
+    pub(super) fn adapt(&self, name: &str, original: String) -> Result<Adapted> {
         match name {
             "lifecycle" => lifecycle::keep_known(&original, self.source_kind),
             "policy" => self.adapt_policy(original),
@@ -331,7 +327,7 @@ impl Bucket<'_> {
         }
     }
 
-    fn adapt_policy(&self, original: String) -> Outcome<Adapted> {
+    fn adapt_policy(&self, original: String) -> Result<Adapted> {
         let mut differences = Vec::new();
         let document = if self.source_kind == ServerKind::Minio {
             let translated = minio::bucket_policy(&original, self.name, self.target_name)
@@ -373,7 +369,7 @@ fn unfit_target(failure: Option<Failure>) -> Failure {
 }
 
 /// Replaces the name of a bucket in the resources of its policy.
-fn rename_bucket(policy: &str, old: &str, new: &str) -> Outcome<String> {
+fn rename_bucket(policy: &str, old: &str, new: &str) -> Result<String> {
     let mut json: Value = serde_json::from_str(policy)
         .map_err(|error| Failure::Invalid(format!("cannot parse it: {error}")))?;
     for statement in items(json.get_mut("Statement")) {

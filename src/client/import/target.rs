@@ -17,7 +17,7 @@ use super::settings::{
     ACL, LIFECYCLE, OBJECT_LOCK, OWNERSHIP, POLICY, PUBLIC_ACCESS_BLOCK, VERSIONING, Versioning,
 };
 use super::{Bucket, Side, lifecycle};
-use crate::copier::client::{Failure, Outcome, parse};
+use crate::copier::client::{Failure, Result, parse};
 
 /// The most keys that are looked up at the source to find a copy.
 const SAMPLE_KEYS: usize = 100;
@@ -102,7 +102,7 @@ enum Contents {
 
 impl Bucket<'_> {
     /// Fails unless the import may write to the bucket in Hamster. The arguments are the source's documents.
-    pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Outcome<()> {
+    pub(super) fn check_target(&self, versioning: Option<&str>, lock: Option<&str>) -> Result<()> {
         let options = &self.importer.options;
         let is_partial = options.merges || !options.prefix.is_empty();
         if !self.exists_in_target {
@@ -143,7 +143,7 @@ impl Bucket<'_> {
     ///
     /// The import does not remove such a setting itself. Its successor can be set only after the objects, and may never be, so
     /// the bucket would lose its Denies for an unknown time.
-    fn refuse_stale_settings(&self) -> Outcome<()> {
+    fn refuse_stale_settings(&self) -> Result<()> {
         if let Some(current) = self.setting(Side::Target, POLICY)?
             && self.allows_everyone(&current)
         {
@@ -191,7 +191,7 @@ impl Bucket<'_> {
     }
 
     /// Returns the group and the permission of each grant that a bucket's ACL makes to a group.
-    fn group_grants(&self, side: Side) -> Outcome<BTreeSet<(String, String)>> {
+    fn group_grants(&self, side: Side) -> Result<BTreeSet<(String, String)>> {
         let Some(document) = self.setting(side, ACL)? else {
             return Ok(BTreeSet::new());
         };
@@ -217,7 +217,7 @@ impl Bucket<'_> {
         ))
     }
 
-    fn target_contents(&self) -> Outcome<Contents> {
+    fn target_contents(&self) -> Result<Contents> {
         let mut contents = Contents::Nothing;
         for history in self.list_target().under("").take(SAMPLE_KEYS) {
             let history = history?;
@@ -235,7 +235,7 @@ impl Bucket<'_> {
     }
 
     /// Whether the bucket in Hamster has a setting that the import would not have given it.
-    fn has_other_setting(&self, setting: (&str, &str)) -> Outcome<bool> {
+    fn has_other_setting(&self, setting: (&str, &str)) -> Result<bool> {
         let Some(current) = self.setting(Side::Target, setting)? else {
             return Ok(false);
         };
@@ -244,14 +244,14 @@ impl Bucket<'_> {
     }
 
     /// Returns the source's setting as the import would give it to Hamster; `None` if it would give none.
-    fn adapted_setting(&self, setting @ (name, _): (&str, &str)) -> Outcome<Option<String>> {
+    fn adapted_setting(&self, setting @ (name, _): (&str, &str)) -> Result<Option<String>> {
         let original = self.setting(Side::Source, setting)?;
         Ok(original.and_then(|original| self.adapt(name, original).ok()?.document))
     }
 
     /// Gives the bucket in Hamster each protection of the source's public access block, and takes none away. Returns whether
     /// Hamster's then blocks more than the source's.
-    pub(super) fn tighten_block(&self) -> Outcome<bool> {
+    pub(super) fn tighten_block(&self) -> Result<bool> {
         let Some(original) = self.setting(Side::Source, PUBLIC_ACCESS_BLOCK)? else {
             return Ok(false);
         };
@@ -279,7 +279,7 @@ impl Bucket<'_> {
         &self,
         setting @ (name, _): (&str, &str),
         original: Option<&str>,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let Some(original) = original else {
             return Ok(());
         };
@@ -295,7 +295,7 @@ impl Bucket<'_> {
     }
 
     /// Whether the bucket in Hamster has this policy, or these lifecycle rules.
-    pub(super) fn has_setting(&self, setting: (&str, &str), document: &str) -> Outcome<bool> {
+    pub(super) fn has_setting(&self, setting: (&str, &str), document: &str) -> Result<bool> {
         if !self.exists_in_target {
             return Ok(false);
         }
@@ -304,7 +304,7 @@ impl Bucket<'_> {
     }
 
     /// Whether these ownership controls could revive grants. Objects keep theirs while ACLs are off, and copies have none.
-    pub(super) fn may_revive_grants(&self, ownership_controls: &str) -> Outcome<bool> {
+    pub(super) fn may_revive_grants(&self, ownership_controls: &str) -> Result<bool> {
         if !self.had_objects || !enables_acls(ownership_controls) {
             return Ok(false);
         }
@@ -317,7 +317,7 @@ impl Bucket<'_> {
         &self,
         setting: (&str, &str),
         document: Option<&str>,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         if ![POLICY, LIFECYCLE].contains(&setting) || !self.has_own_versions.load(Ordering::Relaxed)
         {
             return Ok(());

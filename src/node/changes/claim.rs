@@ -39,7 +39,7 @@ pub fn has_work(state: &ConsumerState) -> bool {
 
 /// Since when a node has seen a consumer in its present condition.
 #[derive(Clone, Copy)]
-pub struct Sighting {
+pub struct Observation {
     owner: Option<Owner>,
     revision: u64,
     unchanged_since: Instant,
@@ -49,11 +49,11 @@ pub struct Sighting {
     failing_since: Instant,
 }
 
-impl Sighting {
-    /// Returns the sighting after another look.
-    pub fn next(last: Option<Sighting>, state: &ConsumerState, now: Instant) -> Sighting {
+impl Observation {
+    /// Returns the observation after another look.
+    pub fn next(last: Option<Observation>, state: &ConsumerState, now: Instant) -> Observation {
         let record = &state.record;
-        let mut next = Sighting {
+        let mut next = Observation {
             owner: record.owner,
             revision: record.revision,
             unchanged_since: now,
@@ -131,11 +131,11 @@ mod tests {
     /// Returns the second at which each member would first claim a consumer, whose state depends on the second.
     fn claims(members: &[u16], state_at: impl Fn(u64) -> ConsumerState) -> Vec<Option<u64>> {
         let first_claim = |own: &u16| {
-            let mut sighting = None;
+            let mut observation = None;
             (0..200).find(|second| {
                 let now = Instant::default() + Duration::from_secs(*second);
                 let state = state_at(*second);
-                let next = *sighting.insert(Sighting::next(sighting, &state, now));
+                let next = *observation.insert(Observation::next(observation, &state, now));
                 next.may_claim(&state, *own, members, now)
             })
         };

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use claim::Sighting;
+use claim::Observation;
 use destination::{Connector, Sink, Site, Target};
 use engine::io::{Instant, now, random_u64, spawn, yield_if_needed};
 use futures_lite::future;
@@ -140,7 +140,7 @@ pub struct Consumers {
     outlets: Outlets,
     logs: LogReader,
     shared: Rc<Shared>,
-    sightings: BTreeMap<u64, Sighting>,
+    observations: BTreeMap<u64, Observation>,
 }
 
 impl Consumers {
@@ -157,7 +157,7 @@ impl Consumers {
             context,
             outlets,
             shared: Rc::new(shared),
-            sightings: BTreeMap::new(),
+            observations: BTreeMap::new(),
         }
     }
 
@@ -289,11 +289,11 @@ impl Job for Consumers {
         self.connect(records, &consumers);
         let members = self.reachable_members();
         let own_number = self.context.cluster.number();
-        let mut earlier = std::mem::take(&mut self.sightings);
+        let mut earlier = std::mem::take(&mut self.observations);
         for state in &consumers {
             let id = state.record.id;
-            let sighting = Sighting::next(earlier.remove(&id), state, now());
-            self.sightings.insert(id, sighting);
+            let observation = Observation::next(earlier.remove(&id), state, now());
+            self.observations.insert(id, observation);
             if let Some(is_awaited) = self.shared.workers.borrow().get(&id) {
                 is_awaited.set(claim::has_work(state));
                 continue;
@@ -304,7 +304,9 @@ impl Job for Consumers {
                 .borrow()
                 .contains_key(&state.record.target);
             let is_stopping = self.outlets.shutdown.is_open();
-            if has_client && !is_stopping && sighting.may_claim(state, own_number, &members, now())
+            if has_client
+                && !is_stopping
+                && observation.may_claim(state, own_number, &members, now())
             {
                 self.start_worker(state, progress);
             }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::{Fallback, Instant, now, sleep, timeout, unix_ms};
 use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
@@ -46,7 +46,7 @@ pub struct NodeSetup {
     /// This node's master keys.
     pub master_keys: Arc<KeyRing>,
     /// The disk of the data directory.
-    pub system_disk: Arc<DiskSpace>,
+    pub system_disk: Arc<Disk>,
     /// Knows which drive flags are ignored.
     pub drive_source: Arc<dyn DriveSource>,
     /// Receives the problems.

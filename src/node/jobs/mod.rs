@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{sleep, spawn, spawn_worker, timeout, yield_if_needed};
-use engine::shard::{ByteStore, ClusterView};
+use engine::shard::{ClusterView, ShardStore};
 use raft::Metadata;
 use raft::state::command::{ChangeBlob, CommandKind};
 use raft::state::key::object_name;
@@ -39,7 +39,7 @@ pub struct Context {
     /// The metadata.
     pub metadata: Metadata,
     /// This node's drives.
-    pub bytes: ByteStore,
+    pub bytes: ShardStore,
     /// This core's view of the cluster.
     pub cluster: ClusterView,
     /// Where jobs publish their progress.

@@ -3,7 +3,7 @@
 use engine::ids::DataId;
 use engine::io::spawn;
 use engine::placement::Partition;
-use engine::shard::{ByteStore, LocalDrive};
+use engine::shard::{LocalDrive, ShardStore};
 use raft::state::record::{Bytes16, ReleasedBlob};
 
 use super::Context;
@@ -17,7 +17,7 @@ pub fn start(context: &Context) {
 }
 
 /// Deletes this node's shards of the blobs. Returns their ids, or none if the batch must be retried.
-async fn reclaim(bytes: ByteStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
+async fn reclaim(bytes: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     let mut tasks = Vec::new();
     for drive in bytes.drives().filter(|drive| !drive.shared().is_gone()) {
         let shards = blobs

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
-use engine::shard::{ByteStore, ByteStoreInit, ClusterView};
+use engine::shard::{ClusterView, ShardStore, ShardStoreInit};
 use futures_lite::future;
 use raft::error::METADATA_MISSING;
 use raft::state::command::{ChangeSettings, CommandKind, CreateBucket, Outcome};
@@ -54,7 +54,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else {
         return;
     };
-    let bytes = open_byte_store(core, &shared, parts.bytes).await;
+    let bytes = open_shard_store(core, &shared, parts.bytes).await;
     let metadata = parts.metadata.start(&bytes);
     let peer_pool = PeerPool::start(
         &shared.plan.identity,
@@ -147,12 +147,12 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
 }
 
 /// Opens a core's segments on every drive. Core 0 also starts to watch the drives.
-async fn open_byte_store(core: usize, shared: &NodeContext, init: ByteStoreInit) -> ByteStore {
+async fn open_shard_store(core: usize, shared: &NodeContext, init: ShardStoreInit) -> ShardStore {
     if core == 0 {
         shared.drives.start_monitors();
     }
     let sizes = shared.plan.sizing.segments;
-    let opened = ByteStore::open(init, shared.drives.clone(), |config| Config {
+    let opened = ShardStore::open(init, shared.drives.clone(), |config| Config {
         sizes,
         ..config
     });
@@ -199,7 +199,7 @@ fn follow_cluster_changes(
 }
 
 /// Closes a core's segments and, on core 0, the Raft node, once all cores have finished their requests.
-async fn close(shared: &NodeContext, bytes: &ByteStore, group: Option<raft::Node>) {
+async fn close(shared: &NodeContext, bytes: &ShardStore, group: Option<raft::Node>) {
     shared.drained.fetch_add(1, Ordering::AcqRel);
     // Other cores may still need this core's segments, and core 0's Raft log.
     wait_for_all_cores(shared, &shared.drained).await;
@@ -457,7 +457,7 @@ fn open_s3(
     shared: &Arc<NodeContext>,
     metadata: &Metadata,
     cluster: &ClusterView,
-    bytes: &ByteStore,
+    bytes: &ShardStore,
     (balancer, inbox): (Balancer, Inbox),
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use engine::drives::{DiskSpace, DriveConfig, NodeDrives};
+use engine::drives::{Disk, DriveConfig, NodeDrives};
 use engine::segment::core_dir;
 use raft::state::kv::Reader;
 use raft::state::read;
@@ -50,7 +50,7 @@ pub(super) fn open(
     rows: &impl Reader,
 ) -> Result<OpenDrives> {
     let record = &plan.identity.record;
-    let system = DiskSpace::new(data.path());
+    let system = Disk::new(data.path());
     let (volume, _) = volume_and_space(data.path()).map_err(|cause| {
         Error::refused(format!("cannot use {}: {cause}", data.path().display()))
     })?;
@@ -82,7 +82,7 @@ pub(super) fn open(
     let mut configs = Vec::new();
     for drive in &drives.all {
         let disk = if drive.marker.is_some() {
-            DiskSpace::new(&drive.path)
+            Disk::new(&drive.path)
         } else {
             system.clone()
         };
@@ -130,7 +130,7 @@ fn store_paths(path: &Path, stores: u16) -> impl Iterator<Item = PathBuf> {
 
 /// Tells a drive's monitor which marker and stores the drive must have, and returns the drive's
 /// configuration.
-fn configure(drive: &Drive, disk: Arc<DiskSpace>) -> DriveConfig {
+fn configure(drive: &Drive, disk: Arc<Disk>) -> DriveConfig {
     if let Some(marker) = &drive.marker {
         disk.expect_marker(MARKER_FILE, marker.clone());
         disk.expect_stores(store_paths(&drive.path, drive.stores).collect());
@@ -197,7 +197,7 @@ impl HostDrives {
             .all
             .iter()
             .any(|existing| existing.number == drive.number);
-        let disk = DiskSpace::new(&drive.path);
+        let disk = Disk::new(&drive.path);
         let is_only_copy = has_served && drives.all.len() == 1;
         if let Err(cause) = create_stores(&drive, has_served, is_only_copy) {
             disk.set_missing(cause);

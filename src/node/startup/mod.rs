@@ -230,8 +230,8 @@ pub struct NodeContext {
 
 /// The components of one core, which that core takes when it starts.
 pub struct CoreParts {
-    /// The core's part of the byte store.
-    pub bytes: shard::ByteStoreInit,
+    /// The core's part of the shard store.
+    pub bytes: shard::ShardStoreInit,
     /// The core's part of the metadata.
     pub metadata: MetadataInit,
     /// The Raft node, and the opener of `group_started`. Only core 0 has them.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::budget::Class as MemoryClass;
 use engine::io::{self, sleep};
 use engine::segment::{Stats, Store};
-use engine::shard::ByteStore;
+use engine::shard::ShardStore;
 use hdrhistogram::Histogram;
 use raft::Metadata;
 use s3::service::counters::Class;
@@ -23,7 +23,7 @@ use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
 /// The components that a core's statistics are read from.
 pub struct Sources {
     pub service: Option<Rc<Service>>,
-    pub bytes: ByteStore,
+    pub bytes: ShardStore,
     pub metadata: Metadata,
     pub peer_pool: Rc<PeerPool>,
 }
@@ -139,7 +139,7 @@ fn core_stats(sources: &Sources) -> CoreStats {
     stats
 }
 
-fn system(disk: &engine::drives::DiskSpace) -> SystemStats {
+fn system(disk: &engine::drives::Disk) -> SystemStats {
     SystemStats {
         disk_available_bytes: disk.free_bytes(),
         disk_reserve_bytes: disk.reserve_bytes(),

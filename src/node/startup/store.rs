@@ -6,7 +6,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::io::block_on;
 use raft::consensus::wal::WalConfig;
 use raft::state::cluster::recount;
@@ -164,7 +164,7 @@ pub fn on_lost(data: &DataDir, keys: Arc<ClusterKeys>) -> OnFatal {
 pub(super) fn log_at(directory: &Path) -> WalConfig {
     WalConfig::new(
         directory.to_owned(),
-        DiskSpace::new(directory.parent().unwrap_or(directory)),
+        Disk::new(directory.parent().unwrap_or(directory)),
     )
 }
 

@@ -4,10 +4,10 @@
 //! its metadata, and ids grow with time. A version that is newer than the replica's last object is appended. An older one is
 //! appended only if no copy of it is found, and the replicator then has the current version appended again.
 
-use hamster_client::copier::client::{Failure, Outcome, header};
+use hamster_client::copier::client::{Failure, Result, header};
 use hamster_client::copier::copy::ENCRYPTION;
+use hamster_client::copier::copy_mode::{CopyMode, ENCRYPTED_HEADER, ORIGINAL_ID_HEADER};
 use hamster_client::copier::listing::Lister;
-use hamster_client::copier::placement::{ENCRYPTED_HEADER, ORIGINAL_ID_HEADER, Placement};
 use hamster_client::copier::remote::{Absence, Head, RemoteBucket};
 use hamster_node::changes::versions::{NULL, Version};
 use raft::state::record::{Bytes16, VersionSummary};
@@ -82,7 +82,7 @@ impl Key<'_> {
         Lister::new(self.replica.client, self.replica.name, true).within_pages(PAGES_MAX)
     }
 
-    fn head(&self, version: &Version) -> Outcome<Object> {
+    fn head(&self, version: &Version) -> Result<Object> {
         let Head::Object(headers) =
             self.replica
                 .head(self.key, Some(version), Absence::Presumed)?
@@ -98,7 +98,7 @@ impl Key<'_> {
     }
 
     /// Returns the top. A key that is presumed absent counts as empty, although not every server names its marker.
-    fn top(&self, absence: Absence) -> Outcome<Top> {
+    fn top(&self, absence: Absence) -> Result<Top> {
         match self.replica.head(self.key, None, absence)? {
             Head::Object(headers) => {
                 let object = Some(Object::of(&headers));
@@ -120,7 +120,7 @@ impl Key<'_> {
     }
 
     /// Returns the versions that may be copies of an original: newest first, and those with its ETag before the others.
-    fn candidates(&self, original: &VersionSummary) -> Outcome<Vec<Version>> {
+    fn candidates(&self, original: &VersionSummary) -> Result<Vec<Version>> {
         let mut versions = self.lister().versions_of(self.key)?;
         versions.retain(|version| !version.is_marker && version.size == original.size);
         versions.reverse();
@@ -129,7 +129,7 @@ impl Key<'_> {
         Ok(versions)
     }
 
-    fn search(&self, original: &VersionSummary) -> Outcome<Option<Object>> {
+    fn search(&self, original: &VersionSummary) -> Result<Option<Object>> {
         for candidate in self.candidates(original)? {
             let object = self.head(&candidate)?;
             if object.is_copy_of(original) || object.has_bytes_of(original) {
@@ -141,7 +141,7 @@ impl Key<'_> {
 }
 
 /// Carries out a copy. Returns whether the replica was changed.
-pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
+pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     let replica = task.copier.target;
     let key = Key {
         replica,
@@ -192,12 +192,12 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
     // Other servers refuse a retention that has ended.
     let attributes = task.attributes.clone().without_ended_retention();
     let id = original.version_id.to_hex();
-    task.send(&attributes, Placement::Plain { original_id: &id })?;
+    task.send(&attributes, CopyMode::Plain { original_id: &id })?;
     Ok(true)
 }
 
 /// Like [`CopyTask::update`], but a server without tags is no failure.
-fn update(task: &CopyTask<'_>, copy: &Object) -> Outcome<bool> {
+fn update(task: &CopyTask<'_>, copy: &Object) -> Result<bool> {
     let is_changed = match task.update(&copy.version) {
         Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => false,
         result => result?,
@@ -213,7 +213,7 @@ pub(super) fn delete(
     replica: RemoteBucket<'_>,
     key: &str,
     deleted: &VersionSummary,
-) -> Outcome<bool> {
+) -> Result<bool> {
     let key = Key { replica, key };
     let mut copies = Vec::new();
     if deleted.is_delete_marker {

@@ -1,8 +1,8 @@
 //! Replicates to another Hamster. A copy has its original's id, so finding it takes one request, and a second copy is refused.
 
-use hamster_client::copier::client::{Failure, Outcome, header};
+use hamster_client::copier::client::{Failure, Result, header};
+use hamster_client::copier::copy_mode::CopyMode;
 use hamster_client::copier::listing::Lister;
-use hamster_client::copier::placement::Placement;
 use hamster_client::copier::remote::{Absence, Head, RemoteBucket};
 use hamster_node::changes::versions::{NULL, Version};
 use hamster_node::limits::LARGE_COPY_BYTES;
@@ -26,7 +26,7 @@ fn find(
     key: &str,
     version: &Version,
     absence: Absence,
-) -> Outcome<Found> {
+) -> Result<Found> {
     let is_copy = match replica.head(key, Some(version), absence)? {
         Head::Object(headers) => {
             let etag = header(&headers, "etag")
@@ -47,7 +47,7 @@ fn find(
 }
 
 /// Carries out a copy. Returns whether the replica was changed.
-pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
+pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     let version = &task.version;
     let replica = task.copier.target;
     let is_worth_looking = !task.is_new || version.size >= LARGE_COPY_BYTES;
@@ -56,10 +56,10 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
         found = find(replica, task.key, version, Absence::Presumed)?;
     }
     if found == Found::Nothing {
-        let placement = Placement::Replica {
+        let mode = CopyMode::Replica {
             original: task.record,
         };
-        match task.send(&task.attributes, placement) {
+        match task.send(&task.attributes, mode) {
             Ok(()) => return Ok(true),
             Err(failure) if failure.status() == Some(412) => {
                 found = find(replica, task.key, version, Absence::Presumed)?
@@ -88,7 +88,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Outcome<bool> {
 
 /// Removes the marker with which the replica's own lifecycle rules have expired the copy, before it was restored or got other
 /// tags. They add it again if it is still due. Returns whether there was one.
-fn undo_expiry(task: &CopyTask<'_>) -> Outcome<bool> {
+fn undo_expiry(task: &CopyTask<'_>) -> Result<bool> {
     let replica = task.copier.target;
     if !matches!(
         replica.head(task.key, None, Absence::Confirmed)?,
@@ -115,7 +115,7 @@ pub(super) fn delete(
     key: &str,
     deleted: &VersionSummary,
     hold_as_of_ms: Option<u64>,
-) -> Outcome<bool> {
+) -> Result<bool> {
     let version = Version::from(deleted);
     if find(replica, key, &version, Absence::Confirmed)? != Found::Copy {
         return Ok(false);

@@ -12,10 +12,10 @@ use engine::blob::RateLimiter;
 use engine::io::unix_ms;
 use futures_lite::future::BoxedLocal;
 use hamster_client::copier::attributes::Governance;
-use hamster_client::copier::client::{Client, Failure, Outcome, Patience, header};
+use hamster_client::copier::client::{Client, Failure, Result, RetryPolicy, header};
 use hamster_client::copier::copy::{Copier, Original};
+use hamster_client::copier::copy_mode::CopyMode;
 use hamster_client::copier::listing::{Lister, ServerKind};
-use hamster_client::copier::placement::Placement;
 use hamster_client::copier::remote::{Absence, Head, RemoteBucket};
 use hamster_client::net::http::Signer;
 use hamster_client::net::{replies, tls_client};
@@ -46,7 +46,7 @@ const PAGE_BYTES: usize = 512 << 10;
 const PROBE_THREADS: usize = 4;
 /// The replicator repeats failed steps. A limit on bandwidth may slow a transfer down to any rate that a server accepts, and a
 /// transfer that stalls fails by the client's own limit.
-const PATIENCE: Patience = Patience {
+const RETRY_POLICY: RetryPolicy = RetryPolicy {
     rate_min: 1024,
     pauses_ms: &[],
 };
@@ -96,7 +96,7 @@ impl S3Site {
             probes: Pool::new("replicate-probe", PROBE_THREADS),
             server: Arc::new(Server {
                 target,
-                local: local::client(gateway).with_patience(PATIENCE),
+                local: local::client(gateway).with_retry_policy(RETRY_POLICY),
                 remote: OnceLock::new(),
                 limiter: RateLimiter::new(0),
                 listing_warning: Once::new(),
@@ -108,7 +108,7 @@ impl S3Site {
     fn call<T: Send + 'static>(
         &self,
         pool: &Pool,
-        call: impl FnOnce(&Server, &dyn Fn() -> bool) -> Outcome<T> + Send + 'static,
+        call: impl FnOnce(&Server, &dyn Fn() -> bool) -> Result<T> + Send + 'static,
     ) -> BoxedLocal<Result<T, SiteError>> {
         let server = self.server.clone();
         let result = pool.run(move |is_abandoned| call(&server, is_abandoned));
@@ -203,7 +203,7 @@ impl Server {
         }
     }
 
-    fn remote(&self) -> Outcome<&Client> {
+    fn remote(&self) -> Result<&Client> {
         let client = self.remote.get_or_init(|| {
             let settings = self.settings()?;
             let pair = Credentials {
@@ -214,12 +214,14 @@ impl Server {
             let agent = tls_client::agent(client_config().build(), &self.target.record.ca)?;
             let mut client = Client::new(settings.endpoint.parse()?, agent, Some(signer));
             client.allow_writes();
-            Ok(client.with_patience(PATIENCE).with_ca_flag("--target-ca"))
+            Ok(client
+                .with_retry_policy(RETRY_POLICY)
+                .with_ca_flag("--target-ca"))
         });
         client.as_ref().map_err(|why| Failure::Invalid(why.clone()))
     }
 
-    fn bucket<'a>(&'a self, replica: &'a Replica) -> Outcome<RemoteBucket<'a>> {
+    fn bucket<'a>(&'a self, replica: &'a Replica) -> Result<RemoteBucket<'a>> {
         Ok(RemoteBucket {
             client: self.remote()?,
             name: &replica.name,
@@ -229,7 +231,7 @@ impl Server {
         })
     }
 
-    fn list(&self, replica: &Replica, prefix: &str, after: &str) -> Outcome<KeyPage> {
+    fn list(&self, replica: &Replica, prefix: &str, after: &str) -> Result<KeyPage> {
         let RemoteBucket {
             client, identity, ..
         } = self.bucket(replica)?;
@@ -242,7 +244,7 @@ impl Server {
         };
         let name = &replica.name;
         let has_versions = replica.kind != ReplicaKind::Unversioned;
-        let listed: Outcome<KeyPage> = page(match replica.software {
+        let listed: Result<KeyPage> = page(match replica.software {
             Software::Hamster { .. } => {
                 Lister::of_target(client, name).with_tags(ServerKind::Hamster)
             }
@@ -265,7 +267,7 @@ impl Server {
     }
 
     /// Checks that the server knows the key, which need not be allowed to list buckets.
-    fn check_key(&self) -> Outcome<()> {
+    fn check_key(&self) -> Result<()> {
         match self
             .remote()?
             .call("GET", "", "", &[("max-buckets", "1")])
@@ -280,7 +282,7 @@ impl Server {
         }
     }
 
-    fn probe(&self, bucket: &str) -> Outcome<Replica> {
+    fn probe(&self, bucket: &str) -> Result<Replica> {
         let client = self.remote()?;
         let head = client
             .call("HEAD", bucket, "", &[])
@@ -355,7 +357,7 @@ impl Server {
         })
     }
 
-    fn apply(&self, step: &Step, is_abandoned: &dyn Fn() -> bool) -> Outcome<bool> {
+    fn apply(&self, step: &Step, is_abandoned: &dyn Fn() -> bool) -> Result<bool> {
         let replica = &step.replica;
         let key = &step.key;
         let mut target = self.bucket(replica)?;
@@ -480,7 +482,7 @@ pub(super) struct CopyTask<'a> {
 
 impl CopyTask<'_> {
     /// Copies the version with these attributes.
-    pub(super) fn send(&self, attributes: &Attributes, placement: Placement<'_>) -> Outcome<()> {
+    pub(super) fn send(&self, attributes: &Attributes, mode: CopyMode<'_>) -> Result<()> {
         let paused_until_ms = self.unencrypted_ms.load(Ordering::Relaxed) + UNENCRYPTED_PAUSE_MS;
         if self.needs_encryption && unix_ms() < paused_until_ms {
             return Err(not_encrypted(IGNORES_ENCRYPTION));
@@ -497,7 +499,7 @@ impl CopyTask<'_> {
             attributes: Some(attributes),
             parts: has_parts.then_some(&parts),
         };
-        match self.copier.copy(&original, placement) {
+        match self.copier.copy(&original, mode) {
             Ok(copied) if self.needs_encryption && copied.has_lost_encryption => {
                 // Not every server mentions encryption when it completes an upload. The retry looks at the copy.
                 if !has_parts {
@@ -513,7 +515,7 @@ impl CopyTask<'_> {
     }
 
     /// Gives an existing copy the version's tags and lock. Returns whether it had others.
-    pub(super) fn update(&self, copy: &Version) -> Outcome<bool> {
+    pub(super) fn update(&self, copy: &Version) -> Result<bool> {
         let target = self.copier.target;
         let current = target
             .attributes((self.key, copy))?

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::placement::DriveId;
 use engine::segment::{Config, Sizes, Store};
 
@@ -43,7 +43,7 @@ async fn open(drive: DriveId, number: usize, sizes: Sizes) -> Result<Recovered, 
     let config = Config {
         background: false,
         sizes,
-        ..Config::new(&DiskSpace::new(drive::path(drive)), number)
+        ..Config::new(&Disk::new(drive::path(drive)), number)
     };
     let store = Store::open(config)
         .await

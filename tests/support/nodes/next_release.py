@@ -24,7 +24,7 @@ impl CommandSpec for Next {
     fn is_known(&self) -> bool { true }
     without_new_blob!();
     fn describe(&self) -> Option<String> { None }
-    fn apply<R: Reader>(self, _: &mut Session<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
+    fn apply<R: Reader>(self, _: &mut Transaction<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
 }
 """
 # Each edit has a file, a pattern that must match once, and its replacement.

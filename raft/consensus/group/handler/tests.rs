@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use engine::drives::DiskSpace;
+use engine::drives::Disk;
 use engine::ids::{Origin, mix64};
 use engine::io::{run_executors, sleep};
 use futures_lite::future::{BoxedLocal, poll_once, zip};
@@ -43,7 +43,7 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
     let mut config = GroupConfig::new(
         id,
         directory.path().join("raft"),
-        DiskSpace::new(directory.path()),
+        Disk::new(directory.path()),
         1,
         on_fatal,
     );

@@ -23,13 +23,13 @@ fn cluster(generation: u32) -> World {
 /// Executes a command with an id of its own, which must succeed.
 fn run_as(world: &mut World, number: u64, kind: CommandKind) {
     let snapshot = world.kv.snapshot();
-    let mut session = world.applier.begin(&snapshot);
-    session.begin_entry(Stamp::at(world.at_ms)).unwrap();
-    let outcome = session
+    let mut transaction = world.applier.begin(&snapshot);
+    transaction.begin_entry(Stamp::at(world.at_ms)).unwrap();
+    let outcome = transaction
         .apply(Command::new(id(number), kind), &mut Vec::new())
         .unwrap();
     assert_eq!(outcome, Some(Outcome::Done));
-    world.kv.write(session.finish()).unwrap();
+    world.kv.write(transaction.finish()).unwrap();
 }
 
 fn create_bucket(name: &str) -> CommandKind {

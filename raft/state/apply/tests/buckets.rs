@@ -152,21 +152,21 @@ fn deleting_a_bucket_ends_its_uploads() {
 fn a_command_of_an_unknown_kind_stops_the_node() {
     let mut world = World::new();
     let snapshot = world.kv.snapshot();
-    let mut session = world.applier.begin(&snapshot);
+    let mut transaction = world.applier.begin(&snapshot);
     let command = Command {
         kind: None,
         ..Default::default()
     };
     assert!(matches!(
-        session.apply(command, &mut Vec::new()),
+        transaction.apply(command, &mut Vec::new()),
         Err(Error::Refused(_))
     ));
     let command = Command::new([0; 16], CommandKind::DeleteVersion(Box::default()));
     assert!(matches!(
-        session.apply(command, &mut Vec::new()),
+        transaction.apply(command, &mut Vec::new()),
         Err(Error::Refused(_))
     ));
-    assert!(session.finish().is_empty());
+    assert!(transaction.finish().is_empty());
 }
 
 #[test]

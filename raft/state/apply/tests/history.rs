@@ -25,13 +25,13 @@ impl<R: Reader> Reader for Counting<R> {
 /// Executes a command, which may read only a few rows.
 pub(super) fn run_bounded(world: &mut World, kind: CommandKind) -> Outcome {
     let reader = Counting(world.kv.snapshot(), Cell::new(0));
-    let mut session = world.applier.begin(&reader);
+    let mut transaction = world.applier.begin(&reader);
     world.changes.clear();
-    let outcome = session
+    let outcome = transaction
         .apply(Command::new([0; 16], kind), &mut world.changes)
         .unwrap()
         .unwrap();
-    world.kv.write(session.finish()).unwrap();
+    world.kv.write(transaction.finish()).unwrap();
     assert!(
         reader.1.get() <= 12,
         "{} rows read for {outcome:?}",

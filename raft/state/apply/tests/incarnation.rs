@@ -14,19 +14,19 @@ fn start(world: &mut World, nonce: u64) -> Outcome {
 /// Applies a command that core 2 of node 1 proposed as its `number`th.
 fn apply(world: &mut World, incarnation: u32, number: u64, kind: CommandKind) -> Option<Outcome> {
     let snapshot = world.kv.snapshot();
-    let mut session = world.applier.begin(&snapshot);
+    let mut transaction = world.applier.begin(&snapshot);
     world.changes.clear();
-    session.begin_entry(Stamp::at(5)).unwrap();
+    transaction.begin_entry(Stamp::at(5)).unwrap();
     let id = Origin {
         node: 1,
         incarnation,
         core: 2,
     }
     .id(number);
-    let outcome = session
+    let outcome = transaction
         .apply(Command::new(id, kind), &mut world.changes)
         .unwrap();
-    let batch = session.finish();
+    let batch = transaction.finish();
     world.kv.write(batch).unwrap();
     outcome
 }

@@ -106,7 +106,7 @@ impl World {
     /// Executes commands, each at its time, as one batch.
     fn run_at(&mut self, commands: Vec<(u64, CommandKind)>) -> Vec<Outcome> {
         let snapshot = self.kv.snapshot();
-        let mut session = self.applier.begin(&snapshot);
+        let mut transaction = self.applier.begin(&snapshot);
         self.changes.clear();
         let mut outcomes = Vec::new();
         for (at_ms, kind) in commands {
@@ -114,17 +114,17 @@ impl World {
                 .bytes()
                 .to_vec();
             let entry = Proposal::from_bytes(entry).take_commands().unwrap();
-            session.begin_entry(Stamp::at(entry.at_ms)).unwrap();
+            transaction.begin_entry(Stamp::at(entry.at_ms)).unwrap();
             for command in entry.commands {
                 outcomes.push(
-                    session
+                    transaction
                         .apply(command, &mut self.changes)
                         .unwrap()
                         .expect("is new"),
                 );
             }
         }
-        let batch = session.finish();
+        let batch = transaction.finish();
         self.kv.write(batch).unwrap();
         check_invariants(&self.kv.snapshot());
         check_aliases(&self.kv.snapshot());
@@ -137,12 +137,12 @@ impl World {
     /// Executes a command under a stamp; `None` if apply ignores the command.
     fn run_stamped(&mut self, stamp: Stamp, kind: CommandKind) -> Option<Outcome> {
         let snapshot = self.kv.snapshot();
-        let mut session = self.applier.begin(&snapshot);
-        session.begin_entry(stamp).unwrap();
-        let outcome = session
+        let mut transaction = self.applier.begin(&snapshot);
+        transaction.begin_entry(stamp).unwrap();
+        let outcome = transaction
             .apply(Command::new([0; 16], kind), &mut self.changes)
             .unwrap();
-        self.kv.write(session.finish()).unwrap();
+        self.kv.write(transaction.finish()).unwrap();
         outcome
     }
 

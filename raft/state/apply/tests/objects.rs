@@ -216,11 +216,11 @@ fn a_new_key_costs_one_read_and_a_row_each_in_versions_index_and_census() {
     let mut world = World::with_bucket(Versioning::Unversioned);
     world.put("warm", 1);
     let reads = Reads(world.kv.snapshot(), Default::default());
-    let mut session = world.applier.begin(&reads);
-    session
+    let mut transaction = world.applier.begin(&reads);
+    transaction
         .apply(Command::new([0; 16], put("k", 2, None)), &mut Vec::new())
         .unwrap();
-    let tags: Vec<u8> = session
+    let tags: Vec<u8> = transaction
         .finish()
         .changes
         .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::Result;
 use crate::limits::KEYS_MAX;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AccessVersion, ChangeKey, KeyRefusal, Outcome, RecordKeyUse};
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, KeyRecord, KeyUseRecord, Record};
@@ -33,7 +33,7 @@ fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
         .collect()
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Returns the index, and loads it on first use.
     pub(crate) fn key_index(&mut self) -> Result<&mut KeyIndex> {
         match &mut self.applier.keys {

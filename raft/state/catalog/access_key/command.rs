@@ -1,7 +1,7 @@
 //! The commands that change an access key, and record its use.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -41,10 +41,10 @@ impl CommandSpec for ChangeKey {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_key(self, changes)
+        transaction.change_key(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -86,10 +86,10 @@ impl CommandSpec for RecordKeyUse {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.record_key_use(&self)
+        transaction.record_key_use(&self)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Executes a client's write only if the records that allowed it are unchanged at its place in the log.
 
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Authorised, Authority, CommandKind, Outcome};
 use crate::state::generation::is_legacy;
 use crate::state::kv::Reader;
@@ -8,7 +8,7 @@ use crate::state::read;
 use crate::state::record::Bytes16;
 use crate::{Error, Result};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn execute_authorised(
         &mut self,
         command: Authorised,

@@ -8,7 +8,7 @@
 //! A record has no access version until it changes in generation 8 or later.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
 use crate::state::generation::{ADMIN_AUTHORITY_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
@@ -51,10 +51,10 @@ impl CommandSpec for Authorised {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.execute_authorised(self, changes)
+        transaction.execute_authorised(self, changes)
     }
 
     fn is_known(&self) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
 use crate::state::generation::is_legacy;
 use crate::state::key::{self, Name, RowKey};
@@ -19,7 +19,7 @@ use crate::{Error, Result};
 /// more rows counts as not empty, so its uploads must be aborted first.
 pub const MAX_UPLOAD_ROWS_OF_DELETED_BUCKET: usize = 20_000;
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn create_bucket(
         &mut self,
         command: CreateBucket,

@@ -1,7 +1,7 @@
 //! The commands that create, configure and delete buckets.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -48,10 +48,10 @@ impl CommandSpec for CreateBucket {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.create_bucket(self, changes)
+        transaction.create_bucket(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -95,10 +95,10 @@ impl CommandSpec for DeleteBucket {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.delete_bucket(&self, changes)
+        transaction.delete_bucket(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -147,10 +147,10 @@ impl CommandSpec for ChangeBucket {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_bucket(self, changes)
+        transaction.change_bucket(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -5,13 +5,13 @@
 //! rewrapping.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{ChangeEncryption, Outcome};
 use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, EncryptionRecord, Record};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     fn encryption(&mut self) -> Result<Option<EncryptionRecord>> {
         let settings = match self.applier.encryption {
             Some(settings) => settings,

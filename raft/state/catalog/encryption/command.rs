@@ -1,7 +1,7 @@
 //! The command that changes the cluster's encryption settings.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -33,10 +33,10 @@ impl CommandSpec for ChangeEncryption {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_encryption(self, changes)
+        transaction.change_encryption(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

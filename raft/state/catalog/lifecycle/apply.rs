@@ -3,7 +3,7 @@
 //! the log.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::object::apply::delete_marker;
 use crate::state::changes::read::{ReplicationStatus, replication_status};
 use crate::state::command::{AbortUpload, Expire, Outcome, SaveLifecycle};
@@ -16,7 +16,7 @@ use crate::state::record::{EventKind, Lifecycle, Position, Record, VersionRecord
 /// which can only keep a version from expiring.
 const NEWER_VERSIONS_MAX: usize = 1000;
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Expires a version or an upload. The outcome is `NotExpired` if the candidate is not due or awaits replication, and
     /// `ExpiryUnconfirmed` if it is due by the job's clock but not yet by a quorum of clocks.
     pub(crate) fn expire(&mut self, command: Expire, changes: &mut Vec<Change>) -> Result<Outcome> {

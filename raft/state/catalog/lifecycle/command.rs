@@ -1,7 +1,7 @@
 //! The commands of the lifecycle job.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -56,10 +56,10 @@ impl CommandSpec for Expire {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.expire(self, changes)
+        transaction.expire(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -102,10 +102,10 @@ impl CommandSpec for SaveLifecycle {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.save_lifecycle(&self)
+        transaction.save_lifecycle(&self)
     }
 
     fn is_s3_write(&self) -> bool {

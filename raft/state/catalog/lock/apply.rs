@@ -1,10 +1,10 @@
 //! Enforces Object Lock (AWS, "Locking objects with Object Lock") in apply, the one layer that no caller can bypass.
 
-use crate::state::apply::Session;
+use crate::state::apply::Transaction;
 use crate::state::kv::Reader;
 use crate::state::record::{BucketRecord, LockMode, ObjectLock, Retention, VersionRecord};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Whether a version must not be deleted.
     pub(crate) fn is_protected(&self, version: &VersionRecord, bypasses_governance: bool) -> bool {
         let lock = version.lock.unwrap_or_default();

@@ -9,7 +9,7 @@ use md5::{Digest, Md5};
 use super::checksum;
 use crate::Result;
 use crate::limits::MIN_PART_BYTES;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, Outcome, PutPart,
 };
@@ -28,7 +28,7 @@ pub const MAX_OBJECT_BYTES: u64 = 10_000 * 5 * 1024 * 1024 * 1024;
 /// The outcome of a refused command.
 type Refused = Outcome;
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn create_upload(
         &mut self,
         command: &CreateUpload,

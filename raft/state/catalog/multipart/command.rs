@@ -1,7 +1,7 @@
 //! The commands of a multipart upload.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Precondition, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -34,10 +34,10 @@ impl CommandSpec for CreateUpload {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.create_upload(&self, changes)
+        transaction.create_upload(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -86,10 +86,10 @@ impl CommandSpec for PutPart {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.put_part(self, changes)
+        transaction.put_part(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -141,10 +141,10 @@ impl CommandSpec for AbortUpload {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.abort_upload(&self, changes)
+        transaction.abort_upload(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -222,10 +222,10 @@ impl CommandSpec for CompleteUpload {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.complete_upload(&self, changes)
+        transaction.complete_upload(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Applies the commands that write, delete and modify object versions.
 
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::object::precondition::refusal;
 use crate::state::catalog::version::apply::{modified_ms, target_of};
 use crate::state::command::{
@@ -16,7 +16,7 @@ use crate::state::record::{
 };
 use crate::{Error, Result};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn put_version(
         &mut self,
         command: PutVersion,

@@ -2,7 +2,7 @@
 
 use super::import::Import;
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
@@ -90,10 +90,10 @@ impl CommandSpec for PutVersion {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.put_version(self, changes)
+        transaction.put_version(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -170,10 +170,10 @@ impl CommandSpec for DeleteVersion {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.delete_version(&self, changes)
+        transaction.delete_version(&self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -243,10 +243,10 @@ impl CommandSpec for ChangeVersion {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_version(self, changes)
+        transaction.change_version(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

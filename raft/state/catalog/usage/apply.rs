@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::Result;
-use crate::state::apply::{CACHED_BUCKETS, Session};
+use crate::state::apply::{CACHED_BUCKETS, Transaction};
 use crate::state::command::{ChangeUsage, Outcome};
 use crate::state::generation::is_legacy;
 use crate::state::key;
@@ -38,7 +38,7 @@ impl Usages {
     }
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Loads the usage record of an existing bucket. Call this before counting usage or checking
     /// the quota.
     pub(crate) fn load_usage(&mut self, bucket: &str) -> Result<()> {
@@ -186,7 +186,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Writes the records that this session changed.
+    /// Writes the records that this transaction changed.
     pub(crate) fn write_usages(&mut self) {
         let Usages { by_bucket, changed } = &mut self.applier.usages;
         for bucket in changed.drain(..) {

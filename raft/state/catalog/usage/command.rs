@@ -2,7 +2,7 @@
 //! tracked.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -44,10 +44,10 @@ impl CommandSpec for ChangeUsage {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_usage(&self)
+        transaction.change_usage(&self)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::object::precondition::{Target, refusal};
 use crate::state::catalog::version::id;
 use crate::state::catalog::version::replica::ReplicaPlace;
@@ -60,7 +60,7 @@ pub(crate) fn target_of(version: &VersionRecord) -> Target<'_> {
     is_object.then_some(version)
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Reads the state of a key: one row, unless the bucket's versioning is suspended.
     pub(crate) fn key_state(&self, name: Name<'_>, versioning: Versioning) -> Result<KeyState> {
         let newest = read::newest_row(&self.rows, name)?.map(Box::new);

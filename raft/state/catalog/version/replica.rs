@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::catalog::version::apply::announce;
 use crate::state::command::{Import, ReplicaRefusal, Selector};
 use crate::state::generation::FAILOVER_GENERATION;
@@ -29,7 +29,7 @@ pub(crate) struct ReplicaPlace {
     pub(super) newer: Option<VersionRecord>,
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Finds the place of a replica, or the reason why it has none. The search begins at the import's hint if that is a newer version.
     pub(super) fn place_replica(
         &self,

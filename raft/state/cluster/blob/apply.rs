@@ -4,7 +4,7 @@
 use engine::placement::DriveId;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{ChangeBlob, Outcome, RewrapKeys};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
@@ -13,7 +13,7 @@ use crate::state::record::{BlobRecord, PartRecord, Record, VersionRecord};
 /// Edits a blob record in place. Returns whether the record changed.
 type Edit<'a> = dyn FnMut(&mut BlobRecord) -> bool + 'a;
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Replaces a blob record if it is unchanged since its proposer read it (compare-and-swap). The shards that the surviving
     /// record does not name are released.
     pub(crate) fn change_blob(

@@ -1,7 +1,7 @@
 //! The commands that update the record of a stored blob.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -45,10 +45,10 @@ impl CommandSpec for ChangeBlob {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_blob(self, changes)
+        transaction.change_blob(self, changes)
     }
 
     fn new_blob(&self) -> Option<&BlobRecord> {
@@ -107,10 +107,10 @@ impl CommandSpec for RewrapKeys {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.rewrap_keys(self, changes)
+        transaction.rewrap_keys(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

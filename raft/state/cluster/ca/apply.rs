@@ -3,14 +3,14 @@
 //! A phase ends when every member has completed it, so no member presents a certificate that another does not trust. A
 //! rotation is complete only if no node was removed since its CA was generated: that node may hold the new key.
 
-use crate::state::apply::Session;
+use crate::state::apply::Transaction;
 use crate::state::command::{CaStep, ChangeCa, Outcome};
 use crate::state::kv::Reader;
 use crate::state::record::{CaPhase, CaRecord, Record};
 use crate::state::{key, read};
 use crate::{Error, Result};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn change_ca(
         &mut self,
         ChangeCa { step, round, node }: ChangeCa,

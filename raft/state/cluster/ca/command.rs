@@ -1,7 +1,7 @@
 //! The command that rotates the cluster's certificate authority (CA).
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -39,10 +39,10 @@ impl CommandSpec for ChangeCa {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_ca(self)
+        transaction.change_ca(self)
     }
 
     fn is_known(&self) -> bool {

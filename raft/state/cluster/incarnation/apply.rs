@@ -4,13 +4,13 @@
 use engine::ids::Origin;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, Stamp, StartIncarnation};
 use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, IncarnationRecord, Record};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Begins an entry. Its time may precede that of earlier entries, so a wrong clock has no effect once corrected.
     pub fn begin_entry(&mut self, stamp: Stamp) -> Result<()> {
         self.write_released();
@@ -83,7 +83,7 @@ impl<R: Reader> Session<'_, R> {
         Ok(Outcome::Done)
     }
 
-    /// Writes the incarnation records that this session changed.
+    /// Writes the incarnation records that this transaction changed.
     pub(crate) fn write_incarnations(&mut self) {
         for node in std::mem::take(&mut self.dirty_incarnations) {
             self.rows.put(

@@ -1,7 +1,7 @@
 //! The commands that begin a node's incarnation and that use up a command id.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -43,10 +43,10 @@ impl CommandSpec for StartIncarnation {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.start_incarnation(self, changes)
+        transaction.start_incarnation(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -79,7 +79,7 @@ impl CommandSpec for Noop {
 
     fn apply<R: Reader>(
         self,
-        _session: &mut Session<'_, R>,
+        _session: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         Ok(Outcome::Cancelled)

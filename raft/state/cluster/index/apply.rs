@@ -5,7 +5,7 @@ use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::Layout;
 
 use crate::Result;
-use crate::state::apply::{Applier, Session};
+use crate::state::apply::{Applier, Transaction};
 use crate::state::cluster::census::Census;
 use crate::state::cluster::topology::layout;
 use crate::state::kv::Reader;
@@ -59,7 +59,7 @@ impl Applier {
     }
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn load_derived(&mut self) -> Result<()> {
         if !self.applier.derived.is_loaded {
             let census = Census::load(&self.rows)?;

@@ -7,7 +7,7 @@ use engine::placement::group::BlobCount;
 use engine::placement::layout::{Layout, Role};
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::cluster::census::{depends_on, depends_on_legacy};
 use crate::state::cluster::index::apply::Derived;
 use crate::state::cluster::topology::{Consent, settings_after};
@@ -21,7 +21,7 @@ use crate::state::record::{
 };
 use crate::state::{key, read};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Adds a node. A node that retries with the same id and key, because the reply was lost, gets the same number.
     pub(crate) fn join(&mut self, command: Join, changes: &mut Vec<Change>) -> Result<Outcome> {
         let Some(record) = command.member.clone() else {

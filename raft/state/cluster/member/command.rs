@@ -1,7 +1,7 @@
 //! The commands that admit members and update their records.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -52,10 +52,10 @@ impl CommandSpec for Join {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.join(self, changes)
+        transaction.join(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -98,10 +98,10 @@ impl CommandSpec for ChangeMember {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_member(self, changes)
+        transaction.change_member(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -141,10 +141,10 @@ impl CommandSpec for ReportDrives {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.report_drives(self, changes)
+        transaction.report_drives(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

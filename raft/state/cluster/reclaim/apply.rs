@@ -6,7 +6,7 @@ use engine::shard::ShardAddress;
 use smallvec::SmallVec;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, Reclaimed};
 use crate::state::key;
 use crate::state::kv::Reader;
@@ -17,7 +17,7 @@ use crate::state::record::{
 /// Maximum number of blobs in a row. The row is rewritten whenever some of its blobs are reclaimed.
 const MAX_BLOBS_PER_ROW: usize = if cfg!(any(sim, test)) { 3 } else { 256 };
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     /// Takes a blob that its row no longer references out of the placement index, and queues it for reclaim.
     pub(crate) fn release(&mut self, blob: &BlobRecord, changes: &mut Vec<Change>) {
         self.unindex_blob(blob);

@@ -1,7 +1,7 @@
 //! The command that shortens the reclaim queue.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -36,10 +36,10 @@ impl CommandSpec for Reclaimed {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.reclaimed(self)
+        transaction.reclaimed(self)
     }
 
     fn is_s3_write(&self) -> bool {

@@ -1,13 +1,13 @@
 //! Applies changes to the cluster's settings, and saves the progress of scrubs.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{ChangeSettings, Outcome, SaveScrub, TopologyRefusal};
 use crate::state::kv::Reader;
 use crate::state::record::{Record, SettingsRecord};
 use crate::state::{key, read};
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn change_settings(
         &mut self,
         command: ChangeSettings,

@@ -1,7 +1,7 @@
 //! The commands that change the cluster's settings and save a scrub's progress.
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -93,10 +93,10 @@ impl CommandSpec for ChangeSettings {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_settings(self, changes)
+        transaction.change_settings(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {
@@ -136,10 +136,10 @@ impl CommandSpec for SaveScrub {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         _changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        Ok(session.save_scrub(&self))
+        Ok(transaction.save_scrub(&self))
     }
 
     fn is_s3_write(&self) -> bool {

@@ -7,7 +7,7 @@ use engine::placement::layout::{Layout, Role};
 use engine::placement::{DriveId, Profile};
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::cluster::topology::{Consent, layout, settings_after, staying_drives};
 use crate::state::command::{
     ChangeLabels, ChangeTopology, Outcome, TopologyChange, TopologyRefusal,
@@ -83,7 +83,7 @@ pub fn lowers_profile(before: &Layout, after: &Layout) -> bool {
         || (before.has_several_nodes() && !after.has_several_nodes())
 }
 
-impl<R: Reader> Session<'_, R> {
+impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn change_topology(
         &mut self,
         command: ChangeTopology,

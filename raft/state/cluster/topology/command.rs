@@ -3,7 +3,7 @@
 use engine::placement::layout::Layout;
 
 use crate::Result;
-use crate::state::apply::{Change, Session};
+use crate::state::apply::{Change, Transaction};
 use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::OLDEST_GENERATION;
 use crate::state::kv::Reader;
@@ -89,10 +89,10 @@ impl CommandSpec for ChangeTopology {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_topology(self, changes)
+        transaction.change_topology(self, changes)
     }
 
     fn is_known(&self) -> bool {
@@ -168,10 +168,10 @@ impl CommandSpec for ChangeLabels {
 
     fn apply<R: Reader>(
         self,
-        session: &mut Session<'_, R>,
+        transaction: &mut Transaction<'_, R>,
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
-        session.change_labels(self, changes)
+        transaction.change_labels(self, changes)
     }
 
     fn is_s3_write(&self) -> bool {

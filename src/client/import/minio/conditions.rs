@@ -25,7 +25,7 @@ pub(super) struct Translation {
 }
 
 /// What becomes of one condition.
-enum Fate {
+enum TranslatedCondition {
     Kept(Vec<String>),
     /// Whether it holds does not depend on the request.
     Decided(bool),
@@ -41,9 +41,9 @@ pub(super) fn translate(
     for (operator, keys) in &statement.condition {
         for (key, values) in keys {
             match fate(operator, key, &values.0, action, caller) {
-                Some(Fate::Decided(true)) => {}
-                Some(Fate::Decided(false)) => return None,
-                Some(Fate::Kept(values)) => {
+                Some(TranslatedCondition::Decided(true)) => {}
+                Some(TranslatedCondition::Decided(false)) => return None,
+                Some(TranslatedCondition::Kept(values)) => {
                     let keys = translation.kept.entry(operator.clone()).or_default();
                     keys.insert(key.clone(), values);
                 }
@@ -63,7 +63,7 @@ fn fate(
     values: &[String],
     action: Action,
     caller: Caller<'_>,
-) -> Option<Fate> {
+) -> Option<TranslatedCondition> {
     // MinIO negates the result of these operators, and AWS each comparison.
     let is_negated_otherwise = operator.contains("Not")
         && (operator.contains(':')
@@ -88,7 +88,7 @@ fn fate(
     };
     match &key {
         Key::Caller(CallerKey::Name | CallerKey::Id) => {
-            Some(Fate::Decided(holds_for(Some(caller.name()))))
+            Some(TranslatedCondition::Decided(holds_for(Some(caller.name()))))
         }
         // MinIO gives a missing header the empty value.
         Key::Header("referer" | "user-agent") if holds_for(None) != holds_for(Some("")) => None,
@@ -98,13 +98,13 @@ fn fate(
         | Key::SecureTransport
         | Key::SourceIp
         | Key::AuthType
-        | Key::SignatureVersion => Some(Fate::Kept(values)),
-        Key::ExistingTag(_) => reads_tags(action).then_some(Fate::Kept(values)),
+        | Key::SignatureVersion => Some(TranslatedCondition::Kept(values)),
+        Key::ExistingTag(_) => reads_tags(action).then_some(TranslatedCondition::Kept(values)),
         Key::ListParameter(_) | Key::ObjectHeader(_) | Key::RequestTag(_) | Key::RequestTagKeys => {
             if key.applies_to(action) {
-                Some(Fate::Kept(values))
+                Some(TranslatedCondition::Kept(values))
             } else {
-                Some(Fate::Decided(holds_for(None)))
+                Some(TranslatedCondition::Decided(holds_for(None)))
             }
         }
         _ => None,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{Parked, Receiver, Sender, Stream, mailboxes, spawn, spawn_urgent};
-use engine::shard::{ByteStore, ClusterView, serve};
+use engine::shard::{ClusterView, ShardStore, serve};
 use engine::transport::link::{Channel, Message};
 use engine::transport::link_pool::{Links, Serve};
 use engine::transport::peer_health::PeerHealthTable;
@@ -88,11 +88,11 @@ pub struct PeerPool {
 }
 
 impl PeerPool {
-    /// Starts the links of a core with this byte store.
+    /// Starts the links of a core with this shard store.
     pub fn start(
         local: &LocalNode,
         handover: Handover,
-        bytes: &ByteStore,
+        bytes: &ShardStore,
         nonce: u64,
     ) -> Rc<PeerPool> {
         let Handover {

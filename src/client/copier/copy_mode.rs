@@ -5,10 +5,10 @@ use raft::state::record::VersionRecord;
 use s3::{IMPORT_HEADER, REPLICA_HEADER};
 use ureq::http::HeaderMap;
 
-use super::client::{Failure, Outcome, header};
+use super::client::{Failure, Result, header};
 use super::remote::RemoteBucket;
 
-/// The metadata in which a [`Placement::Plain`] copy has its original's id.
+/// The metadata in which a [`CopyMode::Plain`] copy has its original's id.
 pub const ORIGINAL_ID_HEADER: &str = "x-amz-meta-hamster-version-id";
 /// The metadata of such a copy that was meant to be encrypted. Version 0.3 never asked for that.
 pub const ENCRYPTED_HEADER: &str = "x-amz-meta-hamster-encrypted";
@@ -19,7 +19,7 @@ const RESERVED_WORDS: [&str; 7] = [
 
 /// How a copy enters its key's history.
 #[derive(Clone, Copy)]
-pub enum Placement<'a> {
+pub enum CopyMode<'a> {
     /// In a Hamster, with the original's time, after the version with this id.
     Import { follows: Option<&'a str> },
     /// In a Hamster, with the original's time and with its id, which decides its place.
@@ -28,17 +28,17 @@ pub enum Placement<'a> {
     Plain { original_id: &'a str },
 }
 
-impl Placement<'_> {
+impl CopyMode<'_> {
     /// Returns the header of the request that commits a copy.
     pub(super) fn commit_header(self, version: &Version) -> Option<(&'static str, String)> {
         let null = if version.id == NULL { "&null" } else { "" };
         let common = format!("modified={}{null}", version.modified_ms);
         match self {
-            Placement::Import { follows: None } => Some((IMPORT_HEADER, common)),
-            Placement::Import { follows: Some(id) } => {
+            CopyMode::Import { follows: None } => Some((IMPORT_HEADER, common)),
+            CopyMode::Import { follows: Some(id) } => {
                 Some((IMPORT_HEADER, format!("{common}&follows={id}")))
             }
-            Placement::Replica { original } => {
+            CopyMode::Replica { original } => {
                 let mut value = common;
                 // The successor shortens the search for the copy's place.
                 for (name, id) in [
@@ -50,25 +50,25 @@ impl Placement<'_> {
                 }
                 Some((REPLICA_HEADER, value))
             }
-            Placement::Plain { .. } => None,
+            CopyMode::Plain { .. } => None,
         }
     }
 
     /// Returns the header that marks an upload; `None` if the server cannot mark uploads, so that none can be resumed.
     pub(super) fn mark_header(self) -> Option<&'static str> {
         match self {
-            Placement::Import { .. } => Some(IMPORT_HEADER),
-            Placement::Replica { .. } => Some(REPLICA_HEADER),
-            Placement::Plain { .. } => None,
+            CopyMode::Import { .. } => Some(IMPORT_HEADER),
+            CopyMode::Replica { .. } => Some(REPLICA_HEADER),
+            CopyMode::Plain { .. } => None,
         }
     }
 
     /// Whether a later attempt may resume an upload after this failure. An import aborts the others at its end.
     pub(super) fn keeps_upload(self, failure: &Failure) -> bool {
         match self {
-            Placement::Import { .. } => true,
-            Placement::Replica { .. } => failure.is_transient(),
-            Placement::Plain { .. } => false,
+            CopyMode::Import { .. } => true,
+            CopyMode::Replica { .. } => failure.is_transient(),
+            CopyMode::Plain { .. } => false,
         }
     }
 
@@ -78,13 +78,13 @@ impl Placement<'_> {
         target: RemoteBucket<'_>,
         version: &Version,
         headers: &HeaderMap,
-    ) -> Outcome<()> {
+    ) -> Result<()> {
         let is_confirmed = match self {
-            Placement::Import { .. } => true,
-            Placement::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
+            CopyMode::Import { .. } => true,
+            CopyMode::Replica { .. } => header(headers, "x-amz-version-id") == Some(&version.id),
             // Its versioning may have been suspended since the last probe.
-            Placement::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
-            Placement::Plain { .. } => !version.is_marker || is_from_s3(headers),
+            CopyMode::Plain { .. } if target.is_versioned => version_id_of(headers) != NULL,
+            CopyMode::Plain { .. } => !version.is_marker || is_from_s3(headers),
         };
         if !is_confirmed {
             return Err(Failure::Transport(
@@ -95,7 +95,7 @@ impl Placement<'_> {
     }
 
     pub(super) fn is_plain(self) -> bool {
-        matches!(self, Placement::Plain { .. })
+        matches!(self, CopyMode::Plain { .. })
     }
 }
 
