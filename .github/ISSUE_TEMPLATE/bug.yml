@@ -5,7 +5,7 @@ body:
   - type: markdown
     attributes:
       value: |
-        **Do not report a vulnerability here.** Follow "Reporting" in [docs/explanation/security.md](../blob/main/docs/explanation/security.md#reporting).
+        **Do not report a vulnerability here.** Follow [SECURITY.md](../blob/main/SECURITY.md).
 
         Remove secret keys, join tokens and presigned URLs from everything that you paste.
   - type: textarea

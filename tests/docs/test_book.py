@@ -74,6 +74,7 @@ def test_the_book_builds_and_its_links_and_anchors_exist(tmp_path):
         "README.md",
         "CONTRIBUTING.md",
         "CHANGELOG.md",
+        "SECURITY.md",
         "perf/README.md",
         "benches/README.md",
         "tests/sim/README.md",
