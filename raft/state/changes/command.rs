@@ -1,12 +1,8 @@
 //! The commands of targets, change logs and consumers.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{
     DEFERRED_EVENTS_GENERATION, ESTIMATE_GENERATION, FAILOVER_GENERATION, OLDEST_GENERATION,
 };
-use crate::state::kv::Reader;
 use crate::state::record::{ConsumerProgress, DeferredRecord, Owner, TargetRecord, TargetServer};
 
 /// Creates, replaces or deletes a target.
@@ -23,19 +19,15 @@ pub struct ChangeTarget {
     pub new: Option<TargetRecord>,
 }
 
-impl CommandSpec for ChangeTarget {
-    fn generation(&self) -> u32 {
+impl ChangeTarget {
+    pub(crate) fn generation(&self) -> u32 {
         match self.new.as_ref().and_then(|new| new.server.as_ref()) {
             Some(TargetServer::S3(server)) if server.allows_unencrypted => FAILOVER_GENERATION,
             _ => OLDEST_GENERATION,
         }
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         let action = match (self.revision, &self.new) {
             (_, None) => "remove",
             (None, Some(_)) => "add",
@@ -44,23 +36,9 @@ impl CommandSpec for ChangeTarget {
         Some(format!("{action} the target {}", self.name))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_target(self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.new.as_ref().is_none_or(|new| new.server.is_some())
     }
-
-    without_new_blob!();
 }
 
 /// Begins or extends the lease under which all changes of a bucket are logged.
@@ -77,38 +55,6 @@ pub struct WatchBucket {
     pub is_resumable: bool,
 }
 
-impl CommandSpec for WatchBucket {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.watch_bucket(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}
-
 /// Deletes the oldest events of a log, at most [`TRIM_EVENTS`](crate::limits::TRIM_EVENTS). Also removes a lease that has ended,
 /// the consumers that are done, and at last the log itself.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -119,38 +65,6 @@ pub struct TrimLog {
     /// The last event that no watcher needs. Apply keeps the events that a consumer needs.
     #[prost(uint64, tag = "2")]
     pub through: u64,
-}
-
-impl CommandSpec for TrimLog {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.trim_log(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Makes a node the owner of a consumer.
@@ -165,38 +79,6 @@ pub struct ClaimConsumer {
     /// The new owner.
     #[prost(message, required, tag = "3")]
     pub owner: Owner,
-}
-
-impl CommandSpec for ClaimConsumer {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.claim_consumer(&self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Saves a consumer's progress, with at most [`DEFERRED_PER_SAVE`](crate::limits::DEFERRED_PER_SAVE) versions.
@@ -219,8 +101,8 @@ pub struct SaveConsumer {
     pub resolved: Vec<DeferredRecord>,
 }
 
-impl CommandSpec for SaveConsumer {
-    fn generation(&self) -> u32 {
+impl SaveConsumer {
+    pub(crate) fn generation(&self) -> u32 {
         if self.progress.loss.is_some() {
             return FAILOVER_GENERATION;
         }
@@ -233,32 +115,6 @@ impl CommandSpec for SaveConsumer {
         }
         OLDEST_GENERATION
     }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.save_consumer(self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// What an operator can do to a consumer. Numbers are frozen.
@@ -286,16 +142,8 @@ pub struct SteerConsumer {
     pub steering: i32,
 }
 
-impl CommandSpec for SteerConsumer {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl SteerConsumer {
+    pub(crate) fn describe(&self) -> Option<String> {
         let action = match self.steering() {
             Steering::Acknowledge => "acknowledge a gap in notifications or replication",
             Steering::Discard => "discard undelivered notifications",
@@ -305,21 +153,7 @@ impl CommandSpec for SteerConsumer {
         Some(action.to_owned())
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.steer_consumer(&self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         Steering::try_from(self.steering).is_ok()
     }
-
-    without_new_blob!();
 }

@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::CHECK_GENERATION;
+use crate::state::apply::Transaction;
+use crate::state::command::Outcome;
 use crate::state::key;
 use crate::state::kv::Reader;
 use crate::state::record::Record;
@@ -37,43 +35,17 @@ pub struct CheckRows {
     pub result: Option<CheckRecord>,
 }
 
-impl CommandSpec for CheckRows {
-    fn generation(&self) -> u32 {
-        CHECK_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        let Ok(node) = u16::try_from(self.node) else {
-            return Ok(Outcome::InvalidRecord);
+impl<R: Reader> Transaction<'_, R> {
+    pub(crate) fn check_rows(&mut self, command: &CheckRows) -> Outcome {
+        let Ok(node) = u16::try_from(command.node) else {
+            return Outcome::InvalidRecord;
         };
-        match self.result {
-            Some(result) => transaction.rows.put(key::check(node), result.to_row()),
-            None => transaction.begins_check = true,
+        match command.result {
+            Some(result) => self.rows.put(key::check(node), result.to_row()),
+            None => self.begins_check = true,
         }
-        Ok(Outcome::Done)
+        Outcome::Done
     }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// How a member's rows compare with those of the others.

@@ -8,7 +8,7 @@ use crate::consensus::proposal::{
 };
 use crate::state::record::tests::{checksum, id};
 use crate::state::record::{
-    ChecksumType, EncryptionRecord, MemberRecord, PartRecord, ProfileRecord, Retention,
+    BlobRecord, ChecksumType, EncryptionRecord, MemberRecord, PartRecord, ProfileRecord, Retention,
     ScrubRecord, UploadRecord, VersionRecord, Versioning, WrappedKey,
 };
 use crate::{Error, Result};
@@ -608,31 +608,25 @@ fn the_bytes_of_an_authorised_write_are_frozen() {
     assert!(!command(CommandKind::Authorised(Box::new(nested))).is_known());
 }
 
-/// prost lists the tags of a `oneof` twice. A kind that is missing from the second list would be
-/// encoded, but no node could decode it.
 #[test]
-fn every_kind_decodes_and_can_be_authorised_once() {
-    let source = include_str!("mod.rs");
-    let (_, variants) = source.split_once("pub enum CommandKind {").unwrap();
-    let (variants, _) = variants.split_once("\n}").unwrap();
-    let tags: Vec<u32> = variants
-        .split("tag = \"")
-        .skip(1)
-        .map(|rest| rest.split('"').next().unwrap().parse().unwrap())
-        .collect();
-    assert!(tags.len() >= 29);
-    for tag in tags {
+fn the_tags_are_frozen_and_every_kind_can_be_authorised_once() {
+    const KINDS_FROM_TAG_16: &str = "CreateBucket DeleteBucket PutVersion DeleteVersion CreateUpload PutPart \
+        AbortUpload CompleteUpload Reclaimed StartIncarnation Join ChangeBlob \
+        ChangeMember ChangeBucket ChangeVersion Noop ChangeEncryption RewrapKeys \
+        ChangeTopology ChangeLabels ChangeSettings SaveScrub ChangeCa ChangeKey \
+        ChangeUsage Expire SaveLifecycle Authorised ReportDrives RecordKeyUse \
+        ChangeTarget WatchBucket TrimLog ClaimConsumer SaveConsumer SteerConsumer \
+        CheckRows";
+    for (tag, name) in (16..).zip(KINDS_FROM_TAG_16.split(' ')) {
         let mut field = Vec::new();
         prost::encoding::message::encode(tag, &(), &mut field);
-        let Some(kind) = Command::decode(&field[..]).unwrap().kind else {
-            panic!("add {tag} to the tags of Command::kind");
-        };
-        let authorised = Authorised::decode(&field[..]).unwrap();
-        assert_eq!(
-            authorised.kind.is_some(),
-            !matches!(kind, CommandKind::Authorised(_)),
-            "add {tag} to the tags of Authorised::kind"
+        let kind = Command::decode(&field[..]).unwrap().kind.unwrap();
+        assert!(
+            format!("{kind:?}").starts_with(&format!("{name}(")),
+            "{tag} is {kind:?}"
         );
+        let authorised = Authorised::decode(&field[..]).unwrap();
+        assert_eq!(authorised.kind.is_some(), name != "Authorised", "{name}");
     }
 }
 

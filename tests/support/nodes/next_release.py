@@ -16,16 +16,10 @@ COMMAND = """
 /// New.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct Next {}
-
-impl CommandSpec for Next {
-    fn generation(&self) -> u32 { crate::limits::GENERATION }
-    fn scope(&self) -> Scope<'_> { Scope::Cluster }
-    fn is_s3_write(&self) -> bool { false }
-    fn is_known(&self) -> bool { true }
-    without_new_blob!();
-    fn describe(&self) -> Option<String> { None }
-    fn apply<R: Reader>(self, _: &mut Transaction<'_, R>, _: &mut Vec<Change>) -> Result<Outcome> { Ok(Outcome::Done) }
-}
+"""
+ROW = """
+/// New.
+Next(Next) = 999, since (crate::limits::GENERATION), Cluster, Internal, known, no_blob, undescribed => Ok(Outcome::Done);
 """
 # Each edit has a file, a pattern that must match once, and its replacement.
 EDITS = [
@@ -33,13 +27,7 @@ EDITS = [
     ("Cargo.toml", r'(\[\[bin\]\]\nname = "hamster)', r"\1-next"),
     ("Cargo.toml", r'(default-run = "hamster)', r"\1-next"),
     ("raft/limits.rs", r"(pub const GENERATION: u32 = )", r"\g<1>1 + "),
-    ("raft/state/command/mod.rs", r'(oneof = "CommandKind",\s+tags = ")', r"\g<1>999, "),
-    (
-        "raft/state/command/mod.rs",
-        r"(pub enum CommandKind \{)",
-        r'\1\n/// New.\n#[prost(message, tag = "999")] Next(Next),',
-    ),
-    ("raft/state/command/mod.rs", r"(match \$kind \{)", r"\1 CommandKind::Next($command) => $body,"),
+    ("raft/state/command/table.rs", r"(\|command, transaction, changes\|)", rf"\1{ROW}"),
     ("raft/state/command/mod.rs", r"\Z", COMMAND),
     ("s3/pipeline/write_checks.rs", r"(\| CommandKind::Noop\(_\))", r"\1 | CommandKind::Next(_)"),
     (

@@ -1,10 +1,5 @@
 //! The commands that change an access key, and record its use.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::KeyRecord;
 
 /// Creates, replaces or deletes an access key.
@@ -21,16 +16,8 @@ pub struct ChangeKey {
     pub new: Option<KeyRecord>,
 }
 
-impl CommandSpec for ChangeKey {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::AllCores
-    }
-
-    fn describe(&self) -> Option<String> {
+impl ChangeKey {
+    pub(crate) fn describe(&self) -> Option<String> {
         let action = match (&self.old, &self.new) {
             (_, None) => "revoke",
             (None, Some(_)) => "create",
@@ -38,24 +25,6 @@ impl CommandSpec for ChangeKey {
         };
         Some(format!("{action} the access key {}", self.name))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_key(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Records that keys were used just now.
@@ -69,36 +38,4 @@ pub struct RecordKeyUse {
 impl RecordKeyUse {
     /// The maximum number of names in a command.
     pub const NAMES_MAX: usize = 256;
-}
-
-impl CommandSpec for RecordKeyUse {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.record_key_use(&self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

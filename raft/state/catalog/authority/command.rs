@@ -7,29 +7,12 @@
 //! allows. Ids are never reused, so a record that is deleted and created again has another version.
 //! A record has no access version until it changes in generation 8 or later.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandKind, CommandSpec, Outcome, Scope};
+use crate::state::command::{Authorised, CommandKind, Scope};
 use crate::state::generation::{ADMIN_AUTHORITY_GENERATION, OLDEST_GENERATION};
-use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, Requester};
 
-/// A write, and the authority under which a client makes it.
-#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
-pub struct Authorised {
-    /// What allowed the write.
-    #[prost(message, required, tag = "1")]
-    pub authority: Authority,
-    /// The write: any command but another of this kind. `None` if the decoder does not know its kind.
-    #[prost(
-        oneof = "CommandKind",
-        tags = "16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40, 41, 42, 44, 45, 46, 47, 48, 49, 50, 51, 52"
-    )]
-    pub kind: Option<CommandKind>,
-}
-
-impl CommandSpec for Authorised {
-    fn generation(&self) -> u32 {
+impl Authorised {
+    pub(crate) fn generation(&self) -> u32 {
         match &self.kind {
             Some(write) if write.is_s3_write() && self.authority.member_key.is_none() => {
                 write.generation()
@@ -39,40 +22,28 @@ impl CommandSpec for Authorised {
         }
     }
 
-    fn scope(&self) -> Scope<'_> {
+    pub(crate) fn scope(&self) -> Scope<'_> {
         self.kind
             .as_ref()
             .map_or(Scope::Cluster, CommandKind::scope)
     }
 
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         self.kind.as_ref()?.describe()
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.execute_authorised(self, changes)
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.kind
             .as_ref()
             .is_some_and(|write| !matches!(write, CommandKind::Authorised(_)) && write.is_known())
     }
 
-    fn new_blob(&self) -> Option<&BlobRecord> {
+    pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
         self.kind.as_ref()?.new_blob()
     }
 
-    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+    pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         self.kind.as_mut()?.new_blob_mut()
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
     }
 }
 

@@ -1,10 +1,7 @@
 //! The commands that create, configure and delete buckets.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{AbortUpload, CommandSpec, Outcome, Scope, without_new_blob};
+use crate::state::command::AbortUpload;
 use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::{
     BucketLock, Bytes16, Cors, Lifecycle, Notifications, Ownership, PlainSetting,
     PublicAccessBlock, Replication, StoredSetting, Tags, Versioning,
@@ -33,36 +30,10 @@ pub struct CreateBucket {
     pub grants: u32,
 }
 
-impl CommandSpec for CreateBucket {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Bucket(&self.name)
-    }
-
-    fn describe(&self) -> Option<String> {
+impl CreateBucket {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("create the bucket {}", self.name))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.create_bucket(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Deletes a bucket.
@@ -80,36 +51,10 @@ pub struct DeleteBucket {
     pub uploads: Vec<AbortUpload>,
 }
 
-impl CommandSpec for DeleteBucket {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Bucket(&self.name)
-    }
-
-    fn describe(&self) -> Option<String> {
+impl DeleteBucket {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("delete the bucket {}", self.name))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.delete_bucket(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Changes one setting of a bucket.
@@ -126,18 +71,14 @@ pub struct ChangeBucket {
     pub setting: Option<Setting>,
 }
 
-impl CommandSpec for ChangeBucket {
-    fn generation(&self) -> u32 {
+impl ChangeBucket {
+    pub(crate) fn generation(&self) -> u32 {
         self.setting
             .as_ref()
             .map_or(OLDEST_GENERATION, Setting::generation)
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Bucket(&self.name)
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         if let Some(Setting::DeleteFence(_)) = self.setting {
             return None;
         }
@@ -145,26 +86,12 @@ impl CommandSpec for ChangeBucket {
         Some(format!("change the {setting} of the bucket {}", self.name))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_bucket(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         if let Some(Setting::Plain(stored)) = &self.setting {
             return stored.setting.is_some();
         }
         self.setting.is_some()
     }
-
-    without_new_blob!();
 }
 
 /// A setting of a bucket.

@@ -1,10 +1,5 @@
 //! The commands of the lifecycle job.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, ClockRecord, LifecycleProgress, Tags};
 
 /// Expires a version or an upload, if it is unchanged since the lifecycle job read it and is due
@@ -38,41 +33,6 @@ pub struct Expire {
     pub seen_ms: u64,
 }
 
-impl CommandSpec for Expire {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.expire(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}
-
 /// Saves the given state of the lifecycle job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveLifecycle {
@@ -85,36 +45,4 @@ pub struct SaveLifecycle {
     /// The clock.
     #[prost(message, optional, tag = "3")]
     pub clock: Option<ClockRecord>,
-}
-
-impl CommandSpec for SaveLifecycle {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.save_lifecycle(&self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

@@ -1,10 +1,6 @@
 //! The commands of a multipart upload.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Precondition, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
+use crate::state::command::Precondition;
 use crate::state::record::{BlobRecord, Bytes16, Checksum, PartRecord, UploadRecord};
 
 /// Starts an upload.
@@ -15,40 +11,11 @@ pub struct CreateUpload {
     pub upload: UploadRecord,
 }
 
-impl CommandSpec for CreateUpload {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.upload.bucket,
-            key: &self.upload.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+impl CreateUpload {
+    pub(crate) fn describe(&self) -> Option<String> {
         let UploadRecord { bucket, key, .. } = &self.upload;
         Some(format!("begin an upload of {bucket}/{key}"))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.create_upload(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Adds or replaces a part.
@@ -68,44 +35,17 @@ pub struct PutPart {
     pub part: PartRecord,
 }
 
-impl CommandSpec for PutPart {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+impl PutPart {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("put a part of {}/{}", self.bucket, self.key))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.put_part(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn new_blob(&self) -> Option<&BlobRecord> {
+    pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
         Some(&self.part.blob)
     }
 
-    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+    pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         Some(&mut self.part.blob)
-    }
-
-    fn is_known(&self) -> bool {
-        true
     }
 }
 
@@ -123,39 +63,10 @@ pub struct AbortUpload {
     pub upload_id: Bytes16,
 }
 
-impl CommandSpec for AbortUpload {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+impl AbortUpload {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("abort an upload of {}/{}", self.bucket, self.key))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.abort_upload(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// A part as the client lists it in a CompleteMultipartUpload request.
@@ -201,40 +112,15 @@ pub struct CompleteUpload {
     pub expected_size: Option<u64>,
 }
 
-impl CommandSpec for CompleteUpload {
-    fn generation(&self) -> u32 {
+impl CompleteUpload {
+    pub(crate) fn generation(&self) -> u32 {
         Precondition::generation_of(self.precondition.as_ref())
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!(
             "complete an upload of {}/{}",
             self.bucket, self.key
         ))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.complete_upload(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

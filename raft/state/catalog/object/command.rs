@@ -1,11 +1,7 @@
 //! The commands that write, delete and modify object versions.
 
 use super::import::Import;
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
 use crate::state::generation::{FAILOVER_GENERATION, OLDEST_GENERATION};
-use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, ObjectHeaders, Retention, Tags, VersionRecord};
 
 /// The conditions that a version must meet for a command to be executed. ETags have no quotes.
@@ -72,44 +68,21 @@ pub struct PutVersion {
     pub precondition: Option<Precondition>,
 }
 
-impl CommandSpec for PutVersion {
-    fn generation(&self) -> u32 {
+impl PutVersion {
+    pub(crate) fn generation(&self) -> u32 {
         Precondition::generation_of(self.precondition.as_ref())
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("put {}/{}", self.bucket, self.key))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.put_version(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn new_blob(&self) -> Option<&BlobRecord> {
+    pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
         self.version.blobs.first()
     }
 
-    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+    pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         self.version.blobs.first_mut()
-    }
-
-    fn is_known(&self) -> bool {
-        true
     }
 }
 
@@ -152,39 +125,18 @@ pub struct DeleteVersion {
     pub bypasses_governance: bool,
 }
 
-impl CommandSpec for DeleteVersion {
-    fn generation(&self) -> u32 {
+impl DeleteVersion {
+    pub(crate) fn generation(&self) -> u32 {
         Precondition::generation_of(self.precondition.as_ref())
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("delete {}/{}", self.bucket, self.key))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.delete_version(&self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.selector.is_some()
     }
-
-    without_new_blob!();
 }
 
 /// Changes a version in place.
@@ -211,8 +163,8 @@ pub struct ChangeVersion {
     pub as_of_ms: Option<u64>,
 }
 
-impl CommandSpec for ChangeVersion {
-    fn generation(&self) -> u32 {
+impl ChangeVersion {
+    pub(crate) fn generation(&self) -> u32 {
         if self.as_of_ms.is_some() {
             FAILOVER_GENERATION
         } else {
@@ -220,14 +172,7 @@ impl CommandSpec for ChangeVersion {
         }
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         let attribute = match self.change {
             Some(VersionChange::Retention(_)) => "retention",
             Some(VersionChange::LegalHold(_)) => "legal hold",
@@ -241,23 +186,9 @@ impl CommandSpec for ChangeVersion {
         ))
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_version(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        true
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.selector.is_some() && self.change.is_some()
     }
-
-    without_new_blob!();
 }
 
 /// A change of a version.

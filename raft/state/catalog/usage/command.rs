@@ -1,11 +1,6 @@
 //! The command that changes a bucket's quota, or records what the bucket held before usage was
 //! tracked.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::Usage;
 
 /// Changes the given parts of a bucket's usage record.
@@ -26,37 +21,11 @@ pub struct ChangeUsage {
     pub initial: Option<Usage>,
 }
 
-impl CommandSpec for ChangeUsage {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl ChangeUsage {
+    pub(crate) fn describe(&self) -> Option<String> {
         if self.quota_bytes.is_none() && self.quota_objects.is_none() {
             return None;
         }
         Some(format!("change the quota of the bucket {}", self.bucket))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_usage(&self)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

@@ -1,10 +1,5 @@
 //! The commands that update the record of a stored blob.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16, WrappedKey};
 
 /// Replaces a blob record in the row that references it, if the record is unchanged.
@@ -27,44 +22,13 @@ pub struct ChangeBlob {
     pub new: BlobRecord,
 }
 
-impl CommandSpec for ChangeBlob {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_blob(self, changes)
-    }
-
-    fn new_blob(&self) -> Option<&BlobRecord> {
+impl ChangeBlob {
+    pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
         // Only a re-encoded blob has a new id.
         (self.old.data_id != self.new.data_id).then_some(&self.new)
     }
 
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+    pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
         None
     }
 }
@@ -87,41 +51,6 @@ pub struct RewrapKeys {
     /// The new key.
     #[prost(message, required, tag = "5")]
     pub new: RewrappedKey,
-}
-
-impl CommandSpec for RewrapKeys {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Key {
-            bucket: &self.bucket,
-            key: &self.key,
-        }
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.rewrap_keys(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// A blob's data key, wrapped by the new master key.

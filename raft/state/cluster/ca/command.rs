@@ -1,10 +1,5 @@
 //! The command that rotates the cluster's certificate authority (CA).
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::CaPhase;
 
 /// Advances the rotation of the CA. Repeating it changes nothing.
@@ -21,39 +16,17 @@ pub struct ChangeCa {
     pub node: u32,
 }
 
-impl CommandSpec for ChangeCa {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl ChangeCa {
+    pub(crate) fn describe(&self) -> Option<String> {
         match self.step.as_ref()? {
             CaStep::Request(_) => Some("rotate the certificate authority".to_owned()),
             CaStep::Introduce(_) | CaStep::Complete(_) => None,
         }
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_ca(self)
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.step.is_some()
     }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    without_new_blob!();
 }
 
 /// A step of a rotation.

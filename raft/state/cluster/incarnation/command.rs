@@ -1,10 +1,5 @@
 //! The commands that begin a node's incarnation and that use up a command id.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::MemberRecord;
 
 /// Begins a node's next incarnation. From then on, apply ignores commands from its earlier incarnations.
@@ -28,70 +23,6 @@ pub struct StartIncarnation {
     pub check_known: bool,
 }
 
-impl CommandSpec for StartIncarnation {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.start_incarnation(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}
-
 /// A command without effect.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
 pub struct Noop {}
-
-impl CommandSpec for Noop {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        _session: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        Ok(Outcome::Cancelled)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}

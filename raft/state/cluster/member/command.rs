@@ -1,10 +1,5 @@
 //! The commands that admit members and update their records.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::{Bytes16, DriveRecord, MemberRecord, MemberState};
 
 /// Adds a node to the cluster.
@@ -36,37 +31,11 @@ pub struct Join {
     pub readmit: bool,
 }
 
-impl CommandSpec for Join {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl Join {
+    pub(crate) fn describe(&self) -> Option<String> {
         let name = &self.member.as_ref()?.name;
         Some(format!("admit the node {name}"))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.join(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Changes a member's state if it still has the expected state.
@@ -83,38 +52,6 @@ pub struct ChangeMember {
     pub to: i32,
 }
 
-impl CommandSpec for ChangeMember {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_member(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}
-
 /// Records the drives that a running node has, as its start does. Since generation 8.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ReportDrives {
@@ -124,36 +61,4 @@ pub struct ReportDrives {
     /// The node's drives. Their states are ignored, and a drive that is not listed stays.
     #[prost(message, repeated, tag = "2")]
     pub drives: Vec<DriveRecord>,
-}
-
-impl CommandSpec for ReportDrives {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.report_drives(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

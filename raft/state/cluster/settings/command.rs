@@ -1,10 +1,5 @@
 //! The commands that change the cluster's settings and save a scrub's progress.
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::{Cors, ProfileRecord, ScrubRecord};
 
 /// Changes the given fields of the [settings](crate::state::record::SettingsRecord). A value of 0 restores the default.
@@ -51,16 +46,8 @@ pub struct ChangeSettings {
     pub change_log_limit: Option<u64>,
 }
 
-impl CommandSpec for ChangeSettings {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl ChangeSettings {
+    pub(crate) fn describe(&self) -> Option<String> {
         // Only the job that has finished a re-encoding ends it, and it changes nothing else.
         if self.end_optimize.is_some() {
             return None;
@@ -90,24 +77,6 @@ impl CommandSpec for ChangeSettings {
             changed.join(", ")
         ))
     }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_settings(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }
 
 /// Saves the progress of a node's scrub.
@@ -119,36 +88,4 @@ pub struct SaveScrub {
     /// The scrub's progress.
     #[prost(message, required, tag = "2")]
     pub progress: ScrubRecord,
-}
-
-impl CommandSpec for SaveScrub {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
-        None
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        _changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        Ok(transaction.save_scrub(&self))
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
 }

@@ -2,11 +2,6 @@
 
 use engine::placement::layout::Layout;
 
-use crate::Result;
-use crate::state::apply::{Change, Transaction};
-use crate::state::command::{CommandSpec, Outcome, Scope, without_new_blob};
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::kv::Reader;
 use crate::state::record::ProfileRecord;
 
 /// A change of the state of a node or a drive. Numbers are frozen.
@@ -63,16 +58,20 @@ pub struct ChangeTopology {
     pub outage_ms: u64,
 }
 
-impl CommandSpec for ChangeTopology {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
+impl ChangeTopology {
+    /// Builds the command that saves the time for which a node, or one of its drives, has been down.
+    pub fn save_outage(node: u16, drive: Option<u32>, outage_ms: u64) -> ChangeTopology {
+        let change = TopologyChange::SaveOutage.into();
+        ChangeTopology {
+            node: node.into(),
+            drive,
+            change,
+            outage_ms,
+            ..ChangeTopology::default()
+        }
     }
 
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+    pub(crate) fn describe(&self) -> Option<String> {
         let action = match self.change() {
             TopologyChange::Drain => "drain",
             TopologyChange::Undrain => "undrain",
@@ -87,23 +86,9 @@ impl CommandSpec for ChangeTopology {
         })
     }
 
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_topology(self, changes)
-    }
-
-    fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         TopologyChange::try_from(self.change).is_ok()
     }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    without_new_blob!();
 }
 
 /// The protection that a layout gives to new blobs.
@@ -153,48 +138,8 @@ pub struct ChangeLabels {
     pub capacity_bytes: Option<u64>,
 }
 
-impl CommandSpec for ChangeLabels {
-    fn generation(&self) -> u32 {
-        OLDEST_GENERATION
-    }
-
-    fn scope(&self) -> Scope<'_> {
-        Scope::Cluster
-    }
-
-    fn describe(&self) -> Option<String> {
+impl ChangeLabels {
+    pub(crate) fn describe(&self) -> Option<String> {
         Some(format!("change the labels of member {}", self.node))
-    }
-
-    fn apply<R: Reader>(
-        self,
-        transaction: &mut Transaction<'_, R>,
-        changes: &mut Vec<Change>,
-    ) -> Result<Outcome> {
-        transaction.change_labels(self, changes)
-    }
-
-    fn is_s3_write(&self) -> bool {
-        false
-    }
-
-    fn is_known(&self) -> bool {
-        true
-    }
-
-    without_new_blob!();
-}
-
-impl ChangeTopology {
-    /// Builds the command that saves the time for which a node, or one of its drives, has been down.
-    pub fn save_outage(node: u16, drive: Option<u32>, outage_ms: u64) -> ChangeTopology {
-        let change = TopologyChange::SaveOutage.into();
-        ChangeTopology {
-            node: node.into(),
-            drive,
-            change,
-            outage_ms,
-            ..ChangeTopology::default()
-        }
     }
 }

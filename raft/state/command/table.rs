@@ -1,0 +1,288 @@
+//! The one table of Raft commands. A row has these columns, none of which has a default:
+//!
+//! | Column | Values |
+//! |---|---|
+//! | variant | Its name in [`CommandKind`], and its protobuf message. |
+//! | tag | Its protobuf tag, which is never changed or reused. |
+//! | generation | The [generation](crate::state::generation) that a member must support to execute it, or `varies` if its method `generation` decides. |
+//! | scope | Its [`Scope`]. `Key` takes a struct with the fields `bucket` and `key`, and `Bucket` takes a name. |
+//! | origin | `S3` if S3 requests make it, so that its [`Authority`] includes its bucket; otherwise `Internal`. |
+//! | values | `checked` if its method `is_known` looks for enumeration values from a later release; otherwise `known`. |
+//! | blob | `blob` if its methods `new_blob` and `new_blob_mut` return a blob that was written for it; otherwise `no_blob`. |
+//! | description | `described` if its method `describe` says what was asked for; `undescribed` for the cluster's own housekeeping. |
+//! | apply | The call that executes it. |
+//!
+//! The message and its methods are defined in the module of the command's topic.
+
+use super::*;
+use crate::Result;
+use crate::state::apply::{Change, Transaction};
+use crate::state::generation::CHECK_GENERATION;
+use crate::state::kv::Reader;
+use crate::state::record::{BlobRecord, Bytes16};
+
+/// Turns one cell of the table into an expression.
+#[rustfmt::skip]
+macro_rules! cell {
+    (generation varies, $command:ident) => { $command.generation() };
+    (generation $generation:tt, $command:ident) => { $generation };
+
+    (scope Key($object:expr)) => { Scope::Key { bucket: &$object.bucket, key: &$object.key } };
+    (scope Bucket($name:expr)) => { Scope::Bucket(&$name) };
+    (scope AllCores) => { Scope::AllCores };
+    (scope Cluster) => { Scope::Cluster };
+
+    (is_s3_write S3) => { true };
+    (is_s3_write Internal) => { false };
+
+    (is_known known, $command:ident) => { true };
+    (is_known checked, $command:ident) => { $command.is_known() };
+
+    (new_blob blob, $call:expr) => { $call };
+    (new_blob no_blob, $call:expr) => { None };
+
+    (describe described, $command:ident) => { $command.describe() };
+    (describe undescribed, $command:ident) => { None };
+}
+
+/// Defines [`CommandKind`] and the two messages that hold one. [`Authorised`] has no row, because it takes its
+/// properties from the command that it wraps, and must not wrap itself.
+macro_rules! commands {
+    (
+        |$command:ident, $transaction:ident, $changes:ident|
+        $(
+            $(#[$doc:meta])+
+            $name:ident($message:ty) = $tag:tt, since $generation:tt, $scope:ident $(($of:expr))?,
+            $origin:ident, $values:ident, $blob:ident, $description:ident => $apply:expr;
+        )+
+    ) => {
+        /// A command, as a log entry carries it.
+        #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+        pub struct Command {
+            /// Identifies the command and its [`Origin`](engine::ids::Origin), which waits for the outcome.
+            #[prost(message, required, tag = "1")]
+            pub command_id: Bytes16,
+            /// Milliseconds since 1970. Set only in a single-command entry, which has no timestamp of its own.
+            #[prost(uint64, tag = "2")]
+            pub at_ms: u64,
+            // Tag 3 is reserved: it marked a command that had been proposed before.
+            /// The operation; `None` if the decoder does not know the kind.
+            #[prost(oneof = "CommandKind", tags($($tag,)+ 43))]
+            pub kind: Option<CommandKind>,
+        }
+
+        /// A write, and the authority under which a client makes it.
+        #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+        pub struct Authorised {
+            /// What allowed the write.
+            #[prost(message, required, tag = "1")]
+            pub authority: Authority,
+            /// The write: any command but another of this kind. `None` if the decoder does not know its kind.
+            #[prost(oneof = "CommandKind", tags($($tag),+))]
+            pub kind: Option<CommandKind>,
+        }
+
+        /// The operation of a command, with its outcome on success.
+        #[derive(Clone, PartialEq, Eq, Hash, prost::Oneof)]
+        pub enum CommandKind {
+            $(
+                $(#[$doc])+
+                #[prost(message, tag($tag))]
+                $name($message),
+            )+
+            /// Executes a client's write if the records that allowed it are unchanged: the outcome of that write.
+            #[prost(message, tag(43))]
+            Authorised(Box<Authorised>),
+        }
+
+        #[allow(unused_variables, reason = "most cells are constants")]
+        impl CommandKind {
+            /// Returns the generation that a member must support to execute this command.
+            pub fn generation(&self) -> u32 {
+                match self {
+                    $(Self::$name($command) => cell!(generation $generation, $command),)+
+                    Self::Authorised(authorised) => authorised.generation(),
+                }
+            }
+
+            /// Says what a client or an operator has asked for, as in "delete the bucket photos". Returns `None` for the
+            /// cluster's own housekeeping.
+            pub fn describe(&self) -> Option<String> {
+                match self {
+                    $(Self::$name($command) => cell!(describe $description, $command),)+
+                    Self::Authorised(authorised) => authorised.describe(),
+                }
+            }
+
+            /// Returns what the command changes.
+            pub(crate) fn scope(&self) -> Scope<'_> {
+                match self {
+                    $(Self::$name($command) => cell!(scope $scope $(($of))?),)+
+                    Self::Authorised(authorised) => authorised.scope(),
+                }
+            }
+
+            /// Whether S3 requests make this command, so that the [`Authority`] for it includes its bucket.
+            pub(crate) fn is_s3_write(&self) -> bool {
+                match self {
+                    $(Self::$name(_) => cell!(is_s3_write $origin),)+
+                    Self::Authorised(_) => false,
+                }
+            }
+
+            /// Returns false if an enumeration in the command has a value from a later release.
+            pub(crate) fn is_known(&self) -> bool {
+                match self {
+                    $(Self::$name($command) => cell!(is_known $values, $command),)+
+                    Self::Authorised(authorised) => authorised.is_known(),
+                }
+            }
+
+            /// Returns the blob that was written for the command. Once the command is executed, the blob is referenced
+            /// or released, unless the outcome is [`Outcome::Stale`].
+            pub(crate) fn new_blob(&self) -> Option<&BlobRecord> {
+                match self {
+                    $(Self::$name($command) => cell!(new_blob $blob, $command.new_blob()),)+
+                    Self::Authorised(authorised) => authorised.new_blob(),
+                }
+            }
+
+            /// Returns the new blob, if the command may be built before the blob's drives are known.
+            pub(crate) fn new_blob_mut(&mut self) -> Option<&mut BlobRecord> {
+                match self {
+                    $(Self::$name($command) => cell!(new_blob $blob, $command.new_blob_mut()),)+
+                    Self::Authorised(authorised) => authorised.new_blob_mut(),
+                }
+            }
+
+            /// Executes the command, and appends what the cores must learn to `changes`.
+            pub(crate) fn apply<R: Reader>(
+                self,
+                $transaction: &mut Transaction<'_, R>,
+                $changes: &mut Vec<Change>,
+            ) -> Result<Outcome> {
+                match self {
+                    $(Self::$name($command) => $apply,)+
+                    Self::Authorised(authorised) => $transaction.execute_authorised(*authorised, $changes),
+                }
+            }
+        }
+    };
+}
+
+commands! {
+    |command, transaction, changes|
+
+    /// Creates a bucket: [`Outcome::Done`].
+    CreateBucket(CreateBucket) = 16, since 8, Bucket(command.name), S3, known, no_blob, described
+        => transaction.create_bucket(command, changes);
+    /// Deletes an empty bucket, with its uploads in progress: [`Outcome::Done`].
+    DeleteBucket(DeleteBucket) = 17, since 8, Bucket(command.name), S3, known, no_blob, described
+        => transaction.delete_bucket(&command, changes);
+    /// Adds a version, replacing the null version where versions are not kept: [`Outcome::Written`].
+    PutVersion(Box<PutVersion>) = 18, since varies, Key(command), S3, known, blob, described
+        => transaction.put_version(*command, changes);
+    /// Deletes a version or adds a delete marker: [`Outcome::Deleted`].
+    DeleteVersion(Box<DeleteVersion>) = 19, since varies, Key(command), S3, checked, no_blob, described
+        => transaction.delete_version(&command, changes);
+    /// Starts an upload: [`Outcome::Done`].
+    CreateUpload(Box<CreateUpload>) = 20, since 8, Key(command.upload), S3, known, no_blob, described
+        => transaction.create_upload(&command, changes);
+    /// Adds or replaces a part: [`Outcome::Done`].
+    PutPart(Box<PutPart>) = 21, since 8, Key(command), S3, known, blob, described
+        => transaction.put_part(*command, changes);
+    /// Ends an upload and releases its parts: [`Outcome::Done`].
+    AbortUpload(AbortUpload) = 22, since 8, Key(command), S3, known, no_blob, described
+        => transaction.abort_upload(&command, changes);
+    /// Assembles an object from an upload's parts: [`Outcome::Written`].
+    CompleteUpload(Box<CompleteUpload>) = 23, since varies, Key(command), S3, known, no_blob, described
+        => transaction.complete_upload(&command, changes);
+    /// Removes deleted blobs from the reclaim queue: [`Outcome::Done`].
+    Reclaimed(Reclaimed) = 24, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.reclaimed(command);
+    /// Begins a node's next incarnation: [`Outcome::Done`].
+    StartIncarnation(Box<StartIncarnation>) = 25, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.start_incarnation(*command, changes);
+    /// Adds a node to the cluster: [`Outcome::Joined`].
+    Join(Box<Join>) = 26, since 8, Cluster, Internal, known, no_blob, described
+        => transaction.join(*command, changes);
+    /// Updates a blob's record after repair: [`Outcome::Done`].
+    ChangeBlob(Box<ChangeBlob>) = 27, since 8, Key(command), Internal, known, blob, undescribed
+        => transaction.change_blob(*command, changes);
+    /// Changes a member's state: [`Outcome::Done`].
+    ChangeMember(ChangeMember) = 28, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.change_member(command, changes);
+    /// Changes a setting of a bucket: [`Outcome::Done`].
+    ChangeBucket(ChangeBucket) = 29, since varies, Bucket(command.name), S3, checked, no_blob, described
+        => transaction.change_bucket(command, changes);
+    /// Changes a version's retention, legal hold or tags: [`Outcome::Written`].
+    ChangeVersion(Box<ChangeVersion>) = 30, since varies, Key(command), S3, checked, no_blob, described
+        => transaction.change_version(*command, changes);
+    /// Uses up the id of a command that its proposer has withdrawn: [`Outcome::Cancelled`].
+    Noop(Noop) = 31, since 8, Cluster, Internal, known, no_blob, undescribed
+        => Ok(Outcome::Cancelled);
+    /// Changes the cluster's encryption settings: [`Outcome::Done`].
+    ChangeEncryption(ChangeEncryption) = 32, since 8, AllCores, Internal, known, no_blob, described
+        => transaction.change_encryption(command, changes);
+    /// Replaces wrapped data keys during key rotation: [`Outcome::Done`].
+    RewrapKeys(Box<RewrapKeys>) = 33, since 8, Key(command), Internal, known, no_blob, undescribed
+        => transaction.rewrap_keys(*command, changes);
+    /// Drains, undrains or removes a node or a drive: [`Outcome::Done`].
+    ChangeTopology(ChangeTopology) = 34, since 8, Cluster, Internal, checked, no_blob, described
+        => transaction.change_topology(command, changes);
+    /// Changes a member's zone, host or capacity: [`Outcome::Done`].
+    ChangeLabels(ChangeLabels) = 35, since 8, Cluster, Internal, known, no_blob, described
+        => transaction.change_labels(command, changes);
+    /// Changes the cluster's settings: [`Outcome::Done`].
+    ChangeSettings(Box<ChangeSettings>) = 36, since 8, Cluster, Internal, known, no_blob, described
+        => transaction.change_settings(*command, changes);
+    /// Saves the progress of a node's scrub: [`Outcome::Done`].
+    SaveScrub(Box<SaveScrub>) = 37, since 8, Cluster, Internal, known, no_blob, undescribed
+        => Ok(transaction.save_scrub(&command));
+    /// Advances the rotation of the CA: [`Outcome::Done`].
+    ChangeCa(ChangeCa) = 38, since 8, Cluster, Internal, checked, no_blob, described
+        => transaction.change_ca(command);
+    /// Creates, replaces or deletes an access key: [`Outcome::Done`].
+    ChangeKey(Box<ChangeKey>) = 39, since 8, AllCores, Internal, known, no_blob, described
+        => transaction.change_key(*command, changes);
+    /// Changes a bucket's quota, or completes its usage: [`Outcome::Done`].
+    ChangeUsage(ChangeUsage) = 40, since 8, Cluster, Internal, known, no_blob, described
+        => transaction.change_usage(&command);
+    /// Applies a lifecycle rule to a version or an upload: [`Outcome::Done`].
+    Expire(Box<Expire>) = 41, since 8, Key(command), Internal, known, no_blob, undescribed
+        => transaction.expire(*command, changes);
+    /// Saves the state of the lifecycle job: [`Outcome::Done`].
+    SaveLifecycle(Box<SaveLifecycle>) = 42, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.save_lifecycle(&command);
+    // 43 is `Authorised`.
+    /// Records the drives of a running node: [`Outcome::Done`].
+    ReportDrives(ReportDrives) = 44, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.report_drives(command, changes);
+    /// Records that access keys were used: [`Outcome::Done`].
+    RecordKeyUse(RecordKeyUse) = 45, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.record_key_use(&command);
+    /// Creates, replaces or deletes a target: [`Outcome::Done`].
+    ChangeTarget(Box<ChangeTarget>) = 46, since varies, Cluster, Internal, checked, no_blob, described
+        => transaction.change_target(*command);
+    /// Extends the lease of a bucket's watchers: [`Outcome::Done`].
+    WatchBucket(WatchBucket) = 47, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.watch_bucket(&command, changes);
+    /// Deletes events that nobody needs: [`Outcome::Done`].
+    TrimLog(TrimLog) = 48, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.trim_log(&command, changes);
+    /// Makes a node the owner of a consumer: [`Outcome::Done`].
+    ClaimConsumer(ClaimConsumer) = 49, since 8, Cluster, Internal, known, no_blob, undescribed
+        => transaction.claim_consumer(&command);
+    /// Saves a consumer's progress: [`Outcome::Done`].
+    SaveConsumer(Box<SaveConsumer>) = 50, since varies, Cluster, Internal, known, no_blob, undescribed
+        => transaction.save_consumer(*command);
+    /// Changes a consumer's progress for an operator: [`Outcome::Done`].
+    SteerConsumer(SteerConsumer) = 51, since 8, Cluster, Internal, checked, no_blob, described
+        => transaction.steer_consumer(&command);
+    /// Begins a consistency check of the replicas, or reports its result: [`Outcome::Done`].
+    CheckRows(CheckRows) = 52, since CHECK_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => Ok(transaction.check_rows(&command));
+}
+
+// A PUT moves its command about thirty times, so box the large variants.
+const _: () = assert!(size_of::<CommandKind>() <= 112);
