@@ -30,9 +30,9 @@ use std::sync::Arc;
 
 pub use overlay::Overlay;
 
-use super::catalog::access_key::apply::KeyIndex;
-use super::catalog::usage::apply::Usages;
-use super::cluster::index::apply::Derived;
+use super::catalog::access_key::KeyIndex;
+use super::catalog::usage::Usages;
+use super::cluster::index::Derived;
 use super::command::{Command, Outcome};
 use super::key;
 use super::kv::{Batch, Reader};

@@ -1,7 +1,7 @@
 //! What clients store: buckets, objects, uploads, and who may access them.
 //!
-//! Each topic holds its stored records (`record`), its commands (`command`) and their execution (`apply`). Other crates
-//! import them from [`record`](super::record) and [`command`](super::command).
+//! Each topic holds its stored records, its commands and their execution: in one file, or if it is large in `record.rs`,
+//! `command.rs` and `apply.rs`. Other crates import them from [`record`](super::record) and [`command`](super::command).
 
 pub(crate) mod access_key;
 pub(crate) mod authority;

@@ -1,7 +1,7 @@
 //! What the cluster keeps about itself: members, drives, settings, and where each blob is.
 //!
-//! Each topic holds its stored records (`record`), its commands (`command`) and their execution (`apply`). Other crates
-//! import them from [`record`](super::record) and [`command`](super::command).
+//! Each topic holds its stored records, its commands and their execution: in one file, or if it is large in `record.rs`,
+//! `command.rs` and `apply.rs`. Other crates import them from [`record`](super::record) and [`command`](super::command).
 
 pub(crate) mod blob;
 pub(crate) mod ca;

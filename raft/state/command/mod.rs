@@ -15,11 +15,11 @@ mod table;
 use engine::placement::{DriveId, Partition, partition_of_key};
 pub use table::{Authorised, Command, CommandKind};
 
-pub use super::catalog::access_key::command::{ChangeKey, RecordKeyUse};
-pub use super::catalog::authority::command::{AccessVersion, Authority};
+pub use super::catalog::access_key::{ChangeKey, RecordKeyUse};
+pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
-pub use super::catalog::encryption::command::ChangeEncryption;
-pub use super::catalog::lifecycle::command::{Expire, SaveLifecycle};
+pub use super::catalog::encryption::ChangeEncryption;
+pub use super::catalog::lifecycle::{Expire, SaveLifecycle};
 pub use super::catalog::multipart::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, PutPart,
 };
@@ -28,20 +28,18 @@ pub use super::catalog::object::command::{
     VersionChange,
 };
 pub use super::catalog::object::import::Import;
-pub use super::catalog::usage::command::ChangeUsage;
+pub use super::catalog::usage::ChangeUsage;
 pub use super::changes::command::{
     ChangeTarget, ClaimConsumer, SaveConsumer, SteerConsumer, Steering, TrimLog, WatchBucket,
 };
-pub use super::cluster::blob::command::{ChangeBlob, RewrapKeys, RewrappedKey};
-pub use super::cluster::ca::command::{CaStep, ChangeCa};
+pub use super::cluster::blob::{ChangeBlob, RewrapKeys, RewrappedKey};
+pub use super::cluster::ca::{CaStep, ChangeCa};
 pub use super::cluster::check::CheckRows;
-pub use super::cluster::incarnation::command::{Noop, StartIncarnation};
+pub use super::cluster::incarnation::{Noop, StartIncarnation};
 pub use super::cluster::member::command::{ChangeMember, Join, ReportDrives};
-pub use super::cluster::reclaim::command::Reclaimed;
-pub use super::cluster::settings::command::{ChangeSettings, SaveScrub};
-pub use super::cluster::topology::command::{
-    ChangeLabels, ChangeTopology, StatedProfile, TopologyChange,
-};
+pub use super::cluster::reclaim::Reclaimed;
+pub use super::cluster::settings::{ChangeSettings, SaveScrub};
+pub use super::cluster::topology::{ChangeLabels, ChangeTopology, StatedProfile, TopologyChange};
 pub use super::outcome::{
     JoinRefusal, KeyRefusal, Outcome, ReplicaRefusal, TargetRefusal, TopologyRefusal,
 };

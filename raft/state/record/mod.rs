@@ -12,25 +12,23 @@ mod bytes16;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use super::catalog::access_key::record::{
-    ClaimRule, KeyPair, KeyRecord, KeyUseRecord, WebIdentity,
-};
+pub use bytes16::Bytes16;
+
+pub use super::catalog::access_key::{ClaimRule, KeyPair, KeyRecord, KeyUseRecord, WebIdentity};
 pub use super::catalog::bucket::plain::*;
 pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
-pub use super::catalog::encryption::record::{EncryptionRecord, WrappedKey};
-pub use super::catalog::lifecycle::record::{
+pub use super::catalog::encryption::{EncryptionRecord, WrappedKey};
+pub use super::catalog::lifecycle::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position,
 };
-pub use super::catalog::lock::record::{
-    BucketLock, DefaultRetention, LockMode, ObjectLock, Retention,
-};
+pub use super::catalog::lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use super::catalog::multipart::record::{PartRecord, PolicyHeaders, UploadRecord};
 pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
 pub use super::catalog::object::tag::{Tag, Tags};
-pub use super::catalog::usage::record::{Quota, Usage, UsageRecord};
+pub use super::catalog::usage::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{
     ListedFields, VersionKind, VersionPointer, VersionRecord, public_id, write_etag,
 };
@@ -49,21 +47,16 @@ pub use super::changes::target::{
     KafkaServer, S3Server, SaslMechanism, TargetRecord, TargetServer, WebhookServer,
     is_valid_target_name,
 };
-pub use super::cluster::blob::record::BlobRecord;
-pub use super::cluster::ca::record::{CaPhase, CaRecord};
-pub use super::cluster::incarnation::record::{DigestRecord, ExecutedCommands, IncarnationRecord};
-pub use super::cluster::index::record::{CensusRecord, IndexRecord, Totals};
+pub use super::cluster::blob::BlobRecord;
+pub use super::cluster::ca::{CaPhase, CaRecord};
+pub use super::cluster::incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
+pub use super::cluster::index::{CensusRecord, IndexRecord, Totals};
 pub use super::cluster::member::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, SigningRecord, TokenRecord,
 };
-pub use super::cluster::reclaim::record::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
-pub use super::cluster::recovery::backup::BackupRecord;
-pub use super::cluster::recovery::record::{RecoveriesRecord, RecoveryRecord};
-pub use super::cluster::settings::record::{
-    ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord,
-};
-pub use bytes16::Bytes16;
-
+pub use super::cluster::reclaim::{ReclaimEntry, ReclaimRecord, ReleasedBlob};
+pub use super::cluster::recovery::{BackupRecord, RecoveriesRecord, RecoveryRecord};
+pub use super::cluster::settings::{ProfileRecord, ScrubFindings, ScrubRecord, SettingsRecord};
 use crate::error::corrupt;
 
 /// The version byte that every stored value starts with.

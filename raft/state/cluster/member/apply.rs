@@ -9,7 +9,7 @@ use engine::placement::layout::{Layout, Role};
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
 use crate::state::cluster::census::{depends_on, depends_on_legacy};
-use crate::state::cluster::index::apply::Derived;
+use crate::state::cluster::index::Derived;
 use crate::state::cluster::topology::{Consent, settings_after};
 use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,

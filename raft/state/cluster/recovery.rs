@@ -1,16 +1,67 @@
-//! Computes the row changes with which one surviving member founds the cluster again after its
-//! quorum was lost. Pure.
-
-pub(crate) mod backup;
-pub(crate) mod record;
+//! Recovery after the loss of the quorum: the row changes with which one surviving member founds the cluster again. Pure.
+//!
+//! Also defines the history of recoveries (`s/recoveries` row, since generation 8), and the description of a backup
+//! (`s/backup` row), which only the rows of a backup file include.
 
 use crate::Result;
 use crate::state::kv::{Batch, Reader};
 use crate::state::record::{
-    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, RecoveriesRecord,
-    RecoveryRecord, SettingsRecord,
+    CaPhase, IncarnationRecord, Member, MemberRecord, MemberState, Record, SettingsRecord,
 };
 use crate::state::{key, read};
+
+/// One recovery.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecoveryRecord {
+    /// The term of the last log entry that the recovery kept.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The index of that entry.
+    #[prost(uint64, tag = "2")]
+    pub index: u64,
+    /// A random number that distinguishes this recovery from a recovery of another copy with the
+    /// same last entry.
+    #[prost(fixed64, tag = "3")]
+    pub nonce: u64,
+    /// Whether a node restored itself, so that nobody has agreed to the loss of later entries.
+    #[prost(bool, tag = "4")]
+    pub is_automatic: bool,
+}
+
+/// The latest recoveries, whether they were confirmed or not.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecoveriesRecord {
+    /// At most [`RecoveriesRecord::LENGTH_MAX`], oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub recoveries: Vec<RecoveryRecord>,
+}
+
+impl RecoveriesRecord {
+    /// The number of recoveries that are remembered.
+    pub const LENGTH_MAX: usize = 64;
+}
+
+impl Record for RecoveriesRecord {
+    const NAME: &'static str = "record of recoveries";
+}
+
+/// The origin of a backup.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct BackupRecord {
+    /// The cluster's id, 16 bytes.
+    #[prost(bytes = "vec", tag = "1")]
+    pub cluster: Vec<u8>,
+    /// The cluster's name.
+    #[prost(string, tag = "2")]
+    pub cluster_name: String,
+    /// When the backup was taken, milliseconds since 1970.
+    #[prost(uint64, tag = "3")]
+    pub taken_ms: u64,
+}
+
+impl Record for BackupRecord {
+    const NAME: &'static str = "backup record";
+}
 
 /// The incarnation numbers that a recovery skips. Lost log entries may have used them, and data ids contain them.
 const INCARNATION_GAP: u32 = 1 << 16;

@@ -1,0 +1,298 @@
+//! Access keys and roles (`k/` rows), and the commands that create, replace or delete them and record their use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use crate::Result;
+use crate::limits::KEYS_MAX;
+use crate::state::apply::{Change, Transaction};
+use crate::state::command::{AccessVersion, KeyRefusal, Outcome};
+use crate::state::kv::Reader;
+use crate::state::record::{Bytes16, Record};
+use crate::state::{key, read};
+
+/// A named identity with its permissions.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct KeyRecord {
+    /// The key's name, as in the row's key.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// When the key was created, milliseconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub created_ms: u64,
+    /// When the key expires, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "3")]
+    pub expires_ms: Option<u64>,
+    /// Whether the key may do everything that no policy denies.
+    #[prost(bool, tag = "4")]
+    pub is_admin: bool,
+    /// The key's policy in AWS's JSON; empty if it has none.
+    #[prost(string, tag = "5")]
+    pub policy: String,
+    /// The buckets that the key may read; `*` stands for all.
+    #[prost(string, repeated, tag = "6")]
+    pub read: Vec<String>,
+    /// The buckets that the key may write.
+    #[prost(string, repeated, tag = "7")]
+    pub write: Vec<String>,
+    /// The current key pair, followed by the earlier pairs that have a grace period.
+    #[prost(message, repeated, tag = "8")]
+    pub pairs: Vec<KeyPair>,
+    /// Set for a role: its secret is never shown, and only derives the secrets of sessions.
+    #[prost(message, optional, tag = "9")]
+    pub web_identity: Option<WebIdentity>,
+    /// Whether the key may run the admin operations that change nothing. This is independent of
+    /// `is_admin`, so that a binary that does not know this field grants no admin rights.
+    #[prost(bool, tag = "12")]
+    pub is_read_only_admin: bool,
+    /// Whether the key and its sessions are refused until it is enabled again. Since generation 8.
+    #[prost(bool, tag = "13")]
+    pub is_disabled: bool,
+    /// The id of the command that last changed the key. Set by apply; see
+    /// [`Authority`](crate::state::command::Authority).
+    #[prost(message, optional, tag = "10")]
+    pub access_version: Option<Bytes16>,
+}
+
+/// An access key id and its secret.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct KeyPair {
+    /// The access key id, unique in the cluster.
+    #[prost(string, tag = "1")]
+    pub access_key_id: String,
+    /// The secret, encrypted with a key that is derived from the root credential.
+    #[prost(bytes = "vec", tag = "2")]
+    pub encrypted_secret: Vec<u8>,
+    /// The end of its grace period, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "3")]
+    pub until_ms: Option<u64>,
+    /// Random bytes that are hidden from the key's holder, so that the holder cannot forge session
+    /// tokens.
+    #[prost(bytes = "vec", tag = "4")]
+    pub session_salt: Vec<u8>,
+}
+
+/// The OpenID Connect tokens whose holders may assume a role.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message, serde::Deserialize, schemars::JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct WebIdentity {
+    /// The required `iss` claim.
+    #[prost(string, tag = "1")]
+    pub issuer: String,
+    /// The required `aud` claim.
+    #[prost(string, tag = "2")]
+    pub audience: String,
+    /// Patterns, of which the `sub` claim must match one. Empty if `claims` alone decide.
+    #[prost(string, repeated, tag = "3")]
+    pub subjects: Vec<String>,
+    /// The issuer's public keys, as a JSON Web Key Set.
+    #[prost(string, tag = "4")]
+    pub jwks: String,
+    /// An operator has supplied `jwks`, so they are not fetched.
+    #[prost(bool, tag = "5")]
+    pub is_static: bool,
+    /// The CA certificates for the issuer's HTTPS, PEM; empty for those of the system.
+    #[prost(string, tag = "6")]
+    pub ca: String,
+    /// Further claims. For each name that is listed, a token must match one of its patterns. Since generation 8.
+    #[prost(message, repeated, tag = "7")]
+    pub claims: Vec<ClaimRule>,
+}
+
+/// A value that a claim of a token may have.
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    Hash,
+    prost::Message,
+    serde::Serialize,
+    serde::Deserialize,
+    schemars::JsonSchema,
+)]
+#[serde(deny_unknown_fields)]
+pub struct ClaimRule {
+    /// The claim's name, such as `groups`, or its path, such as `realm_access.roles`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The pattern that the claim, or one item of its list, must match.
+    #[prost(string, tag = "2")]
+    pub pattern: String,
+}
+
+impl Record for KeyRecord {
+    const NAME: &'static str = "access key record";
+
+    fn check(&self) -> Result<(), &'static str> {
+        if !(1..=128).contains(&self.name.len()) {
+            return Err("the name is empty or too long");
+        }
+        if !(1..=crate::limits::KEY_PAIRS_MAX).contains(&self.pairs.len()) {
+            return Err("the number of key pairs is out of range");
+        }
+        Ok(())
+    }
+}
+
+/// The last use of a key. It has a row of its own, because a change of the [`KeyRecord`] makes every core parse its policies
+/// again. Since generation 8.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub struct KeyUseRecord {
+    /// The cluster's time when the use was recorded, milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub used_ms: u64,
+}
+
+impl Record for KeyUseRecord {
+    const NAME: &'static str = "key use record";
+}
+
+/// Creates, replaces or deletes an access key.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct ChangeKey {
+    /// The key's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The expected record; `None` if the name must be unused. A delete ignores this field.
+    #[prost(message, optional, tag = "2")]
+    pub old: Option<KeyRecord>,
+    /// The new record; `None` to delete the key.
+    #[prost(message, optional, tag = "3")]
+    pub new: Option<KeyRecord>,
+}
+
+impl ChangeKey {
+    pub(crate) fn describe(&self) -> Option<String> {
+        let action = match (&self.old, &self.new) {
+            (_, None) => "revoke",
+            (None, Some(_)) => "create",
+            (Some(_), Some(_)) => "change",
+        };
+        Some(format!("{action} the access key {}", self.name))
+    }
+}
+
+/// Records that keys were used just now.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct RecordKeyUse {
+    /// The names of the keys, at most [`RecordKeyUse::NAMES_MAX`]. Those that no key has are ignored.
+    #[prost(string, repeated, tag = "1")]
+    pub names: Vec<String>,
+}
+
+impl RecordKeyUse {
+    /// The maximum number of names in a command.
+    pub const NAMES_MAX: usize = 256;
+}
+
+/// What apply needs to know of all keys.
+pub(crate) struct KeyIndex {
+    /// The access key ids in use.
+    ids: BTreeSet<String>,
+    /// The access version of each key, by its name.
+    versions: BTreeMap<String, Option<Bytes16>>,
+}
+
+impl KeyIndex {
+    /// Whether the key exists and has this version.
+    pub(crate) fn has(&self, key: &AccessVersion) -> bool {
+        self.versions.get(&key.name) == Some(&key.version)
+    }
+}
+
+fn ids<'a>(keys: impl IntoIterator<Item = &'a KeyRecord>) -> BTreeSet<String> {
+    keys.into_iter()
+        .flat_map(|key| &key.pairs)
+        .map(|pair| pair.access_key_id.clone())
+        .collect()
+}
+
+impl<R: Reader> Transaction<'_, R> {
+    /// Returns the index, and loads it on first use.
+    pub(crate) fn key_index(&mut self) -> Result<&mut KeyIndex> {
+        match &mut self.applier.keys {
+            Some(index) => Ok(index),
+            empty => {
+                let keys = read::keys(&self.rows)?;
+                let versions = keys
+                    .iter()
+                    .map(|key| (key.name.clone(), key.access_version))
+                    .collect();
+                Ok(empty.insert(KeyIndex {
+                    ids: ids(&keys),
+                    versions,
+                }))
+            }
+        }
+    }
+
+    pub(crate) fn record_key_use(&mut self, command: &RecordKeyUse) -> Result<Outcome> {
+        if command.names.len() > RecordKeyUse::NAMES_MAX {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let record = KeyUseRecord {
+            used_ms: self.now_ms,
+        };
+        for name in &command.names {
+            if self.key_index()?.versions.contains_key(name) {
+                self.rows.put(key::key_use(name), record.to_row());
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn change_key(
+        &mut self,
+        command: ChangeKey,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let ChangeKey { name, old, mut new } = command;
+        let is_invalid = new
+            .as_ref()
+            .is_some_and(|new| new.name != name || new.check().is_err());
+        if name.len() > 128 || is_invalid {
+            return Ok(Outcome::InvalidRecord);
+        }
+        let row = key::credential(&name);
+        let stored = self.record::<KeyRecord>(&row)?;
+        if let Some(new) = &mut new {
+            new.access_version = self.new_access_version();
+        }
+        let index = self.key_index()?;
+        let old_ids = ids(&stored);
+        let new_ids = ids(&new);
+        let refusal = match (&stored, &new) {
+            (None, _) if old.is_some() || new.is_none() => Some(KeyRefusal::NotFound),
+            (Some(_), Some(_)) if stored != old => Some(KeyRefusal::Changed),
+            (None, _) if index.versions.len() >= KEYS_MAX => Some(KeyRefusal::TooMany),
+            _ => new_ids
+                .difference(&old_ids)
+                .any(|id| index.ids.contains(id))
+                .then_some(KeyRefusal::IdTaken),
+        };
+        if let Some(refusal) = refusal {
+            return Ok(Outcome::KeyRefused(refusal));
+        }
+        for id in &old_ids {
+            index.ids.remove(id);
+        }
+        index.ids.extend(new_ids);
+        if let Some(new) = &new {
+            index.versions.insert(name.clone(), new.access_version);
+            self.rows.put(row, new.to_row());
+        } else {
+            index.versions.remove(&name);
+            self.rows.delete(row);
+            // Before generation 8 there is no such row, and all members must write the same.
+            let use_row = key::key_use(&name);
+            if self.record::<KeyUseRecord>(&use_row)?.is_some() {
+                self.rows.delete(use_row);
+            }
+        }
+        changes.push(Change::AccessKey {
+            name,
+            record: new.map(Arc::new),
+        });
+        Ok(Outcome::Done)
+    }
+}

@@ -1,5 +1,0 @@
-//! Encryption at rest.
-
-pub(crate) mod apply;
-pub(crate) mod command;
-pub(crate) mod record;

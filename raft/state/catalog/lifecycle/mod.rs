@@ -1,5 +1,0 @@
-//! Lifecycle rules and expiry.
-
-pub(crate) mod apply;
-pub(crate) mod command;
-pub(crate) mod record;

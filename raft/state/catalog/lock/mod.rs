@@ -1,4 +1,0 @@
-//! Object Lock: retentions and legal holds.
-
-pub(crate) mod apply;
-pub(crate) mod record;
