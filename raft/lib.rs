@@ -11,9 +11,10 @@ pub mod limits;
 pub mod metadata;
 pub mod state;
 
+pub use consensus::applied_state::AppliedState;
 #[cfg(sim)]
 pub use consensus::applier::Replayer;
-pub use consensus::applier::{AppliedState, GenerationGuard, OnFatal};
+pub use consensus::applier::{GenerationGuard, OnFatal};
 pub use consensus::durability::{DurabilityStats, Provenance};
 pub use consensus::group::{LastSeen, Peers, PendingResponse, RpcHandler, Unavailable};
 pub use consensus::lifetime::CancellationToken;
@@ -28,7 +29,7 @@ pub use metadata::{Metadata, MetadataInit, assemble};
 /// Exports for the fuzz targets.
 #[cfg(fuzzing)]
 pub mod fuzz {
-    pub use crate::consensus::applier::AppliedState;
+    pub use crate::consensus::applied_state::AppliedState;
     pub use crate::consensus::snapshot::{export, install};
 }
 

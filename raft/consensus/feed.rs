@@ -8,17 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use engine::FixedState;
-use tokio::sync::Notify;
 
 use crate::consensus::durability::Signals;
 use crate::consensus::freshness::digest::Digests;
 use crate::consensus::log_signals::LogSignals;
+use crate::consensus::watermark::Watermark;
 use crate::limits::CORES_PER_RECLAIMER;
 use crate::state::apply::Change;
 use crate::state::cluster::census::SharedCensus;
 use crate::state::command::Outcome;
-use crate::state::record::SettingsRecord;
-use crate::state::record::{Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry};
+use crate::state::record::{
+    Bytes16, EncryptionRecord, KeyRecord, Member, ReclaimEntry, SettingsRecord,
+};
 
 /// A message from apply to one core, in log order.
 #[derive(Debug)]
@@ -88,34 +89,6 @@ struct CoreProgress {
     announced: AtomicU64,
     /// The last index whose update the core has processed.
     seen: Watermark,
-}
-
-/// A log index that tasks of any core can wait for.
-#[derive(Debug, Default)]
-pub(crate) struct Watermark {
-    index: AtomicU64,
-    changed: Notify,
-}
-
-impl Watermark {
-    pub fn get(&self) -> u64 {
-        self.index.load(Ordering::Acquire)
-    }
-
-    pub fn set(&self, index: u64) {
-        self.index.store(index, Ordering::Release);
-        self.changed.notify_waiters();
-    }
-
-    pub async fn wait_for(&self, index: u64) {
-        loop {
-            let changed = self.changed.notified();
-            if self.get() >= index {
-                return;
-            }
-            changed.await;
-        }
-    }
 }
 
 impl Progress {

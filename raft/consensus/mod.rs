@@ -1,5 +1,6 @@
 //! Raft consensus: the log, replication of commands, and membership. Only this module uses openraft directly.
 
+pub(crate) mod applied_state;
 pub(crate) mod applier;
 pub(crate) mod compaction;
 pub(crate) mod durability;
@@ -23,3 +24,4 @@ pub mod snapshot;
 pub(crate) mod state_machine;
 pub(crate) mod types;
 pub mod wal;
+pub(crate) mod watermark;

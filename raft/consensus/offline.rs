@@ -7,7 +7,7 @@ use std::sync::Arc;
 use engine::io::random_u64;
 use openraft::BasicNode;
 
-use super::applier::AppliedState;
+use super::applied_state::AppliedState;
 use super::durability::rebuild::{rebuild, replay};
 pub use super::durability::roster::Roster;
 pub use super::durability::survey::DriveSurvey;

@@ -12,10 +12,10 @@ use engine::io::{preemption_point, spawn_worker, timeout};
 use engine::limits::DISK_TIMEOUT;
 use tokio::sync::oneshot;
 
-use crate::consensus::applier::AppliedState;
+use crate::consensus::applied_state::AppliedState;
 use crate::consensus::feed::Progress;
 use crate::limits::READ_QUEUE;
-use crate::state::kv::{Kv, Reader, Slice, Visit, WriteBehind};
+use crate::state::kv::{Kv, Reader, Slice, Snapshot, Visit, WriteBehind};
 use crate::{Error, Result};
 
 /// A consistent view of a store of any kind.
@@ -30,9 +30,6 @@ impl Reader for View<'_> {
         self.0.scan_with_tombstones(start, end, visit)
     }
 }
-
-/// A view that can be kept between reads.
-pub type Snapshot = Box<dyn Reader + Send>;
 
 /// The most point reads that share a snapshot. It keeps replaced rows in memory for as long as they take.
 const READS_PER_SNAPSHOT: usize = 32;

@@ -9,17 +9,17 @@ use std::sync::Arc;
 
 use engine::io::Spool;
 
-use super::applier::{AppliedState, Replayer};
+use super::applied_state::AppliedState;
+use super::applier::Replayer;
 use super::durability::checkpoint::{self, Checkpoint};
 use super::durability::log_error;
-use super::reader_pool::Snapshot;
 use super::snapshot::{self, Source};
 use super::types::{LogId, Payload};
 use super::wal::RecordLocation;
 use super::wal::salvage::{Run, SalvagedLog};
 use crate::state::cluster::recount;
 use crate::state::command::CommandKind;
-use crate::state::kv::{Batch, Kv, Reader};
+use crate::state::kv::{Batch, Kv, Reader, Snapshot};
 use crate::state::read;
 use crate::state::record::BackupRecord;
 use crate::{Error, Result};

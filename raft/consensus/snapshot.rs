@@ -20,7 +20,7 @@ use std::ops::ControlFlow;
 
 use engine::hash::Crc32c;
 
-use crate::consensus::applier::AppliedState;
+use crate::consensus::applied_state::AppliedState;
 use crate::state::apply::Overlay;
 use crate::state::cluster::recount::Recount;
 use crate::state::generation::{self, GENERATION};

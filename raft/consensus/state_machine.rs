@@ -10,7 +10,7 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
-use super::applier::AppliedState;
+use super::applied_state::AppliedState;
 use super::durability::copies::Copies;
 use super::durability::rebuild::{Rebuilder, next_index};
 use super::types::{LogId, StoredMembership, TypeConfig};

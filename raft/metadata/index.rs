@@ -9,12 +9,12 @@ use engine::placement::group::Group;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 
 use super::Metadata;
-use crate::consensus::reader_pool::{Snapshot, View};
+use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
 use crate::state::cluster::census::SharedCensus;
 use crate::state::cluster::index::{self, IndexEntry, ReferencedBlob};
 use crate::state::key::{self, RowKey, TAG_UPLOAD, TAG_VERSION, TAG_VERSION_PART};
-use crate::state::kv::{Reader, ScanBudget};
+use crate::state::kv::{Reader, ScanBudget, Snapshot};
 use crate::state::read;
 use crate::state::record::{BlobRecord, PartRecord, Record, ScrubRecord, VersionRecord};
 use crate::{Error, Result};

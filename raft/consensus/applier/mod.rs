@@ -17,40 +17,29 @@ use engine::drives::{IoSource, NodeDrives};
 use engine::ids::Origin;
 use engine::io::{Receiver, Sender, mailbox, now, preemption_point, sleep, spawn_worker};
 use engine::placement::home_core;
-pub use replayer::Replayer;
+pub use replayer::{Replayer, Store};
 use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
-use super::durability::rebuild::Store;
+use super::applied_state::AppliedState;
 use super::durability::{Trust, on_thread};
 use super::prefetch::{PrefetchedRows, Prefetcher, RecentWrites};
 use super::proposal::Commands;
-use super::reader_pool::Snapshot;
 use super::reconcile::StoreContents;
 use super::snapshot;
-use super::types::{Entry, LogId, Payload, StoredMembership};
-use super::wal::record::{Cursor, log_id_bytes, put_membership, take_membership};
+use super::types::{Entry, Payload, StoredMembership};
 use crate::consensus::feed::{Applied, Feed, Progress, distribute};
 use crate::limits::{APPLY_QUEUE, STORE_WRITE_INTERVAL};
 use crate::state::apply::{self, Change};
 use crate::state::cluster::census::Census;
-use crate::state::command::Stamp;
-use crate::state::command::{CommandKind, Outcome};
+use crate::state::command::{CommandKind, Outcome, Stamp};
 use crate::state::key::{APPLIED, DIGEST};
-use crate::state::kv::{Batch, Kv, Reader, WriteBehind};
-use crate::state::record::BlobRecord;
-use crate::state::record::{BackupRecord, Record, SettingsRecord};
+use crate::state::kv::{Batch, Kv, Snapshot, WriteBehind};
+use crate::state::record::{BackupRecord, BlobRecord, Record, SettingsRecord};
 use crate::state::{generation, read};
 
 /// A write to the store that takes longer than this counts as a stall, microseconds.
 const STALL_US: u64 = 10_000;
-/// The version of the applied-state row, and of the row layout as a whole. Version 1 had separate rows for current
-/// object versions, and version 2 had no placement index.
-const APPLIED_VERSION: u8 = 3;
-/// The length of that row for about five members, bytes.
-const USUAL_APPLIED_BYTES: usize = 256;
-const OLD_LAYOUT: &str = "cannot read a metadata store that was written by an earlier version: \
-    run that version, and copy the objects to a new cluster";
 
 /// The callback that reports a fatal error and stops the node.
 pub type OnFatal = Arc<dyn Fn(&str) + Send + Sync>;
@@ -82,98 +71,6 @@ impl GenerationGuard {
             return Ok(());
         }
         (self.record)(settings.generation())
-    }
-}
-
-/// How far the log has been applied to the store.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct AppliedState {
-    /// The last entry that was applied.
-    pub last: Option<LogId>,
-    /// The last membership that was applied.
-    pub membership: StoredMembership,
-}
-
-impl AppliedState {
-    /// Returns the index of the last applied entry; 0 if there is none.
-    pub(crate) fn last_index(&self) -> u64 {
-        self.last.map_or(0, |last| last.index)
-    }
-
-    /// Encodes the `s/applied` row: the version; two log ids, each preceded by a presence byte; the membership.
-    pub fn to_row(&self) -> Vec<u8> {
-        let mut row = Vec::with_capacity(USUAL_APPLIED_BYTES);
-        row.push(APPLIED_VERSION);
-        for id in [&self.last, self.membership.log_id()] {
-            row.push(u8::from(id.is_some()));
-            row.extend(id.as_ref().map(log_id_bytes).unwrap_or_default());
-        }
-        put_membership(&mut row, self.membership.membership());
-        row
-    }
-
-    /// Decodes a row.
-    ///
-    /// # Errors
-    /// The row is corrupt or has another version.
-    pub fn from_row(row: &[u8]) -> crate::Result<AppliedState> {
-        if matches!(row.first(), Some(1 | 2)) {
-            return Err(crate::Error::Refused(OLD_LAYOUT.to_owned()));
-        }
-        AppliedState::parse(row).ok_or(crate::Error::Corrupt {
-            what: "applied state",
-            why: "it does not parse",
-        })
-    }
-
-    fn parse(row: &[u8]) -> Option<AppliedState> {
-        let mut cursor = Cursor(row);
-        if cursor.byte()? != APPLIED_VERSION {
-            return None;
-        }
-        let mut ids = [None, None];
-        for id in &mut ids {
-            if cursor.byte()? != 0 {
-                *id = Some(cursor.log_id()?);
-            }
-        }
-        let membership = take_membership(&mut cursor)?;
-        if !cursor.0.is_empty() {
-            return None;
-        }
-        let [last, membership_log_id] = ids;
-        Some(AppliedState {
-            last,
-            membership: StoredMembership::new(membership_log_id, membership),
-        })
-    }
-
-    /// Reads the applied state from a store; returns the default if there is none.
-    ///
-    /// # Errors
-    /// The store fails, or the row is corrupt.
-    pub fn read(reader: &(impl Reader + ?Sized)) -> crate::Result<AppliedState> {
-        reader
-            .get(APPLIED)?
-            .map_or(Ok(AppliedState::default()), |row| {
-                AppliedState::from_row(&row)
-            })
-    }
-
-    /// Like [`AppliedState::read`], but decodes only the index of the last entry; 0 if there is none.
-    ///
-    /// # Errors
-    /// The store fails, or the row is corrupt.
-    pub(crate) fn read_index(reader: &impl Reader) -> crate::Result<u64> {
-        let Some(row) = reader.get(APPLIED)? else {
-            return Ok(0);
-        };
-        if let Some(rest) = row.strip_prefix(&[APPLIED_VERSION, 1])
-            && let Some(last) = Cursor(rest).log_id()
-        {
-            return Ok(last.index);
-        }
-        Ok(AppliedState::from_row(&row)?.last_index())
     }
 }
 

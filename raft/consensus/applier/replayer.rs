@@ -1,17 +1,57 @@
-//! Applies entries to a store that no running node uses, exactly as the apply thread would.
+//! Works on a store that no running node uses: restores its rows, and applies entries exactly as the apply thread would.
 
 use std::sync::Arc;
 
 use engine::drives::{Disk, NodeDrives};
-use engine::io::mailbox;
+use engine::io::{Receiver, mailbox};
+use futures_lite::future::BoxedLocal;
 
-use super::{AppliedState, ApplyThread, GenerationGuard};
+use super::{ApplyThread, GenerationGuard};
 use crate::Result;
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::durability::on_thread;
 use crate::consensus::feed::Progress;
 use crate::consensus::prefetch::RecentWrites;
+use crate::consensus::snapshot::{self, Source};
 use crate::consensus::types::Entry;
 use crate::state::apply::Applier;
 use crate::state::kv::{Kv, WriteBehind};
+
+/// A store of any type. Its operations begin at once, on threads of their own.
+pub trait Store: Send + Sync {
+    /// Replaces all rows with those of a verified checkpoint, or with none.
+    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>>;
+
+    /// Applies entries until their sender is dropped.
+    fn replay(self: Arc<Self>, entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>>;
+
+    /// See [`Kv::scrub`].
+    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>>;
+}
+
+impl<K: Kv> Store for K {
+    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("store-scrub", async move || self.scrub()))
+    }
+
+    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("rebuild", async move || {
+            // This frees the space of the old rows first.
+            self.replace(&mut std::iter::empty())?;
+            checkpoint.map_or(Ok(()), |mut source| snapshot::restore(&*self, &mut source))
+        }))
+    }
+
+    fn replay(self: Arc<Self>, mut entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>> {
+        Box::pin(on_thread("rebuild", async move || {
+            let mut replayer = Replayer::new(self)?;
+            while let Some(entries) = entries.recv().await {
+                replayer.apply(&entries).await?;
+            }
+            Ok(())
+        }))
+    }
+}
 
 /// Applies entries to a store that nothing else writes. Its calls block.
 pub struct Replayer<K>(ApplyThread<K>);

@@ -1,13 +1,12 @@
 //! Tests of the apply thread.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Context, Poll, Waker};
 
 use super::*;
 use crate::consensus::proposal::Proposal;
-use crate::consensus::types::{Membership, log_id};
+use crate::consensus::types::log_id;
 use crate::state::command::{Command, CommandKind, CreateBucket};
-use crate::state::kv::MemoryKv;
+use crate::state::kv::{MemoryKv, Reader};
 
 /// Creates the apply thread's state for a node with one core.
 fn thread<K: Kv>(kv: K, applied: AppliedState) -> ApplyThread<K> {
@@ -139,63 +138,3 @@ fn a_snapshot_with_a_mismatched_applied_state_is_refused() {
         );
     }
 }
-
-#[test]
-fn the_bytes_of_the_applied_state_are_frozen() {
-    let nodes = BTreeMap::from([(
-        1,
-        openraft::BasicNode {
-            addr: "a:1".to_owned(),
-        },
-    )]);
-    let members =
-        Membership::new(vec![BTreeSet::from([1])], nodes).expect("a voter that is a node");
-    let state = AppliedState {
-        last: Some(log_id(3, 1, 9)),
-        membership: StoredMembership::new(Some(log_id(1, 1, 0)), members),
-    };
-    assert_eq!(hex::encode(state.to_row()), GOLDEN);
-    assert_eq!(
-        AppliedState::from_row(&state.to_row()).expect("decodes"),
-        state
-    );
-    let empty = AppliedState::default();
-    assert_eq!(
-        AppliedState::from_row(&empty.to_row()).expect("decodes"),
-        empty
-    );
-}
-
-#[test]
-fn a_truncated_or_later_version_applied_state_is_refused() {
-    let row = AppliedState {
-        last: Some(log_id(3, 1, 9)),
-        ..AppliedState::default()
-    }
-    .to_row();
-    for len in 0..row.len() {
-        assert!(AppliedState::from_row(&row[..len]).is_err(), "cut at {len}");
-    }
-    assert!(AppliedState::from_row(&[&[4], &row[1..]].concat()).is_err());
-    assert!(AppliedState::from_row(&[&row[..], &[0]].concat()).is_err());
-}
-
-/// Its blobs are in no placement index, so the inventory would delete them all as orphans.
-#[test]
-fn a_store_of_an_earlier_layout_is_refused_with_advice() {
-    for version in [1, 2] {
-        let kv = MemoryKv::new();
-        let mut batch = Batch::default();
-        batch.put(
-            APPLIED,
-            [&[version], &hex::decode(GOLDEN).expect("hex")[1..]].concat(),
-        );
-        kv.write(batch).expect("writes");
-        assert_eq!(
-            AppliedState::read(&kv.snapshot()),
-            Err(crate::Error::Refused(OLD_LAYOUT.to_owned()))
-        );
-    }
-}
-
-const GOLDEN: &str = "0301030000000000000001000000000000000900000000000000010100000000000000010000000000000000000000000000000100000001000000010000000000000001000000010000000000000003000000613a31";

@@ -19,18 +19,19 @@ use std::time::Duration;
 use engine::drives::NodeDrives;
 use engine::io::{File, Instant, Spool, now, sleep, sync_dir, timeout, unix_ms};
 
-use super::checkpoint::{self, Checkpoint};
+use super::checkpoint::{self, Checkpoint, Checkpoints};
 use super::rebuild::{Rebuilder, find_base};
 use super::{DurabilityStats, Provenance, Signals, Trust, on_thread};
 use crate::consensus::group::{ProposalResult, RaftHandle};
 use crate::consensus::proposal::Proposal;
-use crate::consensus::reader_pool::{Readers, Snapshot};
+use crate::consensus::reader_pool::Readers;
 use crate::consensus::snapshot::{Exported, export_and_recount};
 use crate::consensus::wal::Wal;
 use crate::limits::{CHECK_RETRY_DELAY, COMMAND_TIMEOUT, DURABILITY_INTERVAL};
 use crate::state::cluster::check::{Agreement, CheckRecord, compare};
 use crate::state::command::{CheckRows, Command, CommandKind};
 use crate::state::generation::CHECK_GENERATION;
+use crate::state::kv::Snapshot;
 use crate::state::record::BackupRecord;
 use crate::state::{key, read};
 use crate::{Error, Result};
@@ -43,9 +44,6 @@ const FOLLOWER_DELAY: Duration = DURABILITY_INTERVAL.saturating_mul(4);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// During an upgrade, this many segments of the log are kept for the store of the earlier version.
 const ROLLBACK_SEGMENTS: usize = 16;
-
-/// The verified checkpoints of the data directory, oldest first.
-pub type Checkpoints = Rc<RefCell<Vec<Checkpoint>>>;
 
 /// The task that checks the rows.
 pub struct Checker {

@@ -1,12 +1,14 @@
 //! Checkpoint files: backup streams that lie beside a log, and are named after the index of their last entry.
 
+use std::cell::RefCell;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use engine::io::{Spool, list_inodes, remove_file, rename, sync_dir};
 
 use super::on_thread;
-use crate::consensus::applier::AppliedState;
+use crate::consensus::applied_state::AppliedState;
 use crate::consensus::snapshot::{self, Source};
 use crate::consensus::types::LogId;
 use crate::state::kv::Kv;
@@ -31,6 +33,9 @@ pub struct Checkpoint {
     /// The epoch in its rows, which each recovery raises.
     pub epoch: u32,
 }
+
+/// The verified checkpoints of the data directory, oldest first.
+pub type Checkpoints = Rc<RefCell<Vec<Checkpoint>>>;
 
 /// Returns the path of the checkpoint at a log index.
 pub fn path(directory: &Path, index: u64) -> PathBuf {

@@ -19,8 +19,7 @@ use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{Layout, Role};
 use futures_lite::future;
 
-use super::checker::Checkpoints;
-use super::checkpoint::Checkpoint;
+use super::checkpoint::{Checkpoint, Checkpoints};
 use super::follower::{Follower, copy_entries, remove_copy};
 use super::roster::{self, Roster};
 use super::{DurabilityStats, Provenance, log_error};

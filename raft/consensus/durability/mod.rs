@@ -25,8 +25,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use engine::io::spawn_worker;
 use tokio::sync::{Notify, oneshot};
 
-use super::feed::Watermark;
-use super::reader_pool::Snapshot;
+use super::watermark::Watermark;
+use crate::state::kv::Snapshot;
 use crate::state::record::{Member, SettingsRecord};
 use crate::{Error, Result};
 

@@ -7,56 +7,19 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::io::{Permit, Receiver, Semaphore, Spool, mailbox, now, sleep};
-use futures_lite::future::BoxedLocal;
+use engine::io::{Permit, Semaphore, Spool, mailbox, now, sleep};
 
 use super::checkpoint::{self, Checkpoint};
-use super::{is_unreadable, log_error, on_thread};
-use crate::consensus::applier::{AppliedState, ApplierHandle, OnFatal, Replayer};
+use super::{is_unreadable, log_error};
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::applier::{ApplierHandle, OnFatal, Store};
 use crate::consensus::feed::Progress;
 use crate::consensus::group::RaftHandle;
-use crate::consensus::snapshot::{self, Source};
-use crate::consensus::types::{Entry, LogId};
+use crate::consensus::snapshot::Source;
+use crate::consensus::types::LogId;
 use crate::consensus::wal::Wal;
 use crate::limits::DURABILITY_INTERVAL;
-use crate::state::kv::Kv;
 use crate::{Error, Result};
-
-/// A store of any type. Its operations begin at once, on threads of their own.
-pub trait Store: Send + Sync {
-    /// Replaces all rows with those of a verified checkpoint, or with none.
-    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>>;
-
-    /// Applies entries until their sender is dropped.
-    fn replay(self: Arc<Self>, entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>>;
-
-    /// See [`Kv::scrub`].
-    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>>;
-}
-
-impl<K: Kv> Store for K {
-    fn scrub_files(self: Arc<Self>) -> BoxedLocal<Result<()>> {
-        Box::pin(on_thread("store-scrub", async move || self.scrub()))
-    }
-
-    fn restore(self: Arc<Self>, checkpoint: Option<Source>) -> BoxedLocal<Result<()>> {
-        Box::pin(on_thread("rebuild", async move || {
-            // This frees the space of the old rows first.
-            self.replace(&mut std::iter::empty())?;
-            checkpoint.map_or(Ok(()), |mut source| snapshot::restore(&*self, &mut source))
-        }))
-    }
-
-    fn replay(self: Arc<Self>, mut entries: Receiver<Vec<Entry>>) -> BoxedLocal<Result<()>> {
-        Box::pin(on_thread("rebuild", async move || {
-            let mut replayer = Replayer::new(self)?;
-            while let Some(entries) = entries.recv().await {
-                replayer.apply(&entries).await?;
-            }
-            Ok(())
-        }))
-    }
-}
 
 /// Returns the index of the entry after `last`.
 pub fn next_index(last: Option<LogId>) -> u64 {

@@ -18,7 +18,8 @@ use std::time::Duration;
 use engine::io::{Instant, Spool, now, random_u64, sleep, spawn};
 
 use super::message::{SnapshotAck, SnapshotChunk};
-use crate::consensus::applier::{AppliedState, ApplierHandle};
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::applier::ApplierHandle;
 use crate::consensus::types::{LogId, Vote};
 use crate::limits::{SNAPSHOT_CHUNK_BYTES, SNAPSHOT_CHUNKS_IN_FLIGHT, TRANSFER_STALL_TIMEOUT};
 

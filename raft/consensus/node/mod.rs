@@ -26,9 +26,11 @@ use openraft::errors::Fatal;
 use openraft::{BasicNode, Config, Raft, ServerState, SnapshotPolicy};
 pub use stats::Stats;
 
-use super::applier::{self, AppliedState, ApplierHandle, GenerationGuard, OnFatal};
+use super::applied_state::AppliedState;
+use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
-use super::durability::checker::{Checker, CheckerState, Checkpoints, initial_trust};
+use super::durability::checker::{Checker, CheckerState, initial_trust};
+use super::durability::checkpoint::Checkpoints;
 use super::durability::copies::Copies;
 use super::durability::rebuild::Rebuilder;
 use super::durability::{Provenance, log_error};
@@ -39,8 +41,7 @@ use super::group::{
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
-use super::proposer::Submission;
-use super::proposer::{self, ProposalCounts};
+use super::proposer::{self, ProposalCounts, Submission};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
 use super::state_machine::StateMachine;
 use super::types::TypeConfig;

@@ -18,7 +18,7 @@
 //!
 //! The table for the log itself is in `wal/recovery.rs`.
 
-use super::applier::AppliedState;
+use super::applied_state::AppliedState;
 use super::types::LogId;
 use super::wal::Wal;
 use crate::state::kv::{Kv, Reader};

@@ -8,7 +8,8 @@ use std::sync::mpsc;
 use engine::io::oneshot;
 
 use super::*;
-use crate::consensus::applier::{AppliedState, Replayer};
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::applier::Replayer;
 use crate::consensus::durability::Trust;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::snapshot::{Source, export};

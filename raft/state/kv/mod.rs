@@ -28,6 +28,9 @@ pub use self::memory::MemoryKv;
 pub use self::write_behind::{LayeredSnapshot, WriteBehind};
 use crate::Result;
 
+/// A view of a store of any type, which can be kept between reads.
+pub type Snapshot = Box<dyn Reader + Send>;
+
 /// A scan's callback, which receives each row's key and value. `Break` ends the scan.
 pub type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>> + 'a;
 

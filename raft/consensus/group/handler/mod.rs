@@ -30,7 +30,7 @@ use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;
 use super::validate::{Claims, SenderRole};
 use super::{Monitor, RaftHandle, validate};
-use crate::consensus::applier::AppliedState;
+use crate::consensus::applied_state::AppliedState;
 use crate::consensus::freshness::{Evidence, OwnState, PeerClaim, Verdict, judge};
 use crate::consensus::proposal::Proposal;
 use crate::consensus::reader_pool::Readers;
