@@ -6,17 +6,16 @@
 //! serve a stale read. A follower's request carries its vote and so counts as that follower's
 //! confirmation: with three voters, the leader asks nobody else.
 
-use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use engine::io::{now, sleep, spawn_urgent, timeout};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
-use tokio::sync::Notify;
 
 use super::message::{Probe, ReadIndex, ReadRequest, RpcKind};
-use super::network::message;
+use super::peers::message;
+use super::protocol::Answer;
 use super::{LEADER_RETRY_PAUSE, RaftHandle};
 use crate::consensus::types::{LeaderId, Vote};
 use crate::{Error, Result};
@@ -29,24 +28,6 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Witness {
     pub member: u64,
     pub leader: LeaderId,
-}
-
-/// The leader's rounds of confirmation. Each read begins a round, and a probe answers all rounds that began before it was
-/// sent. At most one probe per voter is in flight, however many reads wait.
-#[derive(Default)]
-pub struct Confirmations {
-    latest_round: Cell<u64>,
-    voters: RefCell<BTreeMap<u64, Answer>>,
-    answered: Notify,
-}
-
-/// The result of the last probe of a voter.
-#[derive(Clone, Copy, Default)]
-struct Answer {
-    round: u64,
-    /// The voter's vote; `None` if it did not answer, or may have forgotten a later vote.
-    leader: Option<LeaderId>,
-    is_probe_in_flight: bool,
 }
 
 impl RaftHandle {

@@ -44,7 +44,6 @@ use super::proposal::Proposal;
 use super::proposer::{self, ProposalCounts, Submission};
 use super::reconcile::{self, LogContents, StartAction, StoreContents};
 use super::state_machine::StateMachine;
-use super::types::TypeConfig;
 use super::wal::{Wal, WalConfig};
 use crate::consensus::feed::{Feed, Progress};
 use crate::consensus::reader_pool::{self, Readers};
@@ -233,8 +232,6 @@ pub(crate) fn start_threads<K: Kv>(
     };
     Ok((init, cores))
 }
-
-pub(crate) type Group = Raft<TypeConfig, StateMachine>;
 
 /// A running node of the group, on its Raft core.
 #[derive(Clone)]

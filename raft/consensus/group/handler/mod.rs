@@ -24,7 +24,7 @@ use super::message::{
     Append, AppendReply, LastSeen, Probe, ProposeReply, ReadIndex, ReadRequest, RequestVote,
     RpcKind, SnapshotAck, SnapshotChunk, TransferLeader, VoteReply,
 };
-use super::network::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
+use super::peers::{RPC_TIMEOUT, SNAPSHOT_TIMEOUT, decode, message};
 use super::pipeline::last_of;
 use super::read_index::Witness;
 use super::snapshot_transfer::Incoming;

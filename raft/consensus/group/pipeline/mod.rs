@@ -5,16 +5,15 @@
 //! so that the entries that accumulate meanwhile share a message and a sync.
 //!
 //! A request that only announces a commit is held back for up to [`COMMIT_DELAY`], and dropped if the next entry
-//! carries the news meanwhile. It is sent at once to a member that waits for it ([`AwaitedCommits`]).
+//! carries the news meanwhile. It is sent at once to a member that waits for it ([`AwaitedCommits`](super::protocol::AwaitedCommits)).
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use engine::io::{WaitQueue, timeout};
+use engine::io::timeout;
 use engine::limits::LINK_BULK_BYTES;
 use futures_lite::future::BoxedLocal;
 use futures_lite::{FutureExt, Stream, StreamExt, stream};
@@ -22,7 +21,8 @@ use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
 
 use super::message::{Append, AppendReply, RpcKind};
-use super::network::{ProtocolState, RPC_TIMEOUT, message, send, unreachable_error};
+use super::peers::{RPC_TIMEOUT, message, send, unreachable_error};
+use super::protocol::ProtocolState;
 use super::validate;
 use crate::consensus::types::{Entry, LogId, Payload, TypeConfig};
 use crate::consensus::wal::record::{MAX_PAYLOAD_BYTES, entry_bytes};
@@ -38,35 +38,6 @@ type AppendRequest = AppendEntriesRequest<TypeConfig>;
 type PendingAppend = BoxedLocal<io::Result<AppendEntriesResponse<TypeConfig>>>;
 /// The result of one request, in the form that openraft expects.
 pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>;
-
-/// For each member, the last log index that it waits to apply: that of its own proposal, or of a read.
-#[derive(Default)]
-pub(super) struct AwaitedCommits {
-    indexes: RefCell<BTreeMap<u64, u64>>,
-    raised: WaitQueue,
-}
-
-impl AwaitedCommits {
-    /// Records that a member waits until it has applied `index`.
-    pub(super) fn raise(&self, member: u64, index: u64) {
-        let mut indexes = self.indexes.borrow_mut();
-        let awaited = indexes.entry(member).or_default();
-        if index > *awaited {
-            *awaited = index;
-            self.raised.wake_all();
-        }
-    }
-
-    /// Completes when a member waits for a later commit than that of `index`.
-    async fn exceeds(&self, member: u64, index: u64) {
-        let check = || {
-            let indexes = self.indexes.borrow();
-            indexes.get(&member).filter(|awaited| **awaited > index)?;
-            Some(())
-        };
-        self.raised.wait_for(check).await;
-    }
-}
 
 /// Whether a member should learn at once that the entry is committed.
 fn is_awaited_by(entry: &Entry, member: u64) -> bool {

@@ -1,0 +1,163 @@
+//! The state of the protocol that a member keeps beside openraft's: clocks, deadlines, confirmations and awaited commits.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use engine::io::{Instant, WaitQueue, now};
+use tokio::sync::Notify;
+
+use super::Fence;
+use super::clock::Clocks;
+use super::deadline::{Deadlines, SteadyTime};
+use super::message::{ClockReading, PeerState, Probe, RpcKind};
+use super::peers::{Peers, call, message};
+use crate::consensus::feed::Progress;
+use crate::consensus::types::LeaderId;
+
+/// The state that this member's senders and handlers share.
+pub struct ProtocolState {
+    /// The other members.
+    pub peers: Rc<dyn Peers>,
+    /// Cleared before the first message to or from another member.
+    pub alone: Arc<AtomicBool>,
+    /// How far the log is applied.
+    pub progress: Arc<Progress>,
+    /// This node's permission to take part in Raft.
+    pub fence: Fence,
+    /// The members' clocks.
+    pub clocks: RefCell<Clocks>,
+    /// The leader's rounds of confirmation for reads.
+    pub(super) confirmations: Confirmations,
+    /// The commits that the leader must announce at once.
+    pub(super) awaited_commits: AwaitedCommits,
+    /// The deadlines of commands.
+    pub(super) deadlines: RefCell<Deadlines>,
+    /// The nonce of this process.
+    process: u64,
+}
+
+impl ProtocolState {
+    /// Creates the state of a member that has exchanged no message yet.
+    pub fn new(
+        peers: Rc<dyn Peers>,
+        alone: Arc<AtomicBool>,
+        progress: Arc<Progress>,
+        fence: Fence,
+        process: u64,
+    ) -> ProtocolState {
+        ProtocolState {
+            peers,
+            alone,
+            progress,
+            fence,
+            clocks: RefCell::default(),
+            confirmations: Confirmations::default(),
+            awaited_commits: AwaitedCommits::default(),
+            deadlines: RefCell::default(),
+            process,
+        }
+    }
+
+    /// Requests a member's state, and records its clock. Returns `None` if it does not answer within `limit`.
+    pub(super) async fn probe(
+        &self,
+        member: u64,
+        probe: Probe,
+        limit: Duration,
+    ) -> Option<PeerState> {
+        let request = message(RpcKind::Probe, &probe, &[]);
+        let sent = self.steady_now();
+        let state = call(&*self.peers, member, request, RpcKind::PeerState, limit).await;
+        let state: PeerState = state
+            .inspect_err(|error| tracing::debug!("cannot probe member {member}: {error}"))
+            .ok()?;
+        self.record_clock(member, Some(state.unix_ms));
+        self.record_monotonic(member, state.monotonic, sent);
+        Some(state)
+    }
+
+    /// Returns a time of this process's monotonic clock as a message.
+    pub(super) fn reading(&self, time: Instant) -> ClockReading {
+        ClockReading {
+            process: self.process,
+            nanos: time.as_nanos(),
+        }
+    }
+
+    /// Returns the current time on the clock against which this node checks deadlines.
+    pub(super) fn steady_now(&self) -> SteadyTime {
+        self.deadlines.borrow().steady(now())
+    }
+
+    /// Records the monotonic clock in a member's response to a request that was sent at `sent`.
+    pub(super) fn record_monotonic(
+        &self,
+        member: u64,
+        reading: Option<ClockReading>,
+        sent: SteadyTime,
+    ) {
+        if let Some(reading) = reading {
+            self.deadlines
+                .borrow_mut()
+                .record_response(member, reading, sent, now());
+        }
+    }
+
+    /// Records the clock reading in a member's response. Earlier versions send none.
+    pub(super) fn record_clock(&self, member: u64, unix_ms: Option<u64>) {
+        if let Some(unix_ms) = unix_ms {
+            self.clocks.borrow_mut().record(member, unix_ms, now());
+        }
+    }
+}
+
+/// The leader's rounds of confirmation. Each read begins a round, and a probe answers all rounds that began before it was
+/// sent. At most one probe per voter is in flight, however many reads wait.
+#[derive(Default)]
+pub(super) struct Confirmations {
+    pub latest_round: Cell<u64>,
+    pub voters: RefCell<BTreeMap<u64, Answer>>,
+    pub answered: Notify,
+}
+
+/// The result of the last probe of a voter.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Answer {
+    pub round: u64,
+    /// The voter's vote; `None` if it did not answer, or may have forgotten a later vote.
+    pub leader: Option<LeaderId>,
+    pub is_probe_in_flight: bool,
+}
+
+/// For each member, the last log index that it waits to apply: that of its own proposal, or of a read.
+#[derive(Default)]
+pub(super) struct AwaitedCommits {
+    indexes: RefCell<BTreeMap<u64, u64>>,
+    raised: WaitQueue,
+}
+
+impl AwaitedCommits {
+    /// Records that a member waits until it has applied `index`.
+    pub(super) fn raise(&self, member: u64, index: u64) {
+        let mut indexes = self.indexes.borrow_mut();
+        let awaited = indexes.entry(member).or_default();
+        if index > *awaited {
+            *awaited = index;
+            self.raised.wake_all();
+        }
+    }
+
+    /// Completes when a member waits for a later commit than that of `index`.
+    pub(super) async fn exceeds(&self, member: u64, index: u64) {
+        let check = || {
+            let indexes = self.indexes.borrow();
+            indexes.get(&member).filter(|awaited| **awaited > index)?;
+            Some(())
+        };
+        self.raised.wait_for(check).await;
+    }
+}
