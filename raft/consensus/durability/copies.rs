@@ -22,9 +22,8 @@ use futures_lite::future;
 use super::checkpoint::{Checkpoint, Checkpoints};
 use super::follower::{Follower, copy_entries, remove_copy};
 use super::roster::{self, Roster};
-use super::{DurabilityStats, Provenance, log_error};
+use super::{DurabilityStats, Provenance, RaftStatus, log_error};
 use crate::consensus::feed::Progress;
-use crate::consensus::group::RaftHandle;
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::{COPY_STALL_TIMEOUT, DURABILITY_INTERVAL};
@@ -162,7 +161,7 @@ impl Copies {
     }
 
     /// Starts keeping the copies. For the only voter, returns once the rosters are true.
-    pub async fn start(self: &Rc<Self>, raft: RaftHandle) {
+    pub async fn start(self: &Rc<Self>, raft: impl RaftStatus + 'static) {
         let mut topology = Topology::default();
         let deadline = now() + START_TIMEOUT;
         loop {
@@ -179,7 +178,7 @@ impl Copies {
         spawn_urgent(self.clone().manage(raft, topology));
     }
 
-    async fn manage(self: Rc<Self>, raft: RaftHandle, mut topology: Topology) {
+    async fn manage(self: Rc<Self>, raft: impl RaftStatus, mut topology: Topology) {
         while raft.is_running() {
             let wakeup = future::or(
                 self.attention.wait(),
@@ -463,7 +462,7 @@ impl Copies {
     }
 
     /// Lets the copies catch up, and writes a new roster if the last one no longer describes them.
-    async fn publish(&self, raft: &RaftHandle, topology: &Topology) {
+    async fn publish(&self, raft: &impl RaftStatus, topology: &Topology) {
         let is_only_voter = raft.is_only_voter();
         self.is_synchronous
             .update(|was_synchronous| was_synchronous || is_only_voter);

@@ -66,6 +66,15 @@ pub struct DurabilityStats {
     pub rebuilds: u64,
 }
 
+/// What the rebuilder and the copies need to know about the Raft instance, which is itself built on them.
+pub trait RaftStatus {
+    /// Returns whether the local Raft instance is still running.
+    fn is_running(&self) -> bool;
+
+    /// Returns whether this node is the only voter, and so a quorum on its own.
+    fn is_only_voter(&self) -> bool;
+}
+
 /// Whether the rows can be believed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Trust {

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use engine::io::{Permit, Semaphore, Spool, mailbox, now, sleep};
 
 use super::checkpoint::{self, Checkpoint};
-use super::{is_unreadable, log_error};
+use super::{RaftStatus, is_unreadable, log_error};
 use crate::consensus::applied_state::AppliedState;
 use crate::consensus::applier::{ApplierHandle, OnFatal, Store};
 use crate::consensus::feed::Progress;
-use crate::consensus::group::RaftHandle;
 use crate::consensus::snapshot::Source;
 use crate::consensus::types::LogId;
 use crate::consensus::wal::Wal;
@@ -169,7 +168,7 @@ impl Rebuilder {
     }
 
     /// Heals the damage that reads find, until Raft stops.
-    pub async fn watch(self: Rc<Self>, raft: RaftHandle) {
+    pub async fn watch(self: Rc<Self>, raft: impl RaftStatus) {
         while raft.is_running() && self.heal().await.is_ok() {
             sleep(DURABILITY_INTERVAL).await;
         }

@@ -16,6 +16,7 @@ use super::deadline::SteadyTime;
 use super::message::{ProposalResult, Propose, ProposeReply, RpcKind};
 use super::peers::{LEADER_CHECK_INTERVAL, RPC_TIMEOUT, decode_response, message};
 use super::protocol::ProtocolState;
+use crate::consensus::durability::RaftStatus;
 use crate::consensus::proposal::Proposal;
 use crate::consensus::state_machine::StateMachine;
 use crate::consensus::types::TypeConfig;
@@ -215,6 +216,16 @@ impl RaftHandle {
             }
         });
         Box::pin(async { result.await.unwrap_or(ProposalResult::Unknown) })
+    }
+}
+
+impl RaftStatus for RaftHandle {
+    fn is_running(&self) -> bool {
+        RaftHandle::is_running(self)
+    }
+
+    fn is_only_voter(&self) -> bool {
+        RaftHandle::is_only_voter(self)
     }
 }
 
