@@ -13,7 +13,6 @@
 pub(crate) mod checker;
 pub(crate) mod checkpoint;
 pub(crate) mod copies;
-mod follower;
 pub(crate) mod rebuild;
 pub(crate) mod roster;
 pub(crate) mod survey;

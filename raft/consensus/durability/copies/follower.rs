@@ -13,10 +13,10 @@ use engine::limits::FILE_CHECK_INTERVAL;
 use futures_lite::future;
 use openraft::storage::IOFlushed;
 
-use super::checkpoint::{self, Checkpoint};
-use super::copies::Copies;
-use super::rebuild::next_index;
-use super::roster;
+use super::Copies;
+use crate::consensus::durability::checkpoint::{self, Checkpoint};
+use crate::consensus::durability::rebuild::next_index;
+use crate::consensus::durability::{log_error, roster};
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;
@@ -149,7 +149,7 @@ impl Follower {
             Ok(log) if last_in_common(&copies.primary, &log).is_some() => return Ok(log),
             Ok(log) => log.release().await,
             Err(error) => {
-                let cause = super::log_error(error);
+                let cause = log_error(error);
                 let crate::Error::Lost(cause) = cause else {
                     return Err(io::Error::other(cause));
                 };

@@ -6,6 +6,8 @@
 //! A copy is waited for from before a roster lists it until after a roster has left it out. One that stalls is left out
 //! until it has caught up. One whose drive fails, hangs or fills up moves to another drive.
 
+mod follower;
+
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,10 +19,10 @@ use engine::drives::{Disk, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn, spawn_urgent, timeout};
 use engine::limits::DISK_TIMEOUT;
 use engine::placement::layout::{Layout, Role};
+use follower::{Follower, copy_entries, remove_copy};
 use futures_lite::future;
 
 use super::checkpoint::{Checkpoint, Checkpoints};
-use super::follower::{Follower, copy_entries, remove_copy};
 use super::roster::{self, Roster};
 use super::{DurabilityStats, Provenance, RaftStatus, log_error};
 use crate::consensus::feed::Progress;
@@ -275,7 +277,7 @@ impl Copies {
         stats.wanted_copies = self.wanted.get();
     }
 
-    pub(super) fn config_for(&self, disk: &Arc<Disk>) -> WalConfig {
+    fn config_for(&self, disk: &Arc<Disk>) -> WalConfig {
         WalConfig {
             directory: roster::copy_directory(disk.path(), self.provenance.lineage),
             disk: disk.clone(),
@@ -284,13 +286,13 @@ impl Copies {
         }
     }
 
-    pub(super) fn newest_checkpoint(&self) -> Option<Checkpoint> {
+    fn newest_checkpoint(&self) -> Option<Checkpoint> {
         let newest = self.checkpoints.borrow().last().cloned();
         newest.filter(|newest| self.primary.continues(Some(newest.last)))
     }
 
     /// Waits until a copy that ends at `last` should be written again, or is stopped.
-    pub(super) async fn wait_for_work(&self, follower: &Follower, last: Option<LogId>) {
+    async fn wait_for_work(&self, follower: &Follower, last: Option<LogId>) {
         let round = self.round.get();
         let is_due = || (self.round.get() != round || follower.is_stopped.get()).then_some(());
         if self.is_synchronous.get() {
@@ -301,7 +303,7 @@ impl Copies {
         }
     }
 
-    pub(super) fn note_progress(&self) {
+    fn note_progress(&self) {
         let followers = self.followers.borrow();
         let required = followers
             .iter()
@@ -316,7 +318,7 @@ impl Copies {
         self.advanced.wake_all();
     }
 
-    pub(super) fn note_failure(&self, follower: &Follower) {
+    fn note_failure(&self, follower: &Follower) {
         self.failed_at.borrow_mut().insert(follower.drive, now());
         follower.stop();
         self.advanced.wake_all();
@@ -324,13 +326,13 @@ impl Copies {
     }
 
     /// Asks for a new checkpoint after an error that may lie in the data directory's files.
-    pub(super) fn doubt(&self, error: &io::Error) {
+    fn doubt(&self, error: &io::Error) {
         if error.kind() != io::ErrorKind::StorageFull {
             self.progress.durability.lock().wants_check = true;
         }
     }
 
-    pub(super) fn wake_manager(&self) {
+    fn wake_manager(&self) {
         self.attention.notify();
     }
 
