@@ -447,6 +447,12 @@ impl<K: Kv> ApplyThread<K> {
     }
 
     async fn apply(&mut self, mut entries: &[Entry]) -> crate::Result<()> {
+        if let Some(last) = self.applied.last {
+            // After a crash, the store may be older than the newest checkpoint. If it is rebuilt during the start, it
+            // then has entries that Raft has yet to replay.
+            let known = entries.partition_point(|entry| entry.log_id.index <= last.index);
+            entries = &entries[known..];
+        }
         while !entries.is_empty() {
             let count = self.apply_batch(entries).await?;
             entries = &entries[count..];

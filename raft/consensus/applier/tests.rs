@@ -103,6 +103,33 @@ fn a_batch_is_visible_and_answered_before_the_store_has_it() {
     assert_eq!(last_index(&store.snapshot()), 7);
 }
 
+/// Regression: a rebuild during a start could take the store beyond the entry at which Raft resumed. The entries in
+/// between were then executed on rows that already had them.
+#[test]
+fn entries_that_a_rebuilt_store_already_has_are_skipped() {
+    let applied = AppliedState {
+        last: Some(log_id(1, 1, 7)),
+        ..AppliedState::default()
+    };
+    let mut thread = thread(MemoryKv::new(), applied);
+    let entries = [6, 7, 8].map(|index| {
+        let create = CreateBucket {
+            name: format!("bucket-{index}"),
+            ..CreateBucket::default()
+        };
+        let command = Command::new([1; 16], CommandKind::CreateBucket(create));
+        Entry {
+            log_id: log_id(1, 1, index),
+            payload: Payload::Normal(Proposal::of(1, vec![command])),
+        }
+    });
+    futures_lite::future::block_on(thread.apply(&entries[..1])).expect("skips");
+    assert_eq!(thread.applied.last_index(), 7);
+    futures_lite::future::block_on(thread.apply(&entries[1..])).expect("applies");
+    assert_eq!(thread.applied.last_index(), 8);
+    assert_eq!(thread.progress.census.totals().buckets, 1);
+}
+
 /// openraft takes the applied state from the snapshot's metadata, the store takes it from the rows. If the two
 /// differed, entries would be applied twice or never.
 #[test]
