@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 
 use super::record::LogRecord;
 use super::segment::{self, BlankSegment, HEADER_PAGE, Header, Segment};
-use super::{MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
+use super::{MAX_BATCH_BYTES, MAX_SPARES, Queued, RecordLocation, Waiter, Wal};
 use crate::consensus::types::LogId;
 
 /// Pause between attempts to create a segment on a full disk.
@@ -197,10 +197,24 @@ impl Wal {
         );
         let len = buf.len() as u64;
         let start = if is_new_segment { 0 } else { position };
+        debug_assert_eq!(
+            start,
+            align_down(start),
+            "a synced page is never written again"
+        );
+        debug_assert!(
+            len <= MAX_BATCH_BYTES,
+            "recovery reads and zeroes no longer batch"
+        );
         let disk = &self.0.config.disk;
         disk.track(IoSource::RaftLog, file.write_synced(buf, start))
             .await?;
         let state = &mut *self.0.state.borrow_mut();
+        debug_assert_eq!(
+            state.sequence, header.first_sequence,
+            "only one batch is in flight"
+        );
+        debug_assert_eq!(state.segments.back().map(|active| active.id), Some(id));
         state.sequence += 1;
         state.position = start + len;
         for (log_id, location) in locations {
@@ -273,6 +287,13 @@ impl Wal {
         {
             let mut state = self.0.state.borrow_mut();
             engine::reach!("wal-segment-switched", !state.segments.is_empty());
+            debug_assert!(
+                state
+                    .segments
+                    .back()
+                    .is_none_or(|last| last.id + 1 == blank.id),
+                "recovery takes a gap between the ids for a lost segment"
+            );
             state.segments.push_back(Segment {
                 id: blank.id,
                 file: blank.file,
@@ -396,6 +417,13 @@ impl Wal {
             };
             while state.segments.len() > 1 && state.segments[0].max_index <= purged.index {
                 if let Some(segment) = state.segments.pop_front() {
+                    debug_assert!(
+                        state
+                            .index
+                            .location_after(purged.index)
+                            .is_none_or(|oldest| oldest.segment > segment.id),
+                        "a segment is recycled only when the log needs none of its entries"
+                    );
                     state.spares.push_back(segment);
                 }
             }

@@ -143,6 +143,7 @@ impl WalIndex {
         self.recent_bytes += bytes_of(&entry);
         self.recent.push_back(entry);
         self.evict();
+        self.assert_invariants();
         Ok(())
     }
 
@@ -187,6 +188,7 @@ impl WalIndex {
                 self.recent_bytes -= bytes_of(&entry);
             }
         }
+        self.assert_invariants();
     }
 
     /// Drops the entries up to `upto`.
@@ -207,10 +209,12 @@ impl WalIndex {
             }
             self.slots.pop_front();
         }
+        self.assert_invariants();
     }
 
     /// Looks up the existing entries from `from` (inclusive) to `to` (exclusive).
     pub fn range(&self, from: u64, to: u64) -> Vec<Lookup> {
+        self.assert_invariants();
         let Some(first) = self.first_index() else {
             return Vec::new();
         };
@@ -279,5 +283,44 @@ impl WalIndex {
     /// Size of the entries kept in memory, bytes.
     pub fn cached_bytes(&self) -> usize {
         self.recent_bytes
+    }
+
+    /// Checks what every change preserves and every lookup relies on. Does nothing in a release build.
+    fn assert_invariants(&self) {
+        if !cfg!(debug_assertions) {
+            return;
+        }
+        assert!(
+            self.recent.len() <= self.slots.len(),
+            "only entries of the log are cached"
+        );
+        assert_eq!(
+            self.recent.is_empty(),
+            self.recent_bytes == 0,
+            "the cache's size counts its entries"
+        );
+        let (Some(first), Some(last)) = (self.slots.front(), self.slots.back()) else {
+            return;
+        };
+        assert_eq!(
+            last.log_id.index - first.log_id.index,
+            self.slots.len() as u64 - 1,
+            "the indexes are consecutive"
+        );
+        if let Some(purged) = self.purged {
+            assert!(purged.index < first.log_id.index, "no purged entry is kept");
+        }
+        if let Some(newest) = self.recent.back() {
+            assert_eq!(
+                newest.log_id, last.log_id,
+                "the cache is the end of the log"
+            );
+        }
+        if let Some(evicted) = self.slots.iter().nth_back(self.recent.len()) {
+            assert!(
+                evicted.location.is_some(),
+                "only durable entries are evicted"
+            );
+        }
     }
 }

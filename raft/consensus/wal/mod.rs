@@ -487,6 +487,10 @@ impl Wal {
             entries.extend(more);
         }
         entries.extend(cached);
+        debug_assert!(
+            entries.is_sorted_by(|a, b| a.log_id.index + 1 == b.log_id.index),
+            "the entries from the segments and from the cache are consecutive"
+        );
         Ok(entries)
     }
 

@@ -155,6 +155,7 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
         previous_segment_end = Some(end);
+        debug_assert_eq!(end, align_up(end), "the next batch starts on a new page");
         recovered.position = end;
         recovered.segments.push(used_segment);
     }

@@ -118,6 +118,11 @@ impl LogRecord {
         out.extend_from_slice(&[0; 8]);
         out.extend_from_slice(&sequence.to_le_bytes());
         self.encode_payload(out);
+        debug_assert_eq!(
+            out.len() - start,
+            self.encoded_len(),
+            "a record fits the room that its batch has reserved"
+        );
         let len = out.len() - start - HEADER_BYTES;
         assert!(
             len <= MAX_PAYLOAD_BYTES,
