@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use engine::FixedState;
+use engine::placement::{home_core, partition_of_key};
 
 use crate::consensus::durability::Signals;
 use crate::consensus::freshness::digest::Digests;
@@ -171,6 +172,10 @@ impl Progress {
 
     /// Records that a core has processed its updates up to `index`.
     pub fn set_seen(&self, core: usize, index: u64) {
+        debug_assert!(
+            index <= self.cores[core].announced.load(Ordering::Acquire),
+            "an update is announced before it is sent"
+        );
         self.cores[core].seen.set(index);
     }
 
@@ -252,6 +257,16 @@ fn audience(change: &Change) -> Audience {
     }
 }
 
+/// Returns false for the change of a key that has another home core.
+pub fn may_receive(core: usize, cores: usize, change: &Change) -> bool {
+    match change {
+        Change::Key { bucket, key, .. } | Change::Blobs { bucket, key } => {
+            home_core(partition_of_key(bucket, key.as_bytes()), cores) == core
+        }
+        _ => true,
+    }
+}
+
 /// Routes one command's changes to the per-core updates. `home` is the home core of the command's key; a command
 /// changes at most one key.
 pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change>) {
@@ -263,7 +278,13 @@ pub fn distribute(updates: &mut [Applied], home: usize, changes: &mut Vec<Change
                     update.changes.push(change.clone());
                 }
             }
-            Audience::Home => updates[home].changes.push(change),
+            Audience::Home => {
+                debug_assert!(
+                    may_receive(home, cores, &change),
+                    "a command changes only the key of its scope"
+                );
+                updates[home].changes.push(change);
+            }
             Audience::ReclaimerOf(row) => updates[reclaiming_core(row, cores)].changes.push(change),
             Audience::Nobody => {}
         }

@@ -9,7 +9,7 @@ use engine::io::{Instant, Receiver, now, oneshot, sleep, spawn, timeout, yield_i
 
 use super::cache::PendingRead;
 use super::{CacheKey, CancellationToken, Lifetime, Metadata, PendingCommand, Submission};
-use crate::consensus::feed::{Applied, Feed};
+use crate::consensus::feed::{Applied, Feed, may_receive};
 use crate::consensus::proposal::EncodedCommand;
 use crate::state::apply::Change;
 use crate::state::command::{Command, CommandKind, Outcome, Selector};
@@ -225,6 +225,10 @@ impl Metadata {
     fn on_applied(&self, applied: Applied) {
         let index = applied.index;
         for change in applied.changes {
+            debug_assert!(
+                may_receive(self.0.core, self.0.cores, &change),
+                "only a key's home core caches it"
+            );
             match change {
                 Change::Bucket { name, record } => {
                     self.0

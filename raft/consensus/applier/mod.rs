@@ -452,7 +452,14 @@ impl<K: Kv> ApplyThread<K> {
             // then has entries that Raft has yet to replay.
             let known = entries.partition_point(|entry| entry.log_id.index <= last.index);
             entries = &entries[known..];
+            debug_assert!(
+                entries
+                    .first()
+                    .is_none_or(|first| first.log_id.index == last.index + 1),
+                "no entry is left out"
+            );
         }
+        debug_assert!(entries.is_sorted_by(|a, b| a.log_id.index + 1 == b.log_id.index));
         while !entries.is_empty() {
             let count = self.apply_batch(entries).await?;
             entries = &entries[count..];
@@ -579,7 +586,9 @@ impl<K: Kv> ApplyThread<K> {
                     }
                 }
                 // The shards of a stale command are neither referenced nor released, so they may still become orphans.
-                if !matches!(outcome, Outcome::Stale(_)) {
+                if matches!(outcome, Outcome::Stale(_)) {
+                    debug_assert!(changes.is_empty(), "a stale command changes nothing");
+                } else {
                     for shard in &arrived_shards {
                         self.drives.arrivals.remove(shard.drive, shard.stored_as);
                     }

@@ -18,6 +18,9 @@
 //! - A command is executed at most once, and only while its proposer is the latest incarnation of its node.
 //! - Commands that a removed member proposed are not executed.
 //!
+//! Assertions cover only apply's own bookkeeping. A damaged store or a hostile command must not stop the process, so
+//! whether the rows agree with each other is left to the [recount](super::cluster::recount), and counts wrap around.
+//!
 //! This module only builds a batch. The state machine adds the applied state to the batch and writes it.
 
 mod overlay;

@@ -26,6 +26,7 @@ impl<'a, R: Reader> Overlay<'a, R> {
 
     /// Sets a row.
     pub fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
+        debug_assert!(!value.is_empty(), "an empty value is a tombstone");
         self.changes.insert(key.into(), Some(value.into()));
     }
 

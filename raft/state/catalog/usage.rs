@@ -146,10 +146,7 @@ impl<R: Reader> Transaction<'_, R> {
     /// Loads the usage record of an existing bucket. Call this before counting usage or checking
     /// the quota.
     pub(crate) fn load_usage(&mut self, bucket: &str) -> Result<()> {
-        // Log entries from before generation 6 count no usage.
-        if self.applier.derived.generation >= 6
-            && !self.applier.usages.by_bucket.contains_key(bucket)
-        {
+        if self.lacks_usage(bucket) {
             let record = self.record(&key::usage(bucket))?.unwrap_or_default();
             self.applier.usages.by_bucket.insert(
                 bucket.to_owned(),
@@ -160,6 +157,12 @@ impl<R: Reader> Transaction<'_, R> {
             );
         }
         Ok(())
+    }
+
+    /// Whether a bucket's usage is tracked, but not loaded.
+    fn lacks_usage(&self, bucket: &str) -> bool {
+        // Log entries from before generation 6 count no usage.
+        self.has_generation(6) && !self.applier.usages.by_bucket.contains_key(bucket)
     }
 
     /// Starts the record of a new bucket.
@@ -195,6 +198,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Adds to a bucket's usage, or subtracts from it.
     pub(crate) fn count_usage(&mut self, bucket: &str, usage: Usage, change: fn(u64, u64) -> u64) {
+        debug_assert!(!self.lacks_usage(bucket), "the change would be lost");
         self.applier.usages.change(bucket, |record| {
             record.usage = record.usage.combine(usage, change)
         });
@@ -219,6 +223,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     /// Whether a bucket's quota allows this growth.
     pub(crate) fn fits_quota(&self, bucket: &str, objects: u64, bytes: u64) -> bool {
+        debug_assert!(!self.lacks_usage(bucket), "the quota would be ignored");
         let fits = self
             .applier
             .usages
@@ -300,6 +305,10 @@ impl<R: Reader> Transaction<'_, R> {
             }
         }
         if by_bucket.len() > CACHED_BUCKETS {
+            debug_assert!(
+                by_bucket.values().all(|cached| !cached.is_changed),
+                "only written records are evicted"
+            );
             by_bucket.clear();
         }
     }

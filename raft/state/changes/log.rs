@@ -159,6 +159,10 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(());
         }
         let log = self.change_log(bucket)?;
+        debug_assert!(
+            count <= log.last - log.trimmed,
+            "only logged events are dropped"
+        );
         let first = log.trimmed + 1;
         log.trimmed += count;
         for sequence in first..first + count {
@@ -192,6 +196,7 @@ impl<R: Reader> Transaction<'_, R> {
     pub(crate) fn write_change_logs(&mut self) {
         self.applier.changed_logs.clear();
         for (bucket, log) in std::mem::take(&mut self.change_logs) {
+            debug_assert_eq!(log.check(), Ok(()), "the record can be read again");
             self.rows.put(key::change_log(&bucket), log.to_row());
             self.applier.changed_logs.push(bucket);
         }

@@ -105,9 +105,15 @@ impl Census {
                 counts: Vec::with_capacity(row_counts.len() * USUAL_COUNT_BYTES),
             };
             for (group, count) in row_counts {
+                let start = record.counts.len();
                 group.encode(&mut record.counts);
                 record.counts.extend_from_slice(&count.blobs.to_be_bytes());
                 record.counts.extend_from_slice(&count.bytes.to_be_bytes());
+                debug_assert_eq!(
+                    decode_count(&record.counts[start..]),
+                    Some((group.clone(), *count, &[][..])),
+                    "the next start loads the same count"
+                );
             }
             rows.push((key::census(self.rows), record.to_row()));
             self.rows += 1;

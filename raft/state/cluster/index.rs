@@ -273,8 +273,15 @@ impl Applier {
             is_loaded,
             census,
             changed,
+            written_counts,
+            written_totals,
             ..
         } = &mut self.derived;
+        debug_assert_eq!(
+            (*written_counts, *written_totals),
+            (changed.len(), census.totals),
+            "the cores learn only counts that the batch has written"
+        );
         is_loaded.then(|| (census.totals, changed.drain(..)))
     }
 }
@@ -305,6 +312,10 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     pub(crate) fn totals(&mut self) -> &mut Totals {
+        debug_assert!(
+            self.applier.derived.is_loaded,
+            "loading would undo the change"
+        );
         &mut self.applier.derived.census.totals
     }
 
@@ -361,6 +372,7 @@ impl<R: Reader> Transaction<'_, R> {
 
     fn count(&mut self, group: Group, change: impl FnOnce(&mut BlobCount)) {
         let derived = &mut self.applier.derived;
+        debug_assert!(derived.is_loaded, "loading would undo the change");
         let count = derived.census.change(&group, change);
         derived.changed.push((group, count));
     }
