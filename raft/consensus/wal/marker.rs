@@ -48,8 +48,7 @@ pub struct Marker {
 }
 
 impl Marker {
-    /// Reads the marker of the log in `directory`. Returns `None` if there is none, as in a log of an earlier version, or if
-    /// it is torn or unreadable.
+    /// Reads the marker of the log in `directory`. Returns `None` if it is missing, torn or unreadable.
     pub async fn read(directory: &Path) -> Option<Marker> {
         let path = directory.join(FILE_NAME);
         let read = async { File::open(&path).await?.read_at(0, ALIGNMENT).await };

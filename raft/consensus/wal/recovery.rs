@@ -25,7 +25,7 @@
 //! | L19 | a commit marker beyond the last entry           | the batch with the entries was torn               | move it back to the last entry            |
 //! | L20 | a header with another salt                      | a file of another log                             | refuse                                    |
 //! | L21 | fewer batches than the sync marker names        | an acknowledged end was damaged or cut off        | refuse                                    |
-//! | L22 | no sync marker, or an unreadable one            | an earlier version wrote the log, or it was torn  | go by the segments alone                  |
+//! | L22 | no sync marker, or an unreadable one            | a crash before its first write, or during a write | go by the segments alone                  |
 //!
 //! L21 takes precedence over the rows that discard a torn write. Without a marker, an end that is missing is detected only by
 //! comparing the log with the store's applied state (`reconcile/mod.rs`).
@@ -182,7 +182,7 @@ async fn read_sync_marker(directory: &Path, recovered: &mut Recovered) {
         _ if recovered.sequence > 1 => tracing::warn!(
             directory = %directory.display(),
             "the Raft log has no intact sync marker, so its last write cannot be checked for \
-             damage (expected once after an upgrade to generation 8)"
+             damage"
         ),
         _ => {}
     }
