@@ -324,7 +324,7 @@ impl Metadata {
         Origin {
             node: *node,
             incarnation,
-            core: u16::try_from(self.0.core).unwrap_or_default(),
+            core: u16::try_from(self.0.core).expect("a node has fewer than 65,536 cores"),
         }
     }
 

@@ -150,7 +150,8 @@ pub async fn recover(config: &WalConfig) -> io::Result<Recovered> {
             bytes,
             max_index: 0,
         };
-        let end = replay(&path, &mut used_segment, &mut window, &mut recovered).await?;
+        let salt = segment::salt(header.log_salt, id);
+        let end = replay(&path, salt, &mut used_segment, &mut window, &mut recovered).await?;
         is_dirty = check_no_later_batch(&path, id, &recovered, &mut window, end as usize).await?
             || end > len;
         engine::reach!("wal-header-without-a-batch", end == HEADER_PAGE);
@@ -263,6 +264,7 @@ impl Window {
 /// Replays a segment's complete batches; returns the offset after the last.
 async fn replay(
     path: &Path,
+    salt: u64,
     used_segment: &mut Segment,
     window: &mut Window,
     recovered: &mut Recovered,
@@ -271,7 +273,7 @@ async fn replay(
     while let Some((records, end)) = decode_batch(
         path,
         used_segment.id,
-        segment::salt(recovered.salt.unwrap_or_default(), used_segment.id),
+        salt,
         recovered.sequence,
         window.at(position).await?,
         position,

@@ -138,7 +138,10 @@ pub fn parse_header(id: u64, page: &[u8]) -> Result<Option<Header>, &'static str
 }
 
 fn u64_at(bytes: &[u8], offset: usize) -> u64 {
-    u64::from_le_bytes(bytes[offset..offset + 8].try_into().unwrap_or_default())
+    let field = bytes[offset..]
+        .first_chunk()
+        .expect("the field lies within the header");
+    u64::from_le_bytes(*field)
 }
 
 /// Overwrites a range with zeros.
