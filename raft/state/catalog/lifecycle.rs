@@ -7,6 +7,7 @@
 use crate::Result;
 use crate::limits::LIFECYCLE_DAY_MS;
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::apply::delete_marker;
 use crate::state::changes::read::{ReplicationStatus, replication_status};
 use crate::state::command::{AbortUpload, Outcome};
@@ -331,7 +332,6 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("expiry-awaits-replication");
             return Ok(Outcome::NotExpired);
         }
-        let bypasses_governance = false;
         if bucket.versioning() == Versioning::Unversioned {
             self.remove_unversioned(name, &bucket, &version, EventKind::Expire, changes)?;
         } else if command.was_current && !version.is_delete_marker() {
@@ -344,7 +344,7 @@ impl<R: Reader> Transaction<'_, R> {
                 EventKind::ExpireMarker,
                 changes,
             )?;
-        } else if self.is_protected(&version, bypasses_governance) {
+        } else if self.is_protected(&version, Governance::Enforced) {
             return Ok(Outcome::ObjectLocked);
         } else {
             self.remove_version(name, &bucket, &version, EventKind::Expire, changes)?;

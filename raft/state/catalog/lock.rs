@@ -108,15 +108,35 @@ fn check_mode(mode: i32) -> Result<(), &'static str> {
         .map_err(|_| "unknown retention mode")
 }
 
+/// Whether a retention in governance mode binds a command.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Governance {
+    Enforced,
+    Bypassed,
+}
+
+impl Governance {
+    /// Converts the flag that a command carries.
+    pub(crate) fn bypassed_if(is_bypassed: bool) -> Governance {
+        if is_bypassed {
+            Governance::Bypassed
+        } else {
+            Governance::Enforced
+        }
+    }
+}
+
 impl<R: Reader> Transaction<'_, R> {
     /// Whether a version must not be deleted.
-    pub(crate) fn is_protected(&self, version: &VersionRecord, bypasses_governance: bool) -> bool {
+    pub(crate) fn is_protected(&self, version: &VersionRecord, governance: Governance) -> bool {
         let lock = version.lock.unwrap_or_default();
         if lock.legal_hold == Some(true) {
             return true;
         }
         match self.active(lock.retention) {
-            Some(retention) => retention.mode() == LockMode::Compliance || !bypasses_governance,
+            Some(retention) => {
+                retention.mode() == LockMode::Compliance || governance == Governance::Enforced
+            }
             None => false,
         }
     }
@@ -126,14 +146,15 @@ impl<R: Reader> Transaction<'_, R> {
         &self,
         version: &VersionRecord,
         new: Option<Retention>,
-        bypasses_governance: bool,
+        governance: Governance,
     ) -> bool {
         let Some(old) = self.active(version.lock.and_then(|lock| lock.retention)) else {
             return true;
         };
         let keeps_protection =
             new.is_some_and(|new| new.mode == old.mode && new.until_ms >= old.until_ms);
-        keeps_protection || (old.mode() == LockMode::Governance && bypasses_governance)
+        keeps_protection
+            || (old.mode() == LockMode::Governance && governance == Governance::Bypassed)
     }
 
     /// Returns the lock for a new object: the `requested` lock, plus the bucket's default retention

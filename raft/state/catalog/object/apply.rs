@@ -1,6 +1,7 @@
 //! Applies the commands that write, delete and modify object versions.
 
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::precondition::refusal;
 use crate::state::catalog::version::apply::{modified_ms, target_of};
 use crate::state::command::{
@@ -109,7 +110,8 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(version) = version else {
             return Ok(nothing_deleted());
         };
-        if self.is_protected(&version, command.bypasses_governance) {
+        let governance = Governance::bypassed_if(command.bypasses_governance);
+        if self.is_protected(&version, governance) {
             return Ok(Outcome::ObjectLocked);
         }
         self.remove_version(name, &record, &version, EventKind::Delete, changes)?;
@@ -231,7 +233,8 @@ impl<R: Reader> Transaction<'_, R> {
                 retention,
                 bypasses_governance,
             }) => {
-                if !self.may_change_retention(&version, retention, bypasses_governance) {
+                let governance = Governance::bypassed_if(bypasses_governance);
+                if !self.may_change_retention(&version, retention, governance) {
                     return Ok(Outcome::ObjectLocked);
                 }
                 version.lock.get_or_insert_default().retention = retention;

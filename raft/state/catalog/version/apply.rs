@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
+use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::precondition::{Target, refusal};
 use crate::state::catalog::version::id;
 use crate::state::catalog::version::replica::ReplicaPlace;
@@ -130,7 +131,7 @@ impl<R: Reader> Transaction<'_, R> {
             Some(Outcome::PreconditionFailed)
         } else if state
             .replaced()
-            .is_some_and(|replaced| self.is_protected(replaced, false))
+            .is_some_and(|replaced| self.is_protected(replaced, Governance::Enforced))
         {
             // No other write replaces a version in a bucket with Object Lock.
             Some(Outcome::ObjectLocked)
