@@ -29,7 +29,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// A command sent to the core that runs Raft.
 #[derive(Debug)]
 pub struct Submission {
-    /// The command.
     pub command: Box<EncodedCommand>,
     /// The core that waits for its outcome.
     pub core: usize,

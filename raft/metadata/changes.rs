@@ -25,12 +25,11 @@ use crate::state::record::{
 
 /// A bucket's change log with its consumers.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct LogState {
     /// The bucket, which may have been deleted.
     pub bucket: String,
-    /// The log.
     pub log: ChangeLog,
-    /// The log's consumers.
     pub consumers: Vec<ConsumerState>,
 }
 

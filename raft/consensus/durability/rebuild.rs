@@ -61,7 +61,7 @@ pub async fn find_base(wal: &Wal, cause: &Error) -> Result<Option<Checkpoint>> {
         let path = checkpoint::path(directory, index);
         match Checkpoint::verify(&path).await {
             Ok(found) => base = wal.continues(Some(found.last)).then_some(found),
-            // Lack of permission or of file descriptors is no damage.
+            // Lack of permission or of file descriptors is not damage.
             Err(error) if error.raw_os_error().is_some() && !is_unreadable(&error) => {
                 return Err(log_error(error));
             }

@@ -10,7 +10,7 @@
 //! Cowling, "Viewstamped Replication Revisited", section 4.3. The directory is confirmed once the
 //! node has applied its own start.
 //!
-//! A node that *resynchronises* has given up a damaged log or store. It is unconfirmed too, and its short log is no sign of
+//! A node that *resynchronises* has given up a damaged log or store. It is unconfirmed too, and its short log is not a sign of
 //! staleness. Until that log has reached the floor it may name an earlier set of voters, so the node does not campaign.
 
 use std::cell::{Cell, RefCell};

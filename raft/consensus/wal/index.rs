@@ -25,7 +25,6 @@ pub struct WalIndex {
     cache_bytes: usize,
     /// The last purged entry.
     pub purged: Option<LogId>,
-    /// The vote.
     pub vote: Option<Vote>,
     /// The last entry known to be committed.
     pub committed: Option<LogId>,

@@ -19,7 +19,6 @@ use crate::consensus::types::{Entry, LogId};
 /// The intact parts of one log.
 #[derive(Default)]
 pub struct SalvagedLog {
-    /// The log's directory.
     pub directory: PathBuf,
     /// The runs, oldest first.
     pub runs: Vec<Run>,

@@ -39,7 +39,6 @@ const FILL_BYTES: u64 = 1 << 20;
 pub struct Segment {
     /// The segment's id. Ids are never reused.
     pub id: u64,
-    /// The file.
     pub file: Rc<File>,
     /// The file's length, bytes.
     pub bytes: u64,
@@ -58,7 +57,6 @@ impl Segment {
 pub struct BlankSegment {
     /// The id that the segment will have.
     pub id: u64,
-    /// The file.
     pub file: Rc<File>,
     /// The file's length, bytes.
     pub bytes: u64,
@@ -91,7 +89,6 @@ pub fn salt(log_salt: u64, id: u64) -> u64 {
 pub struct Header {
     /// Sequence number of the first batch.
     pub first_sequence: u64,
-    /// The log's salt.
     pub log_salt: u64,
 }
 

@@ -51,6 +51,7 @@ pub(super) const CACHED_BUCKETS: usize = 4096;
 
 /// A change that a command made, sent to the cores to update their caches.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub enum Change {
     /// A bucket was created, changed, or (`None`) deleted.
     Bucket {
@@ -61,21 +62,14 @@ pub enum Change {
     },
     /// A key's version list changed.
     Key {
-        /// The bucket.
         bucket: String,
-        /// The key.
         key: String,
         /// The key's current object; `None` if it has none (no version, or a delete marker is the
         /// newest).
         current: Option<Arc<VersionRecord>>,
     },
     /// A key's current object must be read again: one of its blob records changed, or it has too many blobs to be sent along.
-    Blobs {
-        /// The bucket.
-        bucket: String,
-        /// The key.
-        key: String,
-    },
+    Blobs { bucket: String, key: String },
     /// An access key was created, changed, or (`None`) revoked.
     AccessKey {
         /// The key's name.
@@ -89,7 +83,6 @@ pub enum Change {
     Reclaim(ReclaimEntry),
     /// An upload was started or ended.
     Upload {
-        /// The upload's id.
         upload_id: Bytes16,
         /// Whether the upload is in progress.
         open: bool,

@@ -237,11 +237,10 @@ impl Record for ClockRecord {
 /// Expires a version or an upload, if it is unchanged since the lifecycle job read it and is due
 /// under the bucket's current rules.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct Expire {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The id of the upload, or of the version even if it is the null version.

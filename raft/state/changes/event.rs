@@ -65,8 +65,8 @@ impl EventKind {
 
 /// The properties of a version that an event reports. The fields are those of its [`VersionRecord`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct VersionSummary {
-    /// The version's id.
     #[prost(message, required, tag = "1")]
     pub version_id: Bytes16,
     /// Whether clients know the version as `null`.
@@ -87,7 +87,6 @@ pub struct VersionSummary {
     /// Whether a client has set its legal hold to OFF, and not just never set it.
     #[prost(bool, tag = "7")]
     pub is_hold_off: bool,
-    /// Its alias.
     #[prost(message, optional, tag = "8")]
     pub alias: Option<Bytes16>,
     /// When its legal hold was last changed, milliseconds since 1970; 0 if that is not known.

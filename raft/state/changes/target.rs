@@ -23,7 +23,7 @@ pub struct TargetRecord {
     /// The secrets, encrypted with a key that is derived from the root credential.
     #[prost(bytes = "vec", tag = "6")]
     pub encrypted_secrets: Vec<u8>,
-    /// The buckets whose notifications may be sent here by callers who are no administrators; `*` stands for all.
+    /// The buckets whose notifications may be sent here by non-admin callers; `*` stands for all.
     #[prost(string, repeated, tag = "7")]
     pub open_to: Vec<String>,
     /// Increases with each change of the other fields. Set by apply.
@@ -95,14 +95,13 @@ pub struct KafkaServer {
 
 /// An S3 server.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct S3Server {
     /// Its URL, without a path.
     #[prost(string, tag = "1")]
     pub endpoint: String,
-    /// Its region.
     #[prost(string, tag = "2")]
     pub region: String,
-    /// The access key id.
     #[prost(string, tag = "3")]
     pub access_key_id: String,
     /// The bytes per second that the cluster sends to it at most; 0 for no limit.

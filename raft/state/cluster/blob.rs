@@ -214,11 +214,10 @@ impl crate::state::record::Record for BlobRecord {
 
 /// Replaces a blob record in the row that references it, if the record is unchanged.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ChangeBlob {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The key of the row that references the blob: a `v/`, `w/` or `u/` row.
@@ -245,11 +244,10 @@ impl ChangeBlob {
 
 /// Replaces the data key in one row if it is wrapped by the retiring master key.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct RewrapKeys {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The key of the row that references the blob.

@@ -300,7 +300,7 @@ fn preconditions_of_a_put_apply_to_the_current_object() {
         assert_eq!(
             world.run(put("k", 11, if_match_any())),
             Outcome::NoSuchKey,
-            "a delete marker is no object"
+            "a delete marker is not an object"
         );
         written(&world.run(put("k", 12, if_absent())));
     }

@@ -9,8 +9,8 @@ use crate::state::record::{
 
 /// Creates a bucket.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct CreateBucket {
-    /// The bucket's name.
     #[prost(string, tag = "1")]
     pub name: String,
     /// The owner's id.
@@ -19,7 +19,6 @@ pub struct CreateBucket {
     /// Enables Object Lock, and thus versioning.
     #[prost(bool, tag = "3")]
     pub object_lock: bool,
-    /// The bucket's tags.
     #[prost(message, optional, tag = "4")]
     pub tags: Option<Tags>,
     /// The bucket's object ownership; `None` for the cluster's default.

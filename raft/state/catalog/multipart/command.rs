@@ -20,17 +20,14 @@ impl CreateUpload {
 
 /// Adds or replaces a part.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct PutPart {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The upload.
     #[prost(message, required, tag = "3")]
     pub upload_id: Bytes16,
-    /// The part.
     #[prost(message, required, tag = "4")]
     pub part: PartRecord,
 }
@@ -51,14 +48,12 @@ impl PutPart {
 
 /// Ends an upload without an object.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct AbortUpload {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The upload.
     #[prost(message, required, tag = "3")]
     pub upload_id: Bytes16,
 }
@@ -85,14 +80,12 @@ pub struct CompletedPart {
 
 /// Assembles an object from an upload's parts.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct CompleteUpload {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The upload.
     #[prost(message, required, tag = "3")]
     pub upload_id: Bytes16,
     /// The upload's parts, by ascending number.

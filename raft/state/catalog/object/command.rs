@@ -53,11 +53,10 @@ impl Precondition {
 
 /// Adds a version.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct PutVersion {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The version. Apply decides whether it is the null version.
@@ -102,11 +101,10 @@ pub enum Selector {
 
 /// Deletes a version, or hides the key behind a delete marker.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct DeleteVersion {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// Which version.
@@ -141,17 +139,15 @@ impl DeleteVersion {
 
 /// Changes a version in place.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ChangeVersion {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// Which version.
     #[prost(oneof = "Selector", tags = "3, 4, 5")]
     pub selector: Option<Selector>,
-    /// The change.
     #[prost(oneof = "VersionChange", tags = "6, 7, 8, 9, 11")]
     pub change: Option<VersionChange>,
     /// The write id that the selected version must have, because the permission or the change depended on its state.

@@ -13,20 +13,17 @@ pub struct UserMetadata {
 
 /// Headers that versions and uploads share, as the client gave them; absent if it gave none.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ObjectHeaders {
-    /// Content-Type.
     #[prost(string, optional, tag = "1")]
     pub content_type: Option<String>,
-    /// Cache-Control.
     #[prost(string, optional, tag = "2")]
     pub cache_control: Option<String>,
-    /// Content-Disposition.
     #[prost(string, optional, tag = "3")]
     pub content_disposition: Option<String>,
     /// Content-Encoding, without `aws-chunked`.
     #[prost(string, optional, tag = "4")]
     pub content_encoding: Option<String>,
-    /// Content-Language.
     #[prost(string, optional, tag = "5")]
     pub content_language: Option<String>,
     /// Expires, as text.
