@@ -5,6 +5,7 @@ use engine::placement::plan::{Condition, Topology};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::forecast::{self, Remedy, Risk};
 use super::status::{self, tolerance};
 use super::{Admin, dependents, find_member};
 use crate::cluster::RpcResult;
@@ -54,7 +55,7 @@ pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<Sto
     Ok(StopVerdict {
         can_stop: reason.is_none(),
         node: node.name,
-        reason: reason.unwrap_or_default(),
+        reason: reason.map_or_else(String::new, |risk| risk.to_string()),
     })
 }
 
@@ -64,30 +65,28 @@ async fn data_objection(
     admin: &Admin,
     topology: &Topology,
     node: &Member,
-) -> RpcResult<Option<String>> {
+) -> RpcResult<Option<Risk>> {
     let on_node = |drive: DriveId| u32::from(drive.node()) == node.number;
-    let dependent_blobs =
-        dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
-    if dependent_blobs.count.blobs > 0 {
-        let next_step = if awaits_readmission(&admin.metadata) {
-            "first readmit or remove the nodes that the recovery left out: repair waits for that"
+    let objects = dependents::find(admin, on_node, |drive| topology.is_verified(drive)).await?;
+    if objects.count.blobs > 0 {
+        let remedy = if awaits_readmission(&admin.metadata) {
+            Remedy::Readmission
         } else if topology.conditions.contains(&Condition::Skipped) {
-            "fix the failing link first"
+            Remedy::WorkingLink
         } else if topology.conditions.contains(&Condition::Corrupting) {
-            "replace the drive that keeps corrupting shards first"
+            Remedy::NewDrive
         } else {
-            "wait for repair to finish"
+            Remedy::Repair
         };
-        return Ok(Some(format!(
-            "{dependent_blobs} can't be read without {}; {next_step}",
-            node.name
-        )));
+        return Ok(Some(Risk::Unreadable {
+            node: node.name.clone(),
+            objects,
+            remedy,
+        }));
     }
     let accepts_writes_now = tolerance::accepts_writes(topology, |_| false);
     if accepts_writes_now && !tolerance::accepts_writes(topology, on_node) {
-        return Ok(Some(
-            "too few drives with room would be left for new objects".to_owned(),
-        ));
+        return Ok(Some(Risk::NoRoom));
     }
     Ok(None)
 }
@@ -97,7 +96,7 @@ async fn check_members(
     admin: &Admin,
     request: &CanStopRequest,
     verified_drives: &[DriveId],
-) -> RpcResult<(Member, Option<String>)> {
+) -> RpcResult<(Member, Option<Risk>)> {
     let status = status::with_peers(admin).await;
     let node_selector = request
         .node
@@ -111,114 +110,14 @@ async fn check_members(
 
 /// Returns why the state of the other members does not allow stopping `node`; `None` if it does.
 /// `verified_drives` are the drives whose shards [`data_objection`] counted as readable.
-fn objection(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Option<String> {
-    let others: Vec<&Member> = status
-        .members
-        .iter()
-        .filter(|member| member.number != node.number)
-        .collect();
-    if others
-        .iter()
-        .all(|member| member.state() == MemberState::Joining)
-    {
-        return Some("it is the only node".to_owned());
+fn objection(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Option<Risk> {
+    let stops = |member: &Member| member.number == node.number;
+    let mut members = status.members.iter();
+    if members.all(|member| stops(member) || member.state() == MemberState::Joining) {
+        return Some(Risk::OnlyNode);
     }
-    // A node that is draining or out may be down. While it is up, the caller counts on its shards,
-    // so the other nodes must be able to reach it.
-    let required_nodes: Vec<u32> = status
-        .shard_holders()
-        .map(|holder| holder.number)
-        .filter(|number| *number != node.number)
-        .collect();
-    for member in &others {
-        if required_nodes.contains(&member.number) && status.of(member).is_none() {
-            return Some(format!("{} does not respond", member.name));
-        }
-        if let Some(reason) = member_objection(status, member, verified_drives) {
-            return Some(reason);
-        }
-    }
-    for member in others
-        .iter()
-        .filter(|member| required_nodes.contains(&member.number))
-    {
-        if let Some(report) = status.of(member)
-            && report
-                .members
-                .iter()
-                .any(|peer| !peer.reachable && required_nodes.contains(&peer.number))
-        {
-            return Some(format!("{} cannot reach all other nodes", member.name));
-        }
-    }
-    for ends @ [one, other] in crate::health::faulty_links(status).into_keys() {
-        if !ends.contains(&node.name.as_str()) {
-            return Some(format!(
-                "the link between {one} and {other} is faulty; see `hamster status`"
-            ));
-        }
-    }
-    // A voter that is out still counts towards the size of the quorum.
-    for voters in status.voter_sets() {
-        let ready: Vec<&Member> = status
-            .ready_among(voters)
-            .filter(|voter| voter.number != node.number)
-            .collect();
-        let voter_count = voters.len();
-        let remaining_voters = status.count_linked(&ready);
-        if 2 * remaining_voters <= voter_count {
-            return Some(format!(
-                "{remaining_voters} of {voter_count} voters would be left, which is not a quorum"
-            ));
-        }
-    }
-    None
-}
-
-/// Returns why the cluster cannot rely on `member`, one of the nodes that keep running.
-fn member_objection(
-    status: &Status,
-    member: &Member,
-    verified_drives: &[DriveId],
-) -> Option<String> {
-    let name = &member.name;
-    let needed_drives: Vec<u32> = verified_drives
-        .iter()
-        .filter(|drive| u32::from(drive.node()) == member.number)
-        .map(|drive| drive.number().into())
-        .collect();
-    let is_needed = member.state() == MemberState::Active || !needed_drives.is_empty();
-    if is_needed && !member.reachable {
-        return Some(format!("{name} is down"));
-    }
-    if let Some(report) = status.of(member) {
-        if is_needed && !report.waits_for.is_empty() {
-            return Some(format!(
-                "{name} is not ready: it waits for {}",
-                report.waits_for.join(", ")
-            ));
-        }
-        if is_needed && report.lacks_metadata_space {
-            return Some(format!(
-                "{name} may have to stop because the disk of its data directory is almost full; \
-                 free some space"
-            ));
-        }
-        if report.suspect_shards > 0 {
-            return Some(format!(
-                "{name} is verifying shards that may be damaged; try again"
-            ));
-        }
-    }
-    for drive in &member.drives {
-        if !drive.verified && needed_drives.contains(&drive.number) {
-            return Some(format!(
-                "drive {} of {name} has just failed or restarted; try again",
-                drive.number
-            ));
-        }
-    }
-    None
+    let forecast = forecast::without(status, stops, verified_drives);
+    forecast.risks.into_iter().next()
 }
 
 #[cfg(test)]
@@ -227,7 +126,12 @@ mod tests {
     use crate::health::report::examples::{cluster, kill, report};
 
     fn objection_to(status: &Status, number: usize) -> String {
-        objection(status, &status.members[number - 1], &[]).unwrap_or_default()
+        objection_with(status, number, &[])
+    }
+
+    fn objection_with(status: &Status, number: usize, verified_drives: &[DriveId]) -> String {
+        let risk = objection(status, &status.members[number - 1], verified_drives);
+        risk.map_or_else(String::new, |risk| risk.to_string())
     }
 
     #[test]
@@ -300,16 +204,16 @@ mod tests {
             status.members[4].set_state(state);
             assert_eq!(objection_to(&status, 3), "");
             report(&mut status, 1).members[4].reachable = false;
-            assert_eq!(objection_to(&status, 3), "n2 cannot reach all other nodes");
+            assert!(objection_to(&status, 3).starts_with("the link between n2 and n5"));
             assert_eq!(objection_to(&status, 5), "");
             report(&mut status, 1).members[4].reachable = true;
             report(&mut status, 4).members[1].reachable = false;
-            assert_eq!(objection_to(&status, 3), "n5 cannot reach all other nodes");
+            assert!(objection_to(&status, 3).starts_with("the link between n2 and n5"));
             kill(&mut status, 4);
             report(&mut status, 1).members[4].reachable = false;
             assert_eq!(objection_to(&status, 3), "", "its shards no longer count");
-            let died_meanwhile = objection(&status, &status.members[2], &[DriveId::new(5, 0)]);
-            assert_eq!(died_meanwhile.as_deref(), Some("n5 is down"));
+            let died_meanwhile = objection_with(&status, 3, &[DriveId::new(5, 0)]);
+            assert_eq!(died_meanwhile, "n5 is down");
             status.members[4].reachable = true;
             assert_eq!(objection_to(&status, 3), "n5 does not respond");
         }
@@ -346,12 +250,24 @@ mod tests {
     }
 
     #[test]
+    fn a_bad_link_to_a_learner_costs_a_vote_in_every_forecast() {
+        let mut status = cluster(4);
+        status.raft.as_mut().unwrap().voters.pop();
+        let keeps_quorum = |status: &Status| {
+            forecast::without(status, |member| member.number == 3, &[]).has_quorum()
+        };
+        assert!(keeps_quorum(&status));
+        report(&mut status, 1).members[3].reachable = false;
+        assert!(!keeps_quorum(&status));
+    }
+
+    #[test]
     fn the_shards_that_were_counted_must_still_be_there_after_the_scan() {
         let after = |change: fn(&mut Status)| {
             let mut status = cluster(5);
             status.members[4].set_state(MemberState::Draining);
             change(&mut status);
-            objection(&status, &status.members[2], &[DriveId::new(5, 0)]).unwrap_or_default()
+            objection_with(&status, 3, &[DriveId::new(5, 0)])
         };
         assert_eq!(after(|_| ()), "");
         assert!(
@@ -374,7 +290,7 @@ mod tests {
         );
         assert_eq!(
             after(|peer| peer.members[0].reachable = false),
-            "n2 cannot reach all other nodes"
+            "the link between n1 and n2 is faulty or down; see `hamster status`"
         );
         assert_eq!(
             after(|peer| peer.members[2].reachable = false),

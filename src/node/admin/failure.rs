@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::{self, tolerance};
 use super::topology::Target;
-use super::{Admin, dependents};
+use super::{Admin, dependents, forecast};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::health::report::{Count, Status};
 
@@ -53,6 +53,9 @@ pub struct FailureReport {
     /// be unable to read more blobs than `unreadable`.
     #[prost(uint32, tag = "8")]
     pub faulty_links: u32,
+    /// The reasons why the remaining nodes may not serve every request, as `can-stop` gives them.
+    #[prost(string, repeated, tag = "9")]
+    pub risks: Vec<String>,
 }
 
 pub(super) async fn predict(
@@ -100,19 +103,9 @@ pub(super) async fn predict(
     let examples = dependents::find(admin, drive_fails, |drive| before.is_verified(drive))
         .await?
         .examples;
-    let keeps_quorum = |voters: &[u32]| {
-        let remaining_voters: Vec<_> = status
-            .ready_among(voters)
-            .filter(|member| !node_fails(member.number))
-            .collect();
-        2 * status.count_linked(&remaining_voters) > voters.len()
-    };
-    let remaining_holders: Vec<_> = status
-        .shard_holders()
-        .filter(|member| !node_fails(member.number))
-        .collect();
+    let forecast = forecast::without(&status, |member| node_fails(member.number), &[]);
     Ok(FailureReport {
-        has_quorum: status.voter_sets().all(keeps_quorum),
+        has_quorum: forecast.has_quorum(),
         accepts_writes: tolerance::accepts_writes(&before, drive_fails),
         unreadable: unreadable.into(),
         critical: critical.into(),
@@ -123,7 +116,8 @@ pub(super) async fn predict(
             .iter()
             .filter(|drive| !drive_fails(**drive))
             .count() as u32,
-        faulty_links: crate::health::bad_links(&status, &remaining_holders).len() as u32,
+        faulty_links: forecast.bad_links.len() as u32,
+        risks: forecast.risks.iter().map(ToString::to_string).collect(),
     })
 }
 

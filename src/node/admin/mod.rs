@@ -13,6 +13,7 @@ mod dependents;
 mod drives;
 mod encryption;
 mod failure;
+mod forecast;
 mod join;
 mod keys;
 mod level;

@@ -21,7 +21,7 @@ mod rules;
 
 pub use check::{Check, CheckKind, Health, Severity};
 pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
-pub(crate) use links::{bad_links, count_badly_linked, faulty_links};
+pub(crate) use links::{Links, bad_links, count_badly_linked, faulty_links};
 pub use node::{Need, NodeHealth, Stage, Warning};
 pub(crate) use node_monitor::{NodeMonitor, NodeSetup};
 pub use rules::{RECENT_ERROR, verdict, why_stuck};

@@ -7,8 +7,7 @@ use engine::placement::plan::{Condition, Topology};
 use engine::placement::redundancy::Redundancy;
 use engine::placement::{DriveId, PARTITIONS};
 
-use crate::health::bad_links;
-use crate::health::count_badly_linked;
+use crate::admin::forecast;
 use crate::health::report::{Member, Status, Tolerates};
 
 /// The number of partitions that are sampled. Partitions differ in tolerance only if the failure
@@ -72,32 +71,28 @@ pub fn with_quorum(status: &Status, mut tolerates: Tolerates) -> Tolerates {
             ..Tolerates::default()
         };
     }
-    // The nodes that remain must also reach each other. That includes the learners, since they hold
-    // shards.
-    let ready_members: Vec<&Member> = status
+    let forecast = forecast::without(status, |_| false, &[]);
+    // A bad link to the leader makes a node unready, but its shards still count.
+    let count_holders_cut_off = |member: &Member| {
+        let name = member.name.as_str();
+        let is_cut_off = |holder: &&Member| {
+            let other = holder.name.as_str();
+            let ends = [name.min(other), name.max(other)];
+            forecast.bad_links.contains_key(&ends)
+        };
+        status.shard_holders().filter(is_cut_off).count()
+    };
+    let ready_members = status
         .members
         .iter()
-        .filter(|member| status.is_ready(member))
-        .collect();
-    let badly_linked = count_badly_linked(status, &ready_members);
-    // A bad link to the leader makes a node unready, but its shards still count.
-    let holders: Vec<&Member> = status.shard_holders().collect();
-    let links = bad_links(status, &holders);
-    let count_bad_links = |member: &&Member| {
-        links
-            .keys()
-            .filter(|ends| ends.contains(&member.name.as_str()))
-            .count()
-    };
-    let max_bad_links = ready_members.iter().map(count_bad_links).max().unwrap_or(0);
-    if max_bad_links > 0 {
-        tolerates = tolerates.after_losing(max_bad_links as u32);
+        .filter(|member| status.is_ready(member));
+    let most_cut_off = ready_members.map(count_holders_cut_off).max().unwrap_or(0);
+    if most_cut_off > 0 {
+        tolerates = tolerates.after_losing(most_cut_off as u32);
     }
-    for voters in status.voter_sets() {
-        let ready_voters: Vec<&Member> = status.ready_among(voters).collect();
-        let spare_voters = ready_voters
-            .len()
-            .saturating_sub(voters.len() / 2 + 1 + badly_linked);
+    for electorate in &forecast.electorates {
+        let ready_voters = &electorate.ready;
+        let spare_voters = electorate.spare_votes().unwrap_or(0);
         tolerates.nodes = tolerates.nodes.min(spare_voters as u32);
         let spare_hosts =
             domains_within(ready_voters.iter().map(|voter| &voter.host), spare_voters);

@@ -519,13 +519,6 @@ impl Status {
             .filter(|voters| !voters.is_empty())
     }
 
-    /// Returns the members with these numbers that are ready.
-    pub fn ready_among<'a>(&'a self, numbers: &'a [u32]) -> impl Iterator<Item = &'a Member> {
-        self.members
-            .iter()
-            .filter(|member| numbers.contains(&member.number) && self.is_ready(member))
-    }
-
     /// Returns how many of these members can work together: they reach each other, and no link
     /// between them is faulty.
     pub fn count_linked(&self, members: &[&Member]) -> usize {

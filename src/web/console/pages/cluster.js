@@ -22,11 +22,15 @@ import {
 } from "../lib/ui.js";
 
 function predictionNotice(report) {
-  if (!report.has_quorum)
-    return notice("error", "The cluster would lose its quorum, and serve no requests.");
+  if (!report.has_quorum) {
+    const would = report.faulty_links > 0 ? "might" : "would";
+    return notice("error", `The cluster ${would} lose its quorum, and serve no requests.`);
+  }
   if (report.unreadable.blobs > 0) return notice("error", "Some objects could not be read.");
   if (!report.accepts_writes)
     return notice("warn", "Every object would stay readable, but new ones would be refused.");
+  if (report.faulty_links > 0)
+    return notice("warn", "The nodes at the ends of a faulty link may be unable to read objects.");
   return notice("ok", "Every object would stay readable, and writes would continue.");
 }
 
@@ -54,11 +58,7 @@ function prediction(report) {
         "warn",
         `This counts ${counted(report.unverified_drives, "unverified drive")} as failed too. Ask again later.`,
       ),
-    report.faulty_links > 0 &&
-      notice(
-        "warn",
-        `The nodes at the ends of ${counted(report.faulty_links, "faulty link")} may be unable to read additional objects.`,
-      ),
+    report.risks.map((risk) => notice("warn", prose(risk))),
     h(
       "small",
       "This prediction includes the current faults, and assumes no repair. Nothing was changed.",
