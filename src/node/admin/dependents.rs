@@ -51,11 +51,7 @@ impl fmt::Display for Dependents {
         } else {
             ""
         };
-        write!(
-            out,
-            "{bound}{count} of objects such as [{}]",
-            examples.join(", ")
-        )
+        write!(out, "{bound}{count} such as [{}]", examples.join(", "))
     }
 }
 

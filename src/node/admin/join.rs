@@ -264,7 +264,7 @@ fn refusal_error(admin: &Admin, refusal: JoinRefusal, name: &str) -> RpcError {
         JoinRefusal::ReplacesNonMember => NotFound
             .with("the member given in --replaces has just been removed: see `hamster status`"),
         JoinRefusal::WouldLoseData(lost) => ErrorCode::DataLoss.with(format!(
-            "the replacement leaves {} blobs with too few intact shards, and may lose them",
+            "the replacement leaves {} objects or parts with too few intact shards, and may lose them",
             lost.blobs
         )),
         JoinRefusal::NotAMember => NotFound.with(

@@ -349,7 +349,7 @@ async fn planner_progress(
     let obstacle = if status.awaits_readmission() {
         PAUSED_BY_RECOVERY.to_owned()
     } else if !is_readable {
-        "the remaining blobs cannot be read: bring back the nodes or drives that are down, or see \
+        "the remaining objects cannot be read: bring back the nodes or drives that are down, or see \
          `hamster damaged`"
             .to_owned()
     } else if !has_step {

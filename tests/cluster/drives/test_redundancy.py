@@ -38,7 +38,7 @@ def grown(lab):
 def test_can_stop_waits_for_repair_after_growth(lab):
     (first, second, third), objects = grown(lab)
     said = second.refuses("can-stop", "--node", first.name)
-    assert "2 blobs" in said and "lab/open" in said and "lab/k0" in said, said
+    assert "2 objects or parts" in said and "lab/open" in said and "lab/k0" in said, said
     until(lambda: third.verb("can-stop")[0] == 0, what="a yes for a node without shards")
     third.does("tune", "--repair-rate", "400MiB")
     until(lambda: first.verb("can-stop")[0] == 0, 180, "repair")
@@ -62,7 +62,7 @@ def test_a_replacement_that_loses_data_needs_force(lab):
     successor(third).start()
     lab.settle()
     new = successor(second)
-    with pytest.raises(RuntimeError, match=r"loses 1 blob.*lab/k0.*--force"):
+    with pytest.raises(RuntimeError, match=r"loses 1 object or part.*lab/k0.*--force"):
         new.start()
     assert first.member(second)["state"] != "removed"
     new.joining.append("--force")

@@ -145,9 +145,9 @@ def test_a_forced_removal_states_the_loss_and_damaged_lists_it(lab):
     assert asked.report("damaged", "--limit", "1")["truncated"]
     asked.refuses("remove", "--node", dead[0].name, "--yes")
     said = asked.refuses("remove", "--node", dead[0].name, "--force")
-    assert f"{count} blobs" in said and "--yes" in said and dead[0].name in names(asked), said
+    assert f"{count} object" in said and "--yes" in said and dead[0].name in names(asked), said
     for node in dead:
-        assert f"{count} blobs" in asked.does("remove", "--node", node.name, "--force", "--yes")
+        assert f"{count} object" in asked.does("remove", "--node", node.name, "--force", "--yes")
     asked.shows(lambda status: status["data"]["lost"]["blobs"] == count)
     lost = {entry["key"] for entry in listed}
     assert {(entry["key"], entry["state"]) for entry in asked.report("damaged")["objects"]} == {

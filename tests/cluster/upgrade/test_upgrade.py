@@ -39,7 +39,7 @@ def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     with Load(lab).running():
         switch(lab, leader, new)
         switch(lab, second, new)
-        assert last.checks()["upgrade"].endswith(f"generation {generation + 1} waits for {last.name}")
+        assert last.checks()["upgrade"].endswith(f"waits for {last.name}")
         switch(lab, leader, old)
         switch(lab, last, new)
         kept.add(last, "mixed")

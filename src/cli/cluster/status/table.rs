@@ -344,7 +344,7 @@ fn write_keys(page: &mut Page, status: &Status) {
     let mut text = format!("AES-256-GCM, master key {master}");
     if !retiring.is_empty() {
         text.push_str(&format!(
-            ", replaces {retiring}: {} blobs left",
+            ", replaces {retiring}: {} objects or parts left",
             status.keys_left()
         ));
     }
@@ -634,7 +634,7 @@ mod tests {
         };
         assert!(
             text.starts_with("health    ERROR\n  WARN    n3 is down")
-                && text.contains("\n  ERROR   critical: 6 blobs"),
+                && text.contains("\n  ERROR   critical: 6 objects or parts"),
             "{text}"
         );
         assert!(

@@ -31,12 +31,13 @@ impl From<BlobCount> for Count {
 
 impl fmt::Display for Count {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            out,
-            "{} ({})",
-            counted(self.blobs, "blob"),
-            bytes(self.bytes)
-        )
+        // A multipart object has one blob for each part, so "objects" alone would be wrong.
+        let noun = if self.blobs == 1 {
+            "object or part"
+        } else {
+            "objects or parts"
+        };
+        write!(out, "{} {noun} ({})", self.blobs, bytes(self.bytes))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Checks the cluster as a whole: whether it serves, its jobs, unfinished maintenance and its
 //! shape.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::{Findings, RECENT_ERROR};
 use crate::health::CheckKind;
@@ -63,35 +63,37 @@ pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
 
 pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
     let members = &status.members;
-    let latest_generation = members
-        .iter()
-        .map(|member| member.generation)
-        .max()
-        .unwrap_or(0);
+    let latest_generation = members.iter().map(|member| member.generation).max();
     let outdated_nodes: Vec<&str> = members
         .iter()
-        .filter(|member| member.generation < latest_generation)
+        .filter(|member| Some(member.generation) < latest_generation)
         .map(|member| member.name.as_str())
         .collect();
-    let versions: BTreeSet<&String> = status
-        .counted_members()
-        .map(|member| &member.version)
-        .collect();
+    let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for member in status.counted_members() {
+        versions
+            .entry(&member.version)
+            .or_default()
+            .push(&member.name);
+    }
     if !outdated_nodes.is_empty() {
-        let outdated_nodes = outdated_nodes.join(", ");
         findings.add(
             CheckKind::Upgrade,
             format!(
-                "an upgrade is in progress: generation {latest_generation} waits for \
-                 {outdated_nodes}"
+                "an upgrade is in progress, and waits for {}",
+                outdated_nodes.join(", ")
             ),
             "upgrade the nodes one by one, running `hamster can-stop` before each; any node can \
              be rolled back until the last one is upgraded",
         );
     } else if versions.len() > 1 {
+        let versions: Vec<String> = versions
+            .iter()
+            .map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")))
+            .collect();
         findings.add(
             CheckKind::Upgrade,
-            "an upgrade is in progress: the nodes run different versions of the same generation",
+            format!("an upgrade is in progress: {}", versions.join("; ")),
             "upgrade the nodes one by one, running `hamster can-stop` before each",
         );
     }
@@ -172,7 +174,7 @@ pub(super) fn check_profile(findings: &mut Findings, status: &Status) {
         findings.add(
             CheckKind::OtherProfile,
             format!("{} with a profile other than {profile}", data.other_profile),
-            "run `hamster optimize` to re-encode the blobs that repair leaves unchanged",
+            "run `hamster optimize` to re-encode those that repair leaves unchanged",
         );
     }
     if data.pending.rebalance.blobs > 0 {

@@ -13,7 +13,9 @@ export const number = (value) =>
 
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
 
-export const blobs = (count) => `${counted(count.blobs, "blob")} (${bytes(count.bytes)})`;
+/** Formats a count of blobs. A multipart object has one for each part. */
+export const blobs = ({ blobs: count, bytes: size }) =>
+  `${number(count)} ${count === 1 ? "object or part" : "objects or parts"} (${bytes(size)})`;
 
 export const micros = (us) => (us >= 1e6 ? `${number(us / 1e6)} s` : `${number(us / 1000)} ms`);
 

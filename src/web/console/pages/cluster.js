@@ -356,7 +356,7 @@ function jobRow(status, job) {
         meter(fraction, `Progress of ${job.name}`),
       h("small", remaining.join(", ")),
     ],
-    blobs({ blobs: job.done_blobs, bytes: job.done_bytes }),
+    `${number(job.done_blobs)} (${bytes(job.done_bytes)})`,
     `${bytes(job.bytes_per_second)}/s`,
   ];
 }

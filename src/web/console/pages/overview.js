@@ -162,7 +162,7 @@ function redundancy(data) {
     ([state]) => state === "healthy" || data[state].blobs > 0,
   );
   return table(
-    ["State", "Blobs|number", "Size|number"],
+    ["State", "Objects or parts|number", "Size|number"],
     rows.map(([state, tone]) => [
       badge(state, tone),
       number(data[state].blobs),
