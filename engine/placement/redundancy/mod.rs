@@ -79,6 +79,8 @@ pub struct Assessment {
     pub awaits_out_delay: bool,
     /// Whether the group's profile differs from the cluster's.
     pub has_other_profile: bool,
+    /// Whether that profile is too narrow, so that repair re-encodes the group.
+    pub is_too_narrow: bool,
 }
 
 /// The sum of the assessments of all groups.
@@ -94,6 +96,8 @@ pub struct Redundancy {
     pub awaiting_out_delay: BlobCount,
     /// The blobs whose profile differs from the cluster's.
     pub other_profile: BlobCount,
+    /// Those of them that repair re-encodes.
+    pub too_narrow: BlobCount,
     /// The failures that all blobs tolerate; `None` without blobs.
     pub tolerance: Option<Tolerance>,
     /// For each drive that records name: the number of its shards, and their size in bytes.
@@ -114,6 +118,9 @@ impl Redundancy {
         }
         if assessment.has_other_profile {
             self.other_profile += count;
+        }
+        if assessment.is_too_narrow {
+            self.too_narrow += count;
         }
         let lowest = self.tolerance.get_or_insert(assessment.tolerance);
         let group_tolerance = assessment.tolerance;
@@ -150,6 +157,7 @@ impl Topology {
             work,
             awaits_out_delay: work.is_none() && self.is_rebuilt_when_out(group),
             has_other_profile: group.profile != group.wanted(self.layout.profile()),
+            is_too_narrow: reencode_reason(&self.layout, group) == Some(Reason::Repair),
         }
     }
 

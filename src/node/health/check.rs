@@ -1,4 +1,4 @@
-//! The findings of the health checks, as `status` and the admin API report them.
+//! The results of the health checks, as `status` and the admin API report them.
 
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -21,8 +21,8 @@ pub enum Severity {
 }
 
 /// What a check has found. Alert rules select checks by [`CheckKind::name`], so do not rename a
-/// variant.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+/// variant. The checks of a finding are listed in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
     /// The reporting node is starting or has no quorum.
@@ -211,40 +211,7 @@ impl CheckKind {
     }
 }
 
-/// The findings that cause errors and lost redundancy, those with the widest effect first.
-const FAULTS: [CheckKind; 8] = [
-    CheckKind::NodeDown,
-    CheckKind::NodeDetached,
-    CheckKind::Partition,
-    CheckKind::DriveFault,
-    CheckKind::DriveCorrupting,
-    CheckKind::LinkFaulty,
-    CheckKind::NodeSilent,
-    CheckKind::DriveFull,
-];
-/// The warnings that usually follow from another finding.
-const CONSEQUENCES: [CheckKind; 7] = [
-    CheckKind::MetadataCopies,
-    CheckKind::NodeNotReady,
-    CheckKind::Degraded,
-    CheckKind::Misplaced,
-    CheckKind::Stuck,
-    CheckKind::SuspectShards,
-    CheckKind::JobFailing,
-];
-
-/// See [`Check::rank`].
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    /// A finding with this position in [`FAULTS`].
-    Fault(usize),
-    Error,
-    Warning,
-    Consequence,
-    Note,
-}
-
-/// One finding. Field numbers are frozen.
+/// One problem or note. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct Check {
     /// The name of the check. It occurs once for each node, drive or job that it concerns.
@@ -258,13 +225,13 @@ pub struct Check {
     /// What was found.
     #[prost(string, tag = "3")]
     pub message: String,
-    /// What the operator should do.
+    /// What the operator should do. For a consequence, that is the next step of its finding.
     #[prost(string, tag = "4")]
     pub next_step: String,
 }
 
 impl Check {
-    /// Creates a finding with the name and the severity of its kind.
+    /// Creates a check with the name and the severity of its kind.
     pub fn new(kind: CheckKind, message: impl Into<String>, next_step: impl Into<String>) -> Check {
         Check {
             name: kind.name(),
@@ -273,21 +240,25 @@ impl Check {
             next_step: next_step.into(),
         }
     }
+}
 
-    /// Returns the finding's place in a list. The faults that make requests fail or cost redundancy come first, because
-    /// mending them ends the other findings. Errors follow, then the other warnings with the consequences last, and then notes.
-    fn rank(&self) -> Rank {
-        let is_among = |kinds: &[CheckKind]| kinds.iter().position(|kind| kind.name() == self.name);
-        if let Some(position) = is_among(&FAULTS) {
-            return Rank::Fault(position);
-        }
-        match self.status() {
-            Severity::Error => Rank::Error,
-            Severity::Warn if is_among(&CONSEQUENCES).is_some() => Rank::Consequence,
-            Severity::Warn => Rank::Warning,
-            Severity::Ok => Rank::Note,
-        }
-    }
+/// A cause, its consequences, and the next step for all of them. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Finding {
+    /// The worst status of its checks.
+    #[prost(enumeration = "Severity", tag = "1")]
+    #[serde(serialize_with = "by_name::<Severity, _, _>")]
+    #[schemars(with = "Option<Severity>")]
+    pub status: i32,
+    /// The positions in `checks` of the cause, or of several causes with the same next step.
+    #[prost(uint32, repeated, tag = "2")]
+    pub causes: Vec<u32>,
+    /// The positions in `checks` of the consequences, except those that only repeat another check.
+    #[prost(uint32, repeated, tag = "3")]
+    pub consequences: Vec<u32>,
+    /// What the operator should do.
+    #[prost(string, tag = "4")]
+    pub next_step: String,
 }
 
 /// The verdict. Field numbers are frozen.
@@ -298,19 +269,32 @@ pub struct Health {
     #[serde(serialize_with = "by_name::<Severity, _, _>")]
     #[schemars(with = "Option<Severity>")]
     pub status: i32,
-    /// The findings, with the causes before their consequences.
+    /// Every problem and note, with the causes before their consequences.
     #[prost(message, repeated, tag = "2")]
     pub checks: Vec<Check>,
+    /// The checks, grouped by cause.
+    #[prost(message, repeated, tag = "3")]
+    pub findings: Vec<Finding>,
 }
 
 impl Health {
-    /// Returns the verdict for these findings. Findings of equal rank keep their order.
-    pub(super) fn from_checks(mut checks: Vec<Check>) -> Health {
-        checks.sort_by_cached_key(Check::rank);
-        let worst = checks.iter().map(Check::status).max();
-        Health {
-            status: worst.unwrap_or(Severity::Ok).into(),
-            checks,
+    /// Returns the findings. Version 0.3 reports none, so each of its checks becomes one.
+    pub fn all_findings(&self) -> Vec<Finding> {
+        if !self.findings.is_empty() {
+            return self.findings.clone();
         }
+        let alone = |(position, check): (u32, &Check)| Finding {
+            status: check.status,
+            causes: vec![position],
+            consequences: Vec::new(),
+            next_step: check.next_step.clone(),
+        };
+        (0..).zip(&self.checks).map(alone).collect()
+    }
+
+    /// Returns the checks at these positions.
+    pub fn checks_at(&self, positions: &[u32]) -> Vec<&Check> {
+        let check = |position: &u32| self.checks.get(*position as usize);
+        positions.iter().filter_map(check).collect()
     }
 }

@@ -6,8 +6,8 @@
 //! 1. The node monitor finds what this node lacks ([`Need`]) and what else is wrong with it
 //!    ([`Warning`]). It stores both in [`NodeHealth`], which alone decides whether the node is ready.
 //! 2. `crate::admin` collects a [`report::Status`] from that, the census and the peers' reports.
-//! 3. The rules turn the report into a verdict ([`Health`]): a list of [`Check`]s, each with a next
-//!    step.
+//! 3. The rules turn the report into a verdict ([`Health`]): a list of [`Check`]s, grouped into one
+//!    [`Finding`] per cause.
 //! 4. `hamster status` and the console show the verdict. The cluster monitor exports it as metrics,
 //!    and logs each change.
 
@@ -19,7 +19,7 @@ mod node_monitor;
 pub mod report;
 mod rules;
 
-pub use check::{Check, CheckKind, Health, Severity};
+pub use check::{Check, CheckKind, Finding, Health, Severity};
 pub(crate) use cluster_monitor::{ClusterMonitor, LastContacts};
 pub(crate) use links::{Links, bad_links, count_badly_linked, faulty_links};
 pub use node::{Need, NodeHealth, Stage, Warning};

@@ -7,9 +7,13 @@ use engine::drives::DiskFault;
 use engine::io::Fallback;
 use raft::Unavailable;
 
+use super::report::Wait;
 use super::{Check, CheckKind};
 use crate::config::master_keys::format_fingerprint;
 use crate::telemetry::metrics::Readiness;
+
+/// The next step while the disk of a data directory is full.
+pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk";
 
 /// How far a node is between its start and its exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -66,6 +70,23 @@ pub enum Need {
 }
 
 impl Need {
+    pub(super) fn wait(&self) -> Wait {
+        match self {
+            Need::Start
+            | Need::Segments
+            | Need::Metadata
+            | Need::Raft(Unavailable::Unconfirmed | Unavailable::Behind) => Wait::Start,
+            Need::Raft(Unavailable::NoQuorum) => Wait::Quorum,
+            Need::Shutdown
+            | Need::Raft(Unavailable::Rebuilding | Unavailable::Inconsistent)
+            | Need::WorkingDisk(_)
+            | Need::RootCredential
+            | Need::Region(_)
+            | Need::MasterKey(_)
+            | Need::CorrectClock => Wait::Fault,
+        }
+    }
+
     /// Names what the node waits for, without the cause and the next step.
     pub fn subject(&self) -> String {
         let subject = match self {
@@ -207,7 +228,7 @@ impl Warning {
             Warning::CredentialDiffers(_) => {
                 "restart all nodes with the same pair before clients use it"
             }
-            Warning::DataDirFull => "delete objects or other files, or enlarge the disk",
+            Warning::DataDirFull => FREE_DATA_DIR,
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
             Warning::Fallback { advice, .. } => advice,
         }

@@ -1,5 +1,6 @@
 //! `hamster status`: prints the cluster's status, fetched from a running node.
 
+mod findings;
 pub mod page;
 pub mod rules;
 pub mod table;

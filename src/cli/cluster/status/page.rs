@@ -38,10 +38,18 @@ impl Page {
 
     /// Writes a label and a wrapped paragraph. Only a word that is longer than a line is broken.
     pub fn paragraph(&mut self, label: &str, text: &str) {
-        let mut label = label;
-        for line in wrap(text, self.width - LABEL_WIDTH) {
-            self.text
-                .push_str(&format!("{label:<LABEL_WIDTH$}{line}\n"));
+        self.hang(label, LABEL_WIDTH, text);
+    }
+
+    /// Writes an item of a list below a paragraph. Its further lines align with the end of `marker`.
+    pub fn item(&mut self, marker: &str, text: &str) {
+        let label = format!("{:LABEL_WIDTH$}{marker}", "");
+        self.hang(&label, label.len() + 1, text);
+    }
+
+    fn hang(&mut self, mut label: &str, indent: usize, text: &str) {
+        for line in wrap(text, self.width - indent) {
+            self.text.push_str(&format!("{label:<indent$}{line}\n"));
             label = "";
         }
     }

@@ -238,6 +238,10 @@ pub struct Data {
     /// reserves, bytes.
     #[prost(uint64, tag = "24")]
     pub usable_bytes: u64,
+    /// The blobs with another profile that repair re-encodes, such as those written while drives
+    /// were down.
+    #[prost(message, required, tag = "25")]
+    pub too_narrow: Count,
 }
 
 impl Data {

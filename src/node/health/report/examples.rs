@@ -59,8 +59,13 @@ pub fn cluster(count: u32) -> Status {
     status
 }
 
-/// Makes the member at this position look dead.
+/// Makes the member at this position look dead to all others.
 pub fn kill(status: &mut Status, position: usize) {
+    for peer in &mut status.members {
+        if let Some(report) = &mut peer.status {
+            report.members[position].reachable = false;
+        }
+    }
     let member = &mut status.members[position];
     member.reachable = false;
     member.status = None;

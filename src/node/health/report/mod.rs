@@ -19,7 +19,7 @@ pub use targets::{
     FailedCopy, Outage, Replication, Rule, RuleState, ScanProgress, TargetLoad, Verification,
 };
 
-use super::{Check, Health, Warning, count_badly_linked};
+use super::{Check, Health, Need, Warning, count_badly_linked};
 use crate::config::master_keys::format_fingerprint;
 
 /// A member's role in the Raft group. Numbers are frozen.
@@ -65,6 +65,18 @@ pub enum DiskFault {
     Hung = 1,
     /// The disk is absent or unmounted, or a different disk is in its place.
     Missing = 2,
+}
+
+/// The kind of thing that a node waits for. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
+#[repr(i32)]
+pub enum Wait {
+    /// The end of a problem of its own. Version 0.3 reports no other kind.
+    Fault = 0,
+    /// Contact with a quorum.
+    Quorum = 1,
+    /// The end of its start, or of catching up.
+    Start = 2,
 }
 
 /// The kernel interface that a node uses for I/O. Numbers are frozen.
@@ -127,6 +139,10 @@ pub struct Status {
     /// The conditions that keep the node from being ready.
     #[prost(string, repeated, tag = "5")]
     pub waits_for: Vec<String>,
+    /// The most serious kind among those conditions.
+    #[prost(enumeration = "Wait", tag = "33")]
+    #[serde(skip)]
+    pub wait: i32,
     /// The members of the cluster.
     #[prost(message, repeated, tag = "6")]
     pub members: Vec<Member>,
@@ -451,6 +467,14 @@ impl Status {
             .map(|encryption| encryption.pending_blobs)
             .max()
             .unwrap_or(0)
+    }
+
+    /// Sets what the reporting node waits for.
+    pub fn set_needs(&mut self, needs: &[Need]) {
+        self.waits_for = needs.iter().map(Need::to_string).collect();
+        if let Some(wait) = needs.iter().map(Need::wait).min() {
+            self.set_wait(wait);
+        }
     }
 
     /// Sets the reporting node's warnings: as checks, and as text for JSON.

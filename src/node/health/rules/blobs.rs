@@ -2,25 +2,30 @@
 
 use std::time::Duration;
 
-use super::Findings;
+use super::Observations;
 use crate::health::CheckKind;
 use crate::health::report::{Data, DiskFault, DriveState, Member, Status};
 use crate::text::duration;
 
 /// Why blobs cannot be repaired or moved now.
 pub struct Obstacle {
-    /// The cause.
+    /// A sentence that gives the reason.
     pub cause: String,
     /// What the operator should do.
     pub next_step: &'static str,
+    /// The kinds of checks that name the nodes, drives or links at fault.
+    pub(super) reported_by: &'static [CheckKind],
 }
 
-pub(super) fn check(findings: &mut Findings, status: &Status) {
-    let first = findings.checks.len();
-    check_counts(findings, status);
+/// The checks that report a node or drive that is down.
+const OUTAGES: &[CheckKind] = &[CheckKind::NodeDown, CheckKind::DriveFault];
+
+pub(super) fn check(found: &mut Observations, status: &Status) {
+    let first = found.all.len();
+    check_counts(found, status);
     if let Some(first_step) = step_before_repair(status) {
-        for check in &mut findings.checks[first..] {
-            first_step.clone_into(&mut check.next_step);
+        for observation in &mut found.all[first..] {
+            first_step.clone_into(&mut observation.check.next_step);
         }
     }
 }
@@ -28,64 +33,53 @@ pub(super) fn check(findings: &mut Findings, status: &Status) {
 /// Returns what the operator must do before any other advice about blobs can work.
 fn step_before_repair(status: &Status) -> Option<&'static str> {
     if !status.data.is_current {
-        Some(
-            "do not stop another node, and first restore the quorum: nothing is repaired without it",
-        )
+        Some("first restore the quorum: nothing is repaired without it")
     } else if status.awaits_readmission() {
-        Some(
-            "do not stop another node. Readmit each node that the recovery left out, and remove only \
-             those that are lost: repair waits for that. `hamster damaged` lists unreadable objects",
-        )
+        Some("first readmit or remove the nodes that the recovery left out: repair waits for that")
     } else {
         None
     }
 }
 
-fn check_counts(findings: &mut Findings, status: &Status) {
+fn check_counts(found: &mut Observations, status: &Status) {
     let data = &status.data;
     if data.lost.blobs > 0 {
-        check_lost(findings, status);
+        check_lost(found, status);
     }
     if data.unavailable.blobs > 0 {
-        check_unavailable(findings, status);
+        check_unavailable(found, status);
     }
-    let repair_can_help = data.pending.repair.blobs > 0 || data.awaiting_out_delay.blobs > 0;
+    let await_repair = "wait for repair: `hamster jobs` shows its progress";
     if data.critical.blobs > 0 {
-        let next_step = if repair_can_help {
-            "do not stop another node. Wait for repair (`hamster tune --repair-rate`); if a node or \
-             drive is down, bring it back"
-        } else {
-            "do not stop another node: repair cannot help while nodes or drives are unreachable or \
-             full. If this lasts, bring them back or replace them"
-        };
         let message = format!("critical: {} with no redundancy left", data.critical);
-        findings.add(CheckKind::Critical, message, next_step);
+        found.add(CheckKind::Critical, message, await_repair);
     }
     if data.degraded.blobs > 0 {
-        let next_step = if repair_can_help {
-            "wait for repair; if a node or drive is down, bring it back"
-        } else {
-            "repair cannot help while nodes or drives are unreachable or full. If this lasts, bring \
-             them back or replace them"
-        };
         let message = format!("degraded: {} with less than full redundancy", data.degraded);
-        findings.add(CheckKind::Degraded, message, next_step);
+        found.add(CheckKind::Degraded, message, await_repair);
     }
     if data.misplaced.blobs > 0 {
         let message = format!(
             "misplaced: {} with shards that share a failure domain or are on a draining drive",
             data.misplaced
         );
-        findings.add(CheckKind::Misplaced, message, "wait for the shards to move");
+        found.add(CheckKind::Misplaced, message, "wait for the shards to move");
     }
     if data.stuck.blobs > 0 {
-        let Obstacle { cause, next_step } = why_stuck(status);
-        let message = format!("{} cannot be repaired or moved now: {cause}", data.stuck);
-        findings.add(CheckKind::Stuck, message, next_step);
+        let Obstacle {
+            cause, next_step, ..
+        } = why_stuck(status);
+        let affected = data.critical.blobs + data.degraded.blobs + data.misplaced.blobs;
+        let message = if data.stuck.blobs == affected {
+            format!("nothing can be repaired or moved now: {cause}")
+        } else {
+            format!("{} cannot be repaired or moved now: {cause}", data.stuck)
+        };
+        found.add(CheckKind::Stuck, message, next_step);
     }
 }
 
-fn check_lost(findings: &mut Findings, status: &Status) {
+fn check_lost(found: &mut Observations, status: &Status) {
     let next_step = if status.counted_members().any(is_partly_down) {
         "first bring back the nodes or drives that are down, because repair may be able to use \
          their shards; `hamster damaged` lists the objects"
@@ -94,17 +88,17 @@ fn check_lost(findings: &mut Findings, status: &Status) {
          delete them"
     };
     let message = format!("lost: {} with too few intact shards", status.data.lost);
-    findings.add(CheckKind::Lost, message, next_step);
+    found.add(CheckKind::Lost, message, next_step);
 }
 
 fn is_partly_down(member: &Member) -> bool {
     !member.reachable || member.drives.iter().any(|drive| drive.fault.is_some())
 }
 
-fn check_unavailable(findings: &mut Findings, status: &Status) {
+fn check_unavailable(found: &mut Observations, status: &Status) {
     let count = status.data.unavailable;
     if status.data.skips_drives {
-        findings.add(
+        found.add(
             CheckKind::Unavailable,
             format!(
                 "unavailable: {count} that this node can read only over failing links, if at all"
@@ -122,10 +116,10 @@ fn check_unavailable(findings: &mut Findings, status: &Status) {
     } else {
         format!("unavailable: {count} that cannot be read now")
     };
-    findings.add(
+    found.add(
         CheckKind::Unavailable,
         message,
-        "bring back the nodes and drives that are down; `hamster damaged` lists the objects",
+        "bring back the nodes and drives that are down",
     );
 }
 
@@ -145,9 +139,10 @@ pub fn why_stuck(status: &Status) -> Obstacle {
     }
     if status.counted_members().any(|member| member.detached) {
         Obstacle {
-            cause: "nodes that the recovery left out have their shards, or would have to take them"
+            cause: "nodes that the recovery left out have the shards, or would have to take them"
                 .to_owned(),
             next_step: "readmit or remove those nodes",
+            reported_by: &[CheckKind::NodeDetached],
         }
     } else if any_down {
         outage_obstacle(&status.data)
@@ -155,22 +150,26 @@ pub fn why_stuck(status: &Status) -> Obstacle {
         Obstacle {
             cause: "some drives are behind a failing link".to_owned(),
             next_step: "check the network between the nodes",
+            reported_by: &[CheckKind::LinkFaulty],
         }
     } else if any_corrupting {
         Obstacle {
             cause: "a drive keeps corrupting shards, and no other drive may take them".to_owned(),
             next_step: "replace it, or add a drive or a node",
+            reported_by: &[CheckKind::DriveCorrupting],
         }
     } else if any_full {
         Obstacle {
-            cause: "the drives that could take their shards are full".to_owned(),
+            cause: "the drives that could take the shards are full".to_owned(),
             next_step: "add a drive or a node, or delete objects",
+            reported_by: &[CheckKind::DriveFull],
         }
     } else {
         Obstacle {
-            cause: "no drive is left that may take their shards".to_owned(),
+            cause: "no drive is left that may take the shards".to_owned(),
             next_step: "bring back or replace the nodes or drives that are out, run \
                         `hamster drain` on them to lower the profile, or add a drive or a node",
+            reported_by: OUTAGES,
         }
     }
 }
@@ -179,25 +178,26 @@ pub fn why_stuck(status: &Status) -> Obstacle {
 fn outage_obstacle(data: &Data) -> Obstacle {
     let delay = duration(Duration::from_millis(data.out_delay_ms));
     let repairable = data.awaiting_out_delay;
-    if repairable.blobs == 0 {
-        Obstacle {
-            cause: "a node or drive is down, and no other drive may take its shards".to_owned(),
-            next_step: "bring it back, replace it, or add a drive or a node",
-        }
+    let replace = "bring back or replace the node or drive that is down, or add a drive or a node";
+    let (cause, next_step) = if repairable.blobs == 0 {
+        (
+            "no other drive may take the missing shards".to_owned(),
+            replace,
+        )
     } else if repairable.blobs < data.stuck.blobs {
-        Obstacle {
-            cause: format!(
-                "a node or drive is down; after {delay}, other drives can take the shards of only \
-                 {repairable}"
-            ),
-            next_step: "bring it back, replace it, or add a drive or a node",
-        }
+        let cause = format!(
+            "after {delay} of downtime, other drives can take the missing shards of only {repairable}"
+        );
+        (cause, replace)
     } else {
-        Obstacle {
-            cause: format!(
-                "a node or drive is down, and its shards are rebuilt elsewhere only after {delay}"
-            ),
-            next_step: "bring it back, or run `hamster drain` on it to rebuild them now",
-        }
+        (
+            format!("missing shards are rebuilt elsewhere only after {delay} of downtime"),
+            "bring back the node or drive that is down, or run `hamster drain` on it to rebuild them now",
+        )
+    };
+    Obstacle {
+        cause,
+        next_step,
+        reported_by: OUTAGES,
     }
 }

@@ -3,28 +3,33 @@
 
 use std::collections::BTreeMap;
 
-use super::{Findings, RECENT_ERROR};
+use super::causes::is_reporter_kept_out_of_raft;
+use super::{Observations, RECENT_ERROR};
 use crate::health::CheckKind;
 use crate::health::report::{Member, MemberState, Status};
 
-pub(super) fn check_service(findings: &mut Findings, status: &Status) {
+pub(super) fn check_service(found: &mut Observations, status: &Status) {
     if !status.data.is_current {
-        findings.add(
+        let message = if is_reporter_kept_out_of_raft(status) {
+            "this node serves no requests, and its counts may be stale"
+        } else {
+            "this node has no quorum, so it serves no requests and its counts may be stale"
+        };
+        found.add(
             CheckKind::NoQuorum,
-            "this node is starting or has no quorum, so it serves no requests and its counts may \
-             be stale",
-            "start the voters that are down and check the network. If most voters are permanently \
-             lost, or another node was recovered, see `hamster help recover`",
+            message,
+            "if this lasts, check the network and the logs of the voters. If another node was \
+             recovered, see `hamster help recover`",
         );
     } else if !status.members.iter().any(|member| status.is_ready(member)) {
-        findings.add(
+        found.add(
             CheckKind::NoNodeReady,
             "no node is ready",
             "see what each node waits for, and provide it",
         );
     }
     if !status.data.accepts_writes {
-        findings.add(
+        found.add(
             CheckKind::WritesImpossible,
             "new objects cannot be stored: too few drives work and have room",
             "bring back the nodes and drives that are down, add a drive, or delete objects",
@@ -32,10 +37,10 @@ pub(super) fn check_service(findings: &mut Findings, status: &Status) {
     }
 }
 
-pub(super) fn check_jobs(findings: &mut Findings, status: &Status) {
+pub(super) fn check_jobs(found: &mut Observations, status: &Status) {
     for job in &status.jobs {
         if let Some(error) = job.error_within(RECENT_ERROR) {
-            findings.add(
+            found.add(
                 CheckKind::JobFailing,
                 format!("the job {} failed and will be retried: {error}", job.name),
                 "see `hamster jobs` and that node's log",
@@ -44,24 +49,28 @@ pub(super) fn check_jobs(findings: &mut Findings, status: &Status) {
     }
 }
 
-pub(super) fn check_recovery(findings: &mut Findings, status: &Status) {
+pub(super) fn check_recovery(found: &mut Observations, status: &Status) {
     if !status.is_recovering {
         return;
     }
-    let paused = if status.awaits_readmission() {
-        "repair and garbage collection are"
+    if status.awaits_readmission() {
+        found.add(
+            CheckKind::RecoveryUnconfirmed,
+            "the cluster was recovered: repair and garbage collection are off",
+            "run `hamster join --readmit` on each node that has survived, and `hamster remove \
+             --node NODE --force` for each that is lost. Then check `hamster damaged`, and run \
+             `hamster recover --confirm`",
+        );
     } else {
-        "garbage collection is"
-    };
-    findings.add(
-        CheckKind::RecoveryUnconfirmed,
-        format!("the cluster was recovered: {paused} off"),
-        "readmit the surviving nodes, remove the lost ones, check `hamster damaged`, then run \
-         `hamster recover --confirm`",
-    );
+        found.add(
+            CheckKind::RecoveryUnconfirmed,
+            "the cluster was recovered: garbage collection is off",
+            "check `hamster damaged`, then run `hamster recover --confirm`",
+        );
+    }
 }
 
-pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
+pub(super) fn check_upgrade(found: &mut Observations, status: &Status) {
     let members = &status.members;
     let latest_generation = members.iter().map(|member| member.generation).max();
     let outdated_nodes: Vec<&str> = members
@@ -77,7 +86,7 @@ pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
             .push(&member.name);
     }
     if !outdated_nodes.is_empty() {
-        findings.add(
+        found.add(
             CheckKind::Upgrade,
             format!(
                 "an upgrade is in progress, and waits for {}",
@@ -91,7 +100,7 @@ pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
             .iter()
             .map(|(version, nodes)| format!("{version} on {}", nodes.join(", ")))
             .collect();
-        findings.add(
+        found.add(
             CheckKind::Upgrade,
             format!("an upgrade is in progress: {}", versions.join("; ")),
             "upgrade the nodes one by one, running `hamster can-stop` before each",
@@ -99,15 +108,15 @@ pub(super) fn check_upgrade(findings: &mut Findings, status: &Status) {
     }
 }
 
-pub(super) fn check_ca(findings: &mut Findings, status: &Status) {
+pub(super) fn check_ca(found: &mut Observations, status: &Status) {
     if let Some(rotation) = &status.ca.rotation {
-        findings.add(
+        found.add(
             CheckKind::CaRotation,
             format!("the CA is being replaced: {rotation}"),
             "wait, and keep every member up",
         );
     } else if status.ca.is_exposed {
-        findings.add(
+        found.add(
             CheckKind::CaExposed,
             "a removed node or a lost data directory has a copy of the CA's key",
             "if that machine is not trusted, change any HAMSTER_CLUSTER_SECRET, then run \
@@ -117,23 +126,23 @@ pub(super) fn check_ca(findings: &mut Findings, status: &Status) {
 }
 
 /// Notes a cluster that is too small to survive the loss of a node.
-pub(super) fn check_size(findings: &mut Findings, status: &Status) {
+pub(super) fn check_size(found: &mut Observations, status: &Status) {
     let staying_members: Vec<&Member> = status
         .counted_members()
         .filter(|member| member.state() != MemberState::Draining)
         .collect();
     match staying_members[..] {
-        [only] if only.drives.len() > 1 => findings.add(
+        [only] if only.drives.len() > 1 => found.add(
             CheckKind::SingleNode,
             "this is a single node: requests fail while it is down",
             "to tolerate that too, grow to three nodes",
         ),
-        [_] => findings.add(
+        [_] => found.add(
             CheckKind::SingleDrive,
             "this is a single node with one drive: it tolerates no failure",
             "for redundancy, add drives with `hamster serve --drive`, or nodes with `hamster join`",
         ),
-        [_, _] => findings.add(
+        [_, _] => found.add(
             CheckKind::TwoNodes,
             "with two nodes, requests fail while either is down",
             "add a third node",
@@ -143,7 +152,7 @@ pub(super) fn check_size(findings: &mut Findings, status: &Status) {
 }
 
 /// Notes an unexpected profile, and blobs that may still be re-encoded or moved.
-pub(super) fn check_profile(findings: &mut Findings, status: &Status) {
+pub(super) fn check_profile(found: &mut Observations, status: &Status) {
     // The profile is only that of the nodes that are back.
     if status.awaits_readmission() {
         return;
@@ -153,14 +162,14 @@ pub(super) fn check_profile(findings: &mut Findings, status: &Status) {
     if let Some(pinned) = &data.pinned_profile
         && pinned != profile
     {
-        findings.add(
+        found.add(
             CheckKind::PinnedProfile,
             format!("the drives cannot hold the pinned profile {pinned}, so {profile} applies"),
             "add drives or nodes, or run `hamster profile auto`",
         );
     }
     if let Some(default) = &data.weaker_default {
-        findings.add(
+        found.add(
             CheckKind::KeptProfile,
             format!(
                 "the profile stays {profile}, because the default {default} would tolerate fewer \
@@ -171,14 +180,14 @@ pub(super) fn check_profile(findings: &mut Findings, status: &Status) {
         );
     }
     if data.other_profile.blobs > 0 {
-        findings.add(
+        found.add(
             CheckKind::OtherProfile,
             format!("{} with a profile other than {profile}", data.other_profile),
             "run `hamster optimize` to re-encode those that repair leaves unchanged",
         );
     }
     if data.pending.rebalance.blobs > 0 {
-        findings.add(
+        found.add(
             CheckKind::Rebalance,
             format!(
                 "rebalancing {} to even out the drives",

@@ -2,8 +2,9 @@
 
 use engine::limits::RESERVE_BYTES;
 
-use super::Findings;
+use super::Observations;
 use crate::health::CheckKind;
+use crate::health::node::FREE_DATA_DIR;
 use crate::health::report::{DiskFault, Drive, DriveState, Member, MemberState, Status};
 use crate::text::{bytes, counted};
 
@@ -15,13 +16,10 @@ const ALMOST_FULL_BYTES: u64 = 64 << 20;
 const SMALL_ALMOST_FULL_DIVISOR: u64 = 4;
 
 /// Reports a drive's past corruption, and its most serious current problem.
-pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, drive: &Drive) {
+pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, drive: &Drive) {
     let name = drive_name(member, drive);
-    let flags = format!("--node {} --drive {}", member.name, drive.number);
-    let inspect = format!(
-        "check dmesg and its SMART data; if it is failing, run `hamster drain {flags}` and \
-         replace it"
-    );
+    let inspect = "check dmesg and its SMART data; if it is failing, run `hamster drain --node NODE \
+                   --drive DRIVE` and replace it";
     let make_room = "add a drive or a node, enlarge it, or delete objects";
 
     if let Some(counts) = drive.counts
@@ -29,28 +27,26 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
         && !drive.corrupting
     {
         let shards = counted(counts.corrupt_shards, "corrupt shard");
-        findings.add(
+        found.add(
             CheckKind::DriveHadCorruption,
             format!("{name} has had {shards}"),
-            &inspect,
+            inspect,
         );
     }
 
     if drive.fault.is_some() {
-        report_fault(findings, drive, &name, &flags);
+        report_fault(found, drive, &name);
     } else if drive.corrupting {
-        findings.add(
+        found.add(
             CheckKind::DriveCorrupting,
             format!(
                 "{name} keeps corrupting shards, so they move to other drives where there is room"
             ),
-            format!(
-                "replace it, or run `hamster drain {flags}` and remove it. If you have fixed the \
-                 cause, run `hamster scrub` and then `hamster drive add` on its node"
-            ),
+            "replace it, or run `hamster drain --node NODE --drive DRIVE` and remove it. If you have \
+             fixed the cause, run `hamster scrub` and then `hamster drive add` on its node",
         );
     } else if is_unverified(status, member, drive) {
-        findings.add(
+        found.add(
             CheckKind::DriveUnverified,
             format!("{name} has not checked its contents since it was opened or lost a file"),
             "wait: its shards do not count until the check is complete. If this lasts, read the log of its node \
@@ -58,53 +54,53 @@ pub(super) fn check(findings: &mut Findings, status: &Status, member: &Member, d
         );
         // The records of a removed log cannot be copied on a full drive.
         if drive.full {
-            findings.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
+            found.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
         }
     } else if drive.state() == DriveState::Draining {
         // A node that drains as a whole has one note for all of its drives.
         if member.state() != MemberState::Draining {
-            findings.add(
+            found.add(
                 CheckKind::DriveDraining,
                 format!(
                     "{name} is draining, and holds {}",
                     counted(drive.shards, "shard")
                 ),
-                format!("run `hamster remove {flags}` once it holds none"),
+                "run `hamster remove --node NODE --drive DRIVE` once it holds none",
             );
         }
     } else if drive.state() == DriveState::Out && member.state() != MemberState::Out {
-        findings.add(
+        found.add(
             CheckKind::DriveOut,
             format!("{name} is marked out"),
             "wait: it is working again, and will become active shortly",
         );
     } else if drive.unstable {
         let message = format!("{name} hangs or fails repeatedly: requests prefer other drives");
-        findings.add(CheckKind::DriveUnstable, message, inspect);
+        found.add(CheckKind::DriveUnstable, message, inspect);
     } else if drive.slow {
         let message = format!("{name} is slow: requests prefer other drives");
-        findings.add(CheckKind::DriveSlow, message, inspect);
+        found.add(CheckKind::DriveSlow, message, inspect);
     } else if drive.full
         && status
             .of(member)
             .is_some_and(|report| report.lacks_metadata_space)
     {
-        findings.add(
+        found.add(
             CheckKind::DriveFull,
             format!("{name} takes no new objects, because the disk of the data directory is full"),
-            "free some space on that disk, or enlarge it",
+            FREE_DATA_DIR,
         );
     } else if drive.full {
-        findings.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
+        found.add(CheckKind::DriveFull, format!("{name} is full"), make_room);
     } else if let Some(free_bytes) = drive.free_bytes
         && is_almost_full(drive, free_bytes)
     {
         let message = format!("{name} is almost full: {} are free", bytes(free_bytes));
-        findings.add(CheckKind::DriveAlmostFull, message, make_room);
+        found.add(CheckKind::DriveAlmostFull, message, make_room);
     }
 }
 
-fn report_fault(findings: &mut Findings, drive: &Drive, name: &str, flags: &str) {
+fn report_fault(found: &mut Observations, drive: &Drive, name: &str) {
     let (fault, action) = match drive.fault() {
         DiskFault::Missing => (
             "missing",
@@ -119,9 +115,10 @@ fn report_fault(findings: &mut Findings, drive: &Drive, name: &str, flags: &str)
         None => format!("{name} is {fault}"),
     };
     let next_step = format!(
-        "{action}. If the drive is lost, replace it, or run `hamster drain {flags}` and remove it"
+        "{action}. If the drive is lost, replace it, or run `hamster drain --node NODE --drive \
+         DRIVE` and remove it"
     );
-    findings.add(CheckKind::DriveFault, message, next_step);
+    found.add(CheckKind::DriveFault, message, next_step);
 }
 
 fn is_almost_full(drive: &Drive, free_bytes: u64) -> bool {

@@ -1,14 +1,14 @@
 //! Checks the copies and the consistency of each node's metadata.
 
-use super::Findings;
+use super::Observations;
 use crate::health::CheckKind;
 use crate::health::report::MetadataStatus;
 use crate::text::counted;
 
 /// Reports the problems with the metadata of the node called `name`.
-pub(super) fn check(findings: &mut Findings, name: &str, metadata: &MetadataStatus) {
+pub(super) fn check(found: &mut Observations, name: &str, metadata: &MetadataStatus) {
     if let Some(why) = &metadata.inconsistency {
-        findings.add(
+        found.add(
             CheckKind::MetadataInconsistent,
             format!(
                 "the metadata of {name} has failed its check: {why}. The node refuses S3 requests"
@@ -17,14 +17,14 @@ pub(super) fn check(findings: &mut Findings, name: &str, metadata: &MetadataStat
         );
     }
     if let Some(error) = &metadata.checkpoint_error {
-        findings.add(
+        found.add(
             CheckKind::CheckpointFailing,
             format!("{name} cannot write a checkpoint of its metadata: {error}"),
             "check the disk of its data directory, and its free space",
         );
     }
     if metadata.copies.len() < metadata.wanted_copies as usize {
-        findings.add(
+        found.add(
             CheckKind::MetadataCopies,
             format!(
                 "{name} has a current copy of its metadata on {}, and should have one on {}",
@@ -35,7 +35,7 @@ pub(super) fn check(findings: &mut Findings, name: &str, metadata: &MetadataStat
         );
     }
     if metadata.rebuilds > 0 {
-        findings.add(
+        found.add(
             CheckKind::MetadataRebuilt,
             format!(
                 "{name} has rebuilt its damaged metadata store {} since it started",

@@ -4,10 +4,15 @@
 //! ERROR means that requests fail, or that one more failure loses data which should be redundant.
 //! WARN means that something is down, faulty or not fully redundant. A check with the status OK is
 //! a note, and needs no action.
+//!
+//! Each rule reports what it sees, with the next step that would apply if nothing else were wrong.
+//! `causes` knows which checks result from which, and `grouping` makes one finding of each cause.
 
 mod blobs;
+mod causes;
 mod cluster;
 mod drives;
+mod grouping;
 mod metadata;
 mod nodes;
 mod targets;
@@ -16,7 +21,7 @@ use std::time::Duration;
 
 pub use blobs::why_stuck;
 
-use super::report::Status;
+use super::report::{Drive, Member, Status, TargetLoad};
 use super::{Check, CheckKind, Health};
 use crate::limits::JOB_BACKOFF_MAX;
 
@@ -25,49 +30,132 @@ pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
 
 /// Judges the cluster by everything that the report holds, including the reports of peers.
 pub fn verdict(status: &Status) -> Health {
-    let mut findings = Findings::default();
-    cluster::check_service(&mut findings, status);
-    nodes::check_links(&mut findings, status);
-    blobs::check(&mut findings, status);
+    let mut found = Observations::default();
+    cluster::check_service(&mut found, status);
+    blobs::check(&mut found, status);
+    cluster::check_jobs(&mut found, status);
+    cluster::check_recovery(&mut found, status);
+    cluster::check_upgrade(&mut found, status);
+    cluster::check_ca(&mut found, status);
+    cluster::check_size(&mut found, status);
+    cluster::check_profile(&mut found, status);
+    nodes::check_links(&mut found, status);
     for member in &status.members {
-        nodes::check_state(&mut findings, status, member);
-        let is_serving = member.reachable && member.is_counted();
-        if is_serving {
-            nodes::check_contact(&mut findings, status, member);
-        }
+        found.subject = Subject::Node(member);
+        nodes::check_state(&mut found, status, member);
         if let Some(report) = status.of(member) {
-            nodes::check_own_report(&mut findings, &member.name, report);
+            nodes::check_own_report(&mut found, member, report);
             if let Some(metadata) = &report.metadata {
-                metadata::check(&mut findings, &member.name, metadata);
+                metadata::check(&mut found, &member.name, metadata);
             }
         }
-        if is_serving {
+        if member.reachable && member.is_counted() {
+            nodes::check_contact(&mut found, status, member);
             for drive in &member.drives {
-                drives::check(&mut findings, status, member, drive);
+                found.subject = Subject::Drive(member, drive);
+                drives::check(&mut found, status, member, drive);
             }
         }
     }
     for target in &status.targets {
-        targets::check(&mut findings, target);
+        found.subject = Subject::Target(target);
+        targets::check(&mut found, target);
     }
-    cluster::check_jobs(&mut findings, status);
-    cluster::check_recovery(&mut findings, status);
-    cluster::check_upgrade(&mut findings, status);
-    cluster::check_ca(&mut findings, status);
-    cluster::check_size(&mut findings, status);
-    cluster::check_profile(&mut findings, status);
-    Health::from_checks(findings.checks)
+    grouping::judge(status, found.all)
 }
 
-/// The findings so far.
+/// The checks so far.
 #[derive(Default)]
-struct Findings {
-    checks: Vec<Check>,
+struct Observations<'a> {
+    all: Vec<Observation<'a>>,
+    /// What the next checks are about.
+    subject: Subject<'a>,
 }
 
-impl Findings {
+/// A check, and what it is about.
+struct Observation<'a> {
+    kind: CheckKind,
+    subject: Subject<'a>,
+    check: Check,
+}
+
+impl Observations<'_> {
+    /// Adds a check. Its next step names the subject only as [`Subject::fill_in`] describes, so
+    /// that the same problem of several subjects becomes one finding.
     fn add(&mut self, kind: CheckKind, message: impl Into<String>, next_step: impl Into<String>) {
-        self.checks.push(Check::new(kind, message, next_step));
+        self.add_check(kind, Check::new(kind, message, next_step));
+    }
+
+    fn add_check(&mut self, kind: CheckKind, check: Check) {
+        self.all.push(Observation {
+            kind,
+            subject: self.subject.clone(),
+            check,
+        });
+    }
+}
+
+#[derive(Clone, Default)]
+enum Subject<'a> {
+    #[default]
+    Cluster,
+    Node(&'a Member),
+    Drive(&'a Member, &'a Drive),
+    /// Links between the nodes with these names.
+    Links(Vec<&'a str>),
+    Target(&'a TargetLoad),
+}
+
+impl Subject<'_> {
+    fn member(&self) -> Option<&Member> {
+        match self {
+            Subject::Node(member) | Subject::Drive(member, _) => Some(member),
+            Subject::Cluster | Subject::Links(_) | Subject::Target(_) => None,
+        }
+    }
+
+    fn drives(&self) -> &[Drive] {
+        match self {
+            Subject::Node(member) => &member.drives,
+            Subject::Drive(_, drive) => std::slice::from_ref(drive),
+            Subject::Cluster | Subject::Links(_) | Subject::Target(_) => &[],
+        }
+    }
+
+    fn target(&self) -> Option<&str> {
+        match self {
+            Subject::Target(target) => Some(&target.name),
+            _ => None,
+        }
+    }
+
+    /// Whether this is the node with this name, one of its drives, or one of its links.
+    fn involves(&self, node: &str) -> bool {
+        match self {
+            Subject::Links(nodes) => nodes.contains(&node),
+            _ => self.member().is_some_and(|member| member.name == node),
+        }
+    }
+
+    /// Whether `other` involves this node, or the node of this drive.
+    fn shares_node_with(&self, other: &Subject) -> bool {
+        self.member()
+            .is_some_and(|member| other.involves(&member.name))
+    }
+
+    /// Replaces the placeholders in `--node NODE`, `--drive DRIVE` and `TARGET` in a next step.
+    fn fill_in(&self, step: &str) -> String {
+        let mut step = step.to_owned();
+        if let Some(member) = self.member() {
+            step = step.replace("--node NODE", &format!("--node {}", member.name));
+        }
+        if let Subject::Drive(_, drive) = self {
+            step = step.replace("--drive DRIVE", &format!("--drive {}", drive.number));
+        }
+        if let Some(target) = self.target() {
+            step = step.replace("TARGET", target);
+        }
+        step
     }
 }
 

@@ -2,70 +2,61 @@
 
 use std::time::Duration;
 
-use super::Findings;
+use super::{Observations, Subject};
 use crate::health::links::{faulty_links, most_frequent_end};
-use crate::health::report::{LinkFault, Member, MemberState, Status};
+use crate::health::report::{LinkFault, Member, MemberState, Status, Wait};
 use crate::health::{Check, CheckKind};
 use crate::text::{counted, duration};
 
+/// What to check in a network.
+const NETWORK_FAULTS: &str = "routes, firewalls, MTU, packet loss, cables and bandwidth";
+
 /// Reports a member that is not both up and active.
-pub(super) fn check_state(findings: &mut Findings, status: &Status, member: &Member) {
+pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Member) {
     let name = &member.name;
-    let remove = format!("`hamster remove --node {name}`");
     match member.state() {
         MemberState::Unknown => {}
         // A member that has lost its metadata sees itself in this state too.
-        MemberState::Joining if member.reachable => findings.add(
+        MemberState::Joining if member.reachable => found.add(
             CheckKind::NodeJoining,
             format!("{name} is running, and has yet to catch up with the cluster's metadata"),
             "wait; if this lasts, see its log",
         ),
-        MemberState::Joining => findings.add(
+        MemberState::Joining => found.add(
             CheckKind::NodeJoining,
             format!("{name} was admitted, and has not served yet"),
-            format!("start it, or run {remove}"),
+            "start it, or run `hamster remove --node NODE`",
         ),
-        MemberState::Leaving => findings.add(
+        MemberState::Leaving => found.add(
             CheckKind::NodeLeaving,
             format!("{name} will be removed once it has given up its vote"),
-            format!("wait, or run `hamster undrain --node {name}`"),
+            "wait, or run `hamster undrain --node NODE`",
         ),
-        _ if member.detached => findings.add(
+        _ if member.detached => found.add(
             CheckKind::NodeDetached,
             format!("{name} was left out by `hamster recover`, and its shards are not used"),
-            format!(
-                "if it has survived, run `hamster join --readmit` on it; otherwise run \
-                 `hamster remove --node {name} --force`"
-            ),
+            "if it has survived, run `hamster join --readmit` on it; otherwise run \
+             `hamster remove --node NODE --force`",
         ),
-        _ if !member.reachable && !status.data.is_current => findings.add(
-            CheckKind::NodeDown,
-            describe_outage(member),
-            "start it; without a quorum, it can be neither replaced nor removed",
-        ),
-        _ if !member.reachable => findings.add(
-            CheckKind::NodeDown,
-            describe_outage(member),
-            format!("start it; if it is lost, replace it, or drain it and run {remove}"),
-        ),
-        MemberState::Out => findings.add(
+        _ if !member.reachable => report_outage(found, status, member),
+        MemberState::Out => found.add(
             CheckKind::NodeOut,
             format!("{name} is marked out"),
             "wait: it becomes active when the leader reaches it",
         ),
         MemberState::Draining => {
             let shards: u64 = member.drives.iter().map(|drive| drive.shards).sum();
-            findings.add(
+            found.add(
                 CheckKind::NodeDraining,
                 format!("{name} is draining, and holds {}", counted(shards, "shard")),
-                format!("run {remove} once it holds none"),
+                "run `hamster remove --node NODE` once it holds none",
             );
         }
         MemberState::Active => {}
     }
 }
 
-fn describe_outage(member: &Member) -> String {
+fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
     let mut message = format!("{} is down", member.name);
     if let Some(ms) = member.last_contact_ms {
         message += &format!(" for {}", duration(Duration::from_millis(ms)));
@@ -73,40 +64,60 @@ fn describe_outage(member: &Member) -> String {
     if member.state() == MemberState::Out {
         message += ", and marked out";
     }
-    message
+    let witnesses = peers_that_see(status, member, |view| view.reachable);
+    let next_step = if !witnesses.is_empty() {
+        message += &format!(", although {} can reach it", witnesses.join(", "));
+        &format!("check the network between it and this node: {NETWORK_FAULTS}")
+    } else if status.data.is_current {
+        "start it; if it is lost, replace it, or drain it and run `hamster remove --node NODE`"
+    } else {
+        "start the nodes that are down, and check the network. If most voters are permanently \
+         lost, or another node was recovered, see `hamster help recover`"
+    };
+    found.add(CheckKind::NodeDown, message, next_step);
+}
+
+/// Returns the names of the members whose own view of `member` meets a condition.
+fn peers_that_see<'a>(
+    status: &'a Status,
+    member: &Member,
+    condition: fn(&Member) -> bool,
+) -> Vec<&'a str> {
+    let mut names = Vec::new();
+    for peer in status.counted_members() {
+        let view = status
+            .of(peer)
+            .and_then(|report| report.member(member.number));
+        if view.is_some_and(condition) {
+            names.push(peer.name.as_str());
+        }
+    }
+    names
 }
 
 /// Reports a reachable member that did not send its report, or that other members cannot reach.
-pub(super) fn check_contact(findings: &mut Findings, status: &Status, member: &Member) {
+pub(super) fn check_contact(found: &mut Observations, status: &Status, member: &Member) {
     let name = &member.name;
     if status.asked_peers && status.of(member).is_none() {
-        findings.add(
+        found.add(
             CheckKind::NodeSilent,
             format!("{name} is connected, but did not report its state in time"),
             "check its load and its log",
         );
     }
-    let mut cut_off_peers = Vec::new();
-    for peer in status.counted_members() {
-        let peer_view = status
-            .of(peer)
-            .and_then(|report| report.member(member.number));
-        if peer_view.is_some_and(|peer_view| !peer_view.reachable) {
-            cut_off_peers.push(peer.name.as_str());
-        }
-    }
+    let cut_off_peers = peers_that_see(status, member, |view| !view.reachable);
     if !cut_off_peers.is_empty() {
-        findings.add(
+        found.add(
             CheckKind::Partition,
             format!("{name} cannot be reached by {}", cut_off_peers.join(", ")),
-            "check the routes and firewalls between them",
+            format!("check the network between them: {NETWORK_FAULTS}"),
         );
     }
 }
 
 /// Reports the faulty links. The links of one node are reported together, since its own network is
 /// their likely cause.
-pub(super) fn check_links(findings: &mut Findings, status: &Status) {
+pub(super) fn check_links<'a>(found: &mut Observations<'a>, status: &'a Status) {
     let mut links = faulty_links(status);
     while let Some(node) = most_frequent_end(&links) {
         let mut others = Vec::new();
@@ -117,44 +128,53 @@ pub(super) fn check_links(findings: &mut Findings, status: &Status) {
                 problem = "connections break or time out";
             }
         }
-        let causes = "MTU, packet loss, cables and bandwidth";
+        found.subject = Subject::Links([&[node], &others[..]].concat());
         if let [other] = others[..] {
-            findings.add(
+            found.add(
                 CheckKind::LinkFaulty,
                 format!("the link between {node} and {other} is faulty: {problem}"),
-                format!("check the network between them: {causes}"),
+                format!("check the network between them: {NETWORK_FAULTS}"),
             );
         } else {
             let others = others.join(", ");
-            findings.add(
+            found.add(
                 CheckKind::LinkFaulty,
                 format!("the links between {node} and {others} are faulty: {problem}"),
-                format!("check the network of {node}: {causes}"),
+                format!("check the network of {node}: {NETWORK_FAULTS}"),
             );
         }
     }
 }
 
-/// Reports the problems that only the node called `name` can find.
-pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Status) {
+/// Reports the problems that only the member itself can find.
+pub(super) fn check_own_report(found: &mut Observations, member: &Member, report: &Status) {
+    let name = &member.name;
     if !report.waits_for.is_empty() {
-        findings.add(
+        let next_step = match report.wait() {
+            Wait::Fault if member.disk_fault.is_some() => {
+                "check dmesg, and the disk of its data directory; if that disk is lost, replace the node"
+            }
+            Wait::Fault => "see its log if this lasts",
+            Wait::Quorum | Wait::Start => "wait; if this lasts, see its log",
+        };
+        found.add(
             CheckKind::NodeNotReady,
             format!(
                 "{name} is NOT READY: it waits for {}",
                 report.waits_for.join(", ")
             ),
-            "see its log if this lasts",
+            next_step,
         );
     }
     for check in &report.warning_checks {
-        findings.checks.push(Check {
+        let named_check = Check {
             message: format!("{name}: {}", check.message),
             ..check.clone()
-        });
+        };
+        found.add_check(CheckKind::NodeWarning, named_check);
     }
     for note in &report.drive_notes {
-        findings.add(
+        found.add(
             CheckKind::SharedFileSystem,
             format!("{name}: {note}"),
             "give each drive its own disk",
@@ -162,7 +182,7 @@ pub(super) fn check_own_report(findings: &mut Findings, name: &str, report: &Sta
     }
     if report.suspect_shards > 0 {
         let shards = counted(report.suspect_shards, "shard");
-        findings.add(
+        found.add(
             CheckKind::SuspectShards,
             format!("{name} is verifying {shards} that reads could not use"),
             "wait: repair rebuilds any damaged shards",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Findings;
+use super::Observations;
 use crate::health::CheckKind;
 use crate::health::report::{FailedCopy, Outage, TargetLoad};
 use crate::text::{counted, duration, quoted};
@@ -12,14 +12,14 @@ const NOTIFICATION_AGE_MAX: Duration = Duration::from_secs(60);
 /// A target that lacks an older version is behind. AWS promises this time with "S3 Replication Time Control".
 const REPLICA_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
-pub(super) fn check(findings: &mut Findings, target: &TargetLoad) {
-    check_progress(findings, target);
-    check_gaps(findings, target);
-    check_failures(findings, target);
-    check_replicas(findings, target);
+pub(super) fn check(found: &mut Observations, target: &TargetLoad) {
+    check_progress(found, target);
+    check_gaps(found, target);
+    check_failures(found, target);
+    check_replicas(found, target);
 }
 
-fn check_progress(findings: &mut Findings, target: &TargetLoad) {
+fn check_progress(found: &mut Observations, target: &TargetLoad) {
     let name = &target.name;
     let backlog = counted(target.backlog, "change");
     let age = Duration::from_millis(target.backlog_age_ms);
@@ -35,28 +35,28 @@ fn check_progress(findings: &mut Findings, target: &TargetLoad) {
     }) = &target.outage
     {
         let time = duration(Duration::from_millis(*duration_ms));
-        findings.add(
+        found.add(
             CheckKind::TargetFailing,
             format!("the target {name} has been failing for {time}, with a backlog of {backlog}. For the bucket {bucket}: {error}"),
-            format!("mend the target, and it catches up by itself; `hamster target show {name}` lists its rules"),
+            "fix the target, and it catches up by itself; `hamster target show TARGET` lists its rules",
         );
     } else if age > age_max {
-        findings.add(
+        found.add(
             CheckKind::TargetBehind,
             format!("the target {name} is {} behind, with a backlog of {backlog}", duration(age)),
-            format!("check the target's speed, the network and any limit on bandwidth: see `hamster target show {name}`"),
+            "check the target's speed, the network and any limit on bandwidth: see `hamster target show TARGET`",
         );
     }
 }
 
-fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
+fn check_gaps(found: &mut Observations, target: &TargetLoad) {
     let name = &target.name;
     let remedy = if target.is_s3 {
         "unless clients have moved to the replica, find the objects that differ there with `hamster replication verify`"
     } else {
         "have the receiver compare its state with a listing of the buckets"
     };
-    let next_step = format!("{remedy}, then run `hamster target acknowledge {name}`");
+    let next_step = format!("{remedy}, then run `hamster target acknowledge TARGET`");
     if target.missed > 0 {
         let count = counted(target.missed, "change");
         let message = if target.is_s3 {
@@ -68,20 +68,18 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
                 "a full change log has dropped {count}, whose notifications the target {name} will never get"
             )
         };
-        findings.add(CheckKind::ChangesMissed, message, &next_step);
+        found.add(CheckKind::ChangesMissed, message, &next_step);
     }
     if let Some(example) = &target.lost_example {
-        findings.add(
+        found.add(
             CheckKind::ChangesMissed,
             format!("the target {name} has lost objects that were copied there, such as {}", quoted(example)),
-            format!(
-                "unless clients have moved to the replica, copy them again with `hamster replication verify`; if they were \
-                 deleted on purpose, run `hamster target acknowledge {name}`"
-            ),
+            "unless clients have moved to the replica, copy them again with `hamster replication verify`; if they were \
+             deleted on purpose, run `hamster target acknowledge TARGET`",
         );
     }
     if target.was_recovered {
-        findings.add(
+        found.add(
             CheckKind::ChangesMissed,
             format!("the cluster was recovered, so the target {name} may have got changes that the cluster has lost"),
             next_step,
@@ -89,7 +87,7 @@ fn check_gaps(findings: &mut Findings, target: &TargetLoad) {
     }
 }
 
-fn check_failures(findings: &mut Findings, target: &TargetLoad) {
+fn check_failures(found: &mut Observations, target: &TargetLoad) {
     let name = &target.name;
     let Some(example) = &target.failed_example else {
         return;
@@ -97,19 +95,15 @@ fn check_failures(findings: &mut Findings, target: &TargetLoad) {
     let FailedCopy { bucket, error, .. } = example;
     let key = quoted(&example.key);
     match &example.event {
-        Some(event) => findings.add(
+        Some(event) => found.add(
             CheckKind::NotificationRefused,
             format!(
                 "the target {name} does not accept {event} of {key} in {bucket}: {error}. Refusals hold up {}",
                 counted(target.failed, "notification")
             ),
-            if target.outage.is_some() {
-                "the target accepts no event at all, so check that it is up: the events are retried".to_owned()
-            } else {
-                format!("make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard {name}`")
-            },
+            "make the receiver accept the event, which is retried, or give up all that wait with `hamster target discard TARGET`",
         ),
-        None => findings.add(
+        None => found.add(
             CheckKind::ReplicationFailed,
             format!(
                 "{} cannot be replicated to {name}, such as {key} in {bucket}: {error}",
@@ -120,17 +114,17 @@ fn check_failures(findings: &mut Findings, target: &TargetLoad) {
     }
 }
 
-fn check_replicas(findings: &mut Findings, target: &TargetLoad) {
+fn check_replicas(found: &mut Observations, target: &TargetLoad) {
     let name = &target.name;
     if target.resynchronising > 0 {
-        findings.add(
+        found.add(
             CheckKind::ReplicationResynchronising,
             format!("replication to {name} fell further behind than the change log reaches, so it must list the bucket"),
             "wait; if it happens again, raise `hamster tune --change-log-limit`",
         );
     }
     if target.scanning > 0 {
-        findings.add(
+        found.add(
             CheckKind::ReplicationScanning,
             format!(
                 "the existing objects are being copied to {name}, so the replica is not complete"

@@ -4,8 +4,8 @@ use prost::Message;
 use super::*;
 use crate::health::Severity::{Error, Warn};
 use crate::health::report::examples::{cluster, kill, report};
-use crate::health::report::{Count, DiskFault, DriveState, Job, MemberState};
-use crate::health::{Severity, Warning};
+use crate::health::report::{Count, DiskFault, DriveState, Job, LinkFault, MemberState};
+use crate::health::{Finding, Need, Severity, Warning};
 
 const SOME: Count = Count {
     blobs: 2,
@@ -242,7 +242,11 @@ fn a_single_node_is_healthy_and_says_what_it_depends_on() {
         health.status() == Severity::Ok && health.checks[0].message.contains("while it is down")
     );
     status.waits_for.push("a key".into());
-    assert_eq!(verdict(&status).checks[0].name, "no_node_ready");
+    let checks = verdict(&status).checks;
+    assert_eq!(
+        [&checks[0].name, &checks[1].name],
+        ["node_not_ready", "no_node_ready"]
+    );
 }
 
 #[test]
@@ -258,13 +262,13 @@ fn stuck_work_names_its_cause() {
     };
     kill(&mut status, 2);
     assert!(
-        message(&status).ends_with("no other drive may take its shards"),
+        message(&status).ends_with("no other drive may take the missing shards"),
         "{}",
         message(&status)
     );
     status.data.awaiting_out_delay = SOME;
     assert!(
-        message(&status).ends_with("only after 10m"),
+        message(&status).ends_with("only after 10m of downtime"),
         "{}",
         message(&status)
     );
@@ -299,4 +303,115 @@ fn drives_behind_a_failing_link_get_advice_on_the_network() {
         .find(|check| check.name == "stuck")
         .expect("the work is stuck");
     assert!(stuck.next_step.contains("network"), "{stuck:?}");
+}
+
+/// Describes each finding as `cause, cause: consequence, consequence`.
+fn outline(status: &Status) -> Vec<String> {
+    let health = verdict(status);
+    let names = |positions: &[u32]| {
+        let checks = health.checks_at(positions);
+        let names: Vec<&str> = checks.iter().map(|check| check.name.as_str()).collect();
+        names.join(", ")
+    };
+    let describe = |finding: &Finding| {
+        format!(
+            "{}: {}",
+            names(&finding.causes),
+            names(&finding.consequences)
+        )
+    };
+    health.findings.iter().map(describe).collect()
+}
+
+#[test]
+fn a_check_that_is_not_shown_stays_in_the_report_with_the_step_of_its_cause() {
+    let mut status = cluster(3);
+    kill(&mut status, 2);
+    status.data.critical = SOME;
+    status.data.stuck = SOME;
+    status.data.other_profile = SOME;
+    status.data.too_narrow = SOME;
+    assert_eq!(outline(&status), ["node_down: critical, stuck"]);
+    let health = verdict(&status);
+    assert_eq!(health.checks[3].name, "other_profile");
+    for check in &health.checks {
+        assert_eq!(check.next_step, health.findings[0].next_step);
+    }
+    status.data.too_narrow = Count::default();
+    assert_eq!(outline(&status)[1], "other_profile: ");
+}
+
+#[test]
+fn a_node_that_is_down_is_not_blamed_for_what_it_cannot_have_caused() {
+    let mut status = cluster(5);
+    kill(&mut status, 4);
+    status.data.degraded = SOME;
+    assert_eq!(
+        outline(&status),
+        ["degraded: ", "node_down: "],
+        "it is empty"
+    );
+
+    status.members[4].drives[0].shards = 2;
+    status.data.lost = SOME;
+    status.jobs.push(failed_job(RECENT_ERROR));
+    assert_eq!(
+        outline(&status),
+        ["lost: ", "node_down: degraded", "job_failing: "]
+    );
+}
+
+#[test]
+fn a_node_that_starts_does_not_blame_a_dead_voter_for_its_missing_quorum() {
+    let mut status = cluster(5);
+    kill(&mut status, 4);
+    status.data.is_current = false;
+    status.set_needs(&[Need::Metadata]);
+    assert_eq!(
+        outline(&status),
+        ["node_not_ready: no_quorum", "node_down: "]
+    );
+}
+
+#[test]
+fn a_missing_quorum_does_not_hide_a_missing_key() {
+    let mut status = cluster(3);
+    kill(&mut status, 1);
+    kill(&mut status, 2);
+    status.data.is_current = false;
+    status.set_needs(&[Need::Raft(raft::Unavailable::NoQuorum), Need::MasterKey(1)]);
+    assert_eq!(
+        outline(&status),
+        ["node_down, node_down: no_quorum", "node_not_ready: "]
+    );
+}
+
+#[test]
+fn a_hung_data_directory_explains_only_the_drives_that_report_its_fault() {
+    let mut status = cluster(3);
+    let member = &mut status.members[1];
+    member.set_disk_fault(DiskFault::Hung);
+    member.drives.push(member.drives[0].clone());
+    member.drives[0].set_fault(DiskFault::Hung);
+    member.drives[1].set_fault(DiskFault::Missing);
+    report(&mut status, 1).set_needs(&[Need::WorkingDisk(engine::drives::DiskFault::Hung)]);
+    assert_eq!(
+        outline(&status),
+        ["node_not_ready: drive_fault", "drive_fault: "]
+    );
+}
+
+#[test]
+fn only_the_links_of_this_node_explain_its_counts() {
+    let with_faulty_link = |from: usize, to: usize| {
+        let mut status = cluster(3);
+        status.data.skips_drives = true;
+        status.data.degraded = SOME;
+        let view = &mut report(&mut status, from).members[to];
+        view.set_link_fault(LinkFault::Slow);
+        view.last_contact_ms = Some(0);
+        outline(&status)
+    };
+    assert_eq!(with_faulty_link(1, 0), ["link_faulty: degraded"]);
+    assert_eq!(with_faulty_link(1, 2), ["degraded: ", "link_faulty: "]);
 }

@@ -197,7 +197,6 @@ fn build(
         cluster_name: record.cluster_name.clone(),
         number: record.number().into(),
         uptime_ms: stats.uptime().as_millis() as u64,
-        waits_for: health.waits_for(),
         lacks_metadata_space: admin.drives().system.lacks_metadata_space(),
         drive_notes: admin.drive_keeper.source.notes().shared_disks,
         suspect_shards: admin.drives().suspects_waiting() as u64,
@@ -243,6 +242,7 @@ fn build(
     let consumers = stats.consumers();
     status.targets = TargetLoad::all(&consumers, admin.moment());
     status.rules = Rule::worst(&consumers, admin.moment());
+    status.set_needs(&health.needs());
     status.set_warnings(&health.warnings());
     if asked_peers {
         status.jobs = all_jobs(&status);
@@ -505,6 +505,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         unavailable,
         lost,
         other_profile: redundancy.other_profile.into(),
+        too_narrow: redundancy.too_narrow.into(),
         stuck: redundancy.stuck.into(),
         awaiting_out_delay: redundancy.awaiting_out_delay.into(),
         weaker_default: weaker_default(&topology.layout).map(|profile| profile.to_string()),
