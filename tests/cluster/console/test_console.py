@@ -162,6 +162,7 @@ def test_single_sign_on(fresh, cluster, bucket):
 def test_overview(console, cluster, s3):
     if cluster.down:
         console.sees(f"{cluster.down.name} is down", console.card("Health").get_by_role("listitem").first)
+        console.sees(re.compile("no redundancy left|needs attention"), console.card("Health").get_by_role("heading"))
     else:
         console.sees("The cluster is healthy", console.card("Health"))
     console.sees("2 of 3 up" if cluster.down else "3 of 3 up", console.card("Nodes"))

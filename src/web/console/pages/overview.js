@@ -24,7 +24,17 @@ export const TONES = { OK: "ok", WARN: "warn", ERROR: "error" };
 const VERDICTS = {
   OK: "The cluster is healthy",
   WARN: "The cluster needs attention",
-  ERROR: "Requests are failing, or data is at risk",
+  ERROR: "The cluster needs attention now",
+};
+/** The headlines of the checks that are errors, the most serious first. */
+const ERRORS = {
+  no_quorum: "This node is not serving requests",
+  no_node_ready: "No node is serving requests",
+  lost: "Some objects are lost",
+  unavailable: "Some objects may be unreadable",
+  writes_impossible: "New objects cannot be stored",
+  metadata_inconsistent: "A node's metadata is damaged",
+  critical: "Some objects have no redundancy left",
 };
 const STATES = {
   healthy: "ok",
@@ -35,7 +45,7 @@ const STATES = {
   lost: "error",
 };
 
-const FINDINGS_PER_KIND = 3;
+const CHECKS_PER_KIND = 3;
 const HISTORY_POLL_MS = 10000;
 
 /** Returns a member's own report; undefined if it did not respond. */
@@ -77,29 +87,39 @@ export function live(render) {
   return { element, redraw };
 }
 
-function checkItem(check) {
-  const label = check.status === "OK" ? badge("Note") : badge(check.status, TONES[check.status]);
-  return h(
-    "li",
-    { "data-key": check.name },
-    label,
-    h("div", h("p", prose(check.message)), check.next_step && h("small", prose(check.next_step))),
-  );
+function headline({ status, checks }) {
+  const worst = Object.keys(ERRORS).find((name) => checks.some((check) => check.name === name));
+  return ERRORS[worst] ?? VERDICTS[status];
 }
 
-/** Lists findings of one kind. Many faulty drives must not push an error off the screen. */
-function checkItems(checks) {
-  const hidden = checks.slice(FINDINGS_PER_KIND);
-  const more = h("summary", `${number(hidden.length)} more of this kind`);
-  return [
-    checks.slice(0, FINDINGS_PER_KIND).map(checkItem),
-    hidden.length > 0 &&
-      h(
-        "li",
-        { "data-key": `more-${checks[0].name}` },
-        h("details", more, h("ul.checks", hidden.map(checkItem))),
-      ),
-  ];
+/** Lists checks. Many faulty drives must not push an error off the screen. */
+function checkLines(checks, selector) {
+  const line = (check) => h(selector, prose(check.message));
+  return [...Map.groupBy(checks, (check) => check.name).values()].map((sameKind) => {
+    const hidden = sameKind.slice(CHECKS_PER_KIND);
+    const more = h("summary", `${number(hidden.length)} more of this kind`);
+    return [
+      sameKind.slice(0, CHECKS_PER_KIND).map(line),
+      hidden.length > 0 && h("details", more, hidden.map(line)),
+    ];
+  });
+}
+
+/** Shows a cause, its consequences and the next step. */
+function findingItem(checks, finding) {
+  const causes = finding.causes.map((position) => checks[position]);
+  const consequences = finding.consequences.map((position) => checks[position]);
+  return h(
+    "li",
+    { "data-key": finding.next_step },
+    finding.status === "OK" ? badge("Note") : badge(finding.status, TONES[finding.status]),
+    h(
+      "div",
+      checkLines(causes, "p"),
+      checkLines(consequences, "p.consequence"),
+      h("small", "Next: ", prose(finding.next_step)),
+    ),
+  );
 }
 
 /** A notice for pages that have no room for the findings; nothing while the cluster is healthy. */
@@ -110,18 +130,16 @@ export function healthNotice({ health, data }) {
       "This node has no quorum. What it shows may be out of date, and it can change nothing.",
     );
   const link = h("a", { href: href("") }, "See the findings");
-  return (
-    health.status !== "OK" && notice(TONES[health.status], [`${VERDICTS[health.status]}. `, link])
-  );
+  return health.status !== "OK" && notice(TONES[health.status], [`${headline(health)}. `, link]);
 }
 
-function health({ status, checks }) {
-  const kinds = [...Map.groupBy(checks, (check) => check.name).values()];
+function health({ status, checks, findings }) {
+  const items = findings.map((finding) => findingItem(checks, finding));
   return h(
     `section.card.health.${TONES[status]}`,
     { "aria-label": "Health" },
-    h("header", h("h2", h("i.dot"), VERDICTS[status]), badge(status, TONES[status])),
-    checks.length > 0 && h("ul.checks", kinds.map(checkItems)),
+    h("header", h("h2", h("i.dot"), headline({ status, checks })), badge(status, TONES[status])),
+    items.length > 0 && h("ul.checks", items),
   );
 }
 
@@ -223,8 +241,6 @@ export function overviewPage() {
   let history = { samples: [], missing: [] };
   const { element, redraw } = live((status) => [
     health(status.health),
-    !status.data.is_current &&
-      notice("warn", "This node has no quorum, so the counts below may be out of date."),
     tiles(status),
     charts([...history.samples, currentLoad(status)]),
     history.missing.length > 0 &&
