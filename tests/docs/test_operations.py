@@ -404,7 +404,7 @@ def test_the_package_is_upgraded_and_rolled_back_and_keeps_the_settings(site):
     settings = site["node-2"].run("cat /etc/hamster/flags")
 
     with Page("how-to/upgrade.md") as page:
-        assert_shown(page, run_section(site, page, "1. Prepare"), "health OK", "), generation")
+        assert_shown(page, run_section(site, page, "1. Prepare"), "health OK")
         for heading, version in (("2. Upgrade the nodes", "0.3.0"), ("Roll back", "0.2.0")):
             pid = site["node-2"].service("MainPID")
             run_section(site, page, heading)
@@ -412,7 +412,7 @@ def test_the_package_is_upgraded_and_rolled_back_and_keeps_the_settings(site):
             assert site["node-2"].service("MainPID") != pid
             assert site["node-2"].run("dpkg-query --show hamster").split() == ["hamster", f"{version}+test"]
             assert site["node-2"].run("cat /etc/hamster/flags") == settings
-            assert_shown(page, run_section(site, page, "3. Check the result"), "health OK", "node cluster port version")
+            assert_shown(page, run_section(site, page, "3. Check the result"), "health OK", "node-1, hamster")
     assert_objects_intact(site)
 
 

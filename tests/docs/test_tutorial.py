@@ -104,7 +104,7 @@ def test_a_reader_kills_one_of_three_nodes_and_keeps_the_data(desk):
 
         restart, status, download = page.blocks("Bring it back")
         terminal.run(restart)
-        terminal.repeat(status, lambda output: has_three_voters(output) and "2 healthy" in output)
+        terminal.repeat(status, has_three_voters)
         terminal.run(download)
         terminal.follow("Clean up")
         assert not (desk.folder / "target" / "demo").exists()

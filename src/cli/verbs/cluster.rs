@@ -15,24 +15,23 @@ pub const VERBS: [Verb; 15] = [
     Verb {
         name: "status",
         group: "observe",
-        summary: "Show the health of the cluster and the load of this node",
+        summary: "Show the health and the load of the cluster",
         description: "\
-Prints the verdict (OK, WARN or ERROR) with its reasons and next steps, the failures that the
-stored data tolerates now, the space, the members and their drives, the running jobs, and this
-node's cores. It also works without a quorum. Rates and latencies cover the last 5 to 10 seconds.
+Prints the verdict (OK, WARN or ERROR), and each cause with its consequences and a next step. The
+space, the nodes, their drives and the running jobs follow. It also works without a quorum. Rates
+and latencies cover the last 5 to 10 seconds.
 
   tolerates  how many more failures of one kind leave every object readable; for nodes, hosts and
              zones, the cluster must also keep its quorum
-  seen by    how many of the other responding nodes can reach the member
-  contact    when this node last had a connection to the member
-  used       space that shards occupy on the member
-  lag        committed Raft entries that the member has not applied yet
+  used       space that shards occupy on the node
+  traffic    bytes that clients send and receive
   busy       share of time in which the cores ran tasks
   queued     waiting operations; --json lists them by queue
   live       stored bytes that are still needed
   dead       bytes of deleted small objects that compaction has not reclaimed yet",
         examples: &[
             "hamster status --data-dir /var/lib/hamster",
+            "hamster status --cores node-2",
             "hamster status --json",
             "hamster status --watch --endpoint https://node1.example.com:9001",
         ],

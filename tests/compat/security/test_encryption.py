@@ -373,7 +373,7 @@ def test_a_rotation_leaves_nothing_that_needs_the_old_key(own_server, refused, c
     assert node.admin("/health/ready")[0] == 503
     s3 = node.boto3()
     status = node.cli("status", "--data-dir", node.data_dir)
-    assert "LACKS the master key" in status and node.metric("hamster_master_key_missing") == 1
+    assert "the cluster's master key" in " ".join(status.split()) and node.metric("hamster_master_key_missing") == 1
     with refused(503, "ServiceUnavailable", message="master key"):
         s3.get_object(Bucket="bkt", Key="small")
     with refused(503, "ServiceUnavailable", message="master key"):

@@ -12,7 +12,8 @@ use std::time::Duration;
 use engine::io::unix_ms;
 use hamster_node::admin::api;
 use hamster_node::error::{Error, Result};
-use hamster_node::health::report::Status;
+use hamster_node::health::report::{Member, Status};
+use hamster_node::text::quoted;
 use s3::http::time::iso8601_string;
 
 use self::page::{Page, WIDTH};
@@ -24,6 +25,9 @@ use crate::cli::remote::Remote;
 /// The interval at which `--watch` refreshes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The value of `--cores` that selects every node.
+const ALL_NODES: &str = "*";
+
 /// The flags of `status`.
 #[derive(clap::Args)]
 pub struct Flags {
@@ -32,18 +36,34 @@ pub struct Flags {
     /// Refresh every second until Ctrl-C; with --json, print one line per refresh
     #[arg(long)]
     watch: bool,
+    /// Also show the load of each core, of the node with this name or else of all nodes
+    #[arg(long, value_name = "NODE", num_args = 0..=1, default_missing_value = ALL_NODES)]
+    cores: Option<String>,
 }
 
 /// Shows the status.
-pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
+pub fn run(
+    Flags {
+        remote,
+        watch,
+        cores,
+    }: &Flags,
+    out: Out<'_>,
+) -> Result<()> {
     let request = api::StatusRequest::default();
     let status = remote.call::<api::GetStatus>(&request)?;
+    let cores = cores.as_deref();
+    if let Some(name) = cores
+        && selected_nodes(&status, name).is_empty()
+    {
+        return Err(Error::usage(format!(
+            "--cores: no node is called {}; `hamster status` lists the nodes",
+            quoted(name)
+        )));
+    }
     if !watch {
-        return remote.print(
-            out,
-            &status,
-            &render(&status, Window::of_output(), ListedDrives::All),
-        );
+        let text = render(&status, Window::of_output(), ListedDrives::All, cores);
+        return remote.print(out, &status, &text);
     }
     let mut latest = Ok(status);
     loop {
@@ -56,7 +76,7 @@ pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
         };
         let text = match latest {
             Ok(status) if remote.json => serde_json::json!(status).to_string(),
-            Ok(status) => frame(&render(&status, window, listed), window),
+            Ok(status) => frame(&render(&status, window, listed, cores), window),
             // Show the failure: the previous status might look healthier than the cluster is.
             Err(Error::Refused(cause)) if remote.json => {
                 serde_json::json!({ "error": cause }).to_string()
@@ -74,6 +94,12 @@ pub fn run(Flags { remote, watch }: &Flags, out: Out<'_>) -> Result<()> {
         park_timeout(WATCH_INTERVAL);
         latest = remote.call::<api::GetStatus>(&request);
     }
+}
+
+/// Returns the nodes that a value of `--cores` selects.
+fn selected_nodes<'a>(status: &'a Status, name: &str) -> Vec<&'a Member> {
+    let is_selected = |member: &&Member| name == ALL_NODES || member.name == name;
+    status.members.iter().filter(is_selected).collect()
 }
 
 /// The size of a terminal, in characters.
@@ -109,9 +135,17 @@ fn page_for(window: Option<Window>) -> Page {
 }
 
 /// Formats the status. A terminal gets colours, unless the user has declined them (<https://no-color.org>).
-fn render(status: &Status, window: Option<Window>, listed: ListedDrives) -> String {
+fn render(
+    status: &Status,
+    window: Option<Window>,
+    listed: ListedDrives,
+    cores: Option<&str>,
+) -> String {
     let mut page = page_for(window);
     table::write_status(&mut page, status, listed);
+    if let Some(name) = cores {
+        table::write_cores(&mut page, status, &selected_nodes(status, name));
+    }
     let is_declined =
         environment("NO_COLOR").is_some() || environment("TERM").as_deref() == Some("dumb");
     if window.is_some() && !is_declined {

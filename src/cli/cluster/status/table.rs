@@ -13,22 +13,11 @@ use super::findings::write_health;
 use super::page::Page;
 use super::rules::{self, write_rules};
 
-const MEMBER_HEADS: [&str; 10] = [
-    "member", "name", "host", "zone", "role", "state", "seen by", "contact", "used", "capacity",
-];
-const LOAD_HEADS: [&str; 8] = [
-    "node",
-    "cluster port",
-    "version",
-    "lag",
-    "req/s",
-    "GB/s in",
-    "GB/s out",
-    "busy",
+const NODE_HEADS: [&str; 10] = [
+    "node", "host", "zone", "role", "state", "used", "capacity", "req/s", "traffic", "busy",
 ];
 const CORE_HEADS: [&str; 11] = [
-    "core", "req/s", "GB/s in", "GB/s out", "p50 ms", "p99 ms", "busy", "conns", "queued", "live",
-    "dead",
+    "core", "req/s", "in/s", "out/s", "p50 ms", "p99 ms", "busy", "conns", "queued", "live", "dead",
 ];
 const JOB_HEADS: [&str; 7] = ["job", "state", "done", "left", "rate", "ETA", "errors"];
 const DRIVE_HEADS: [&str; 8] = [
@@ -43,8 +32,7 @@ pub enum ListedDrives {
     Faulty,
 }
 
-/// Writes the status: the verdict, the data, the members and their drives, the jobs, and this
-/// node's cores.
+/// Writes the status: the verdict, the data, the nodes and their drives, the rules and the jobs.
 pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     write_health(page, &status.health);
     page.text.push('\n');
@@ -56,11 +44,11 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     let member_rows = members.iter().map(|member| {
         let is_faulty = !member.reachable || member.disk_fault.is_some();
         (
-            member_row(status, member),
+            node_row(status, member),
             is_faulty.then_some(Severity::Error),
         )
     });
-    page.marked_table(MEMBER_HEADS, member_rows);
+    page.marked_table(NODE_HEADS, member_rows);
     if members.iter().any(has_notable_drives) {
         write_drives(page, members, listed);
     }
@@ -76,11 +64,19 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     );
     let notable_jobs: Vec<&Job> = status.jobs.iter().filter(|job| is_notable(job)).collect();
     write_jobs(page, status, &notable_jobs);
-    page.table(
-        LOAD_HEADS,
-        members.iter().map(|member| load_row(status, member)),
-    );
-    page.table(CORE_HEADS, status.cores.iter().map(core_row));
+}
+
+/// Writes a row for each core of these nodes.
+pub fn write_cores(page: &mut Page, status: &Status, members: &[&Member]) {
+    let mut rows = Vec::new();
+    for member in members {
+        let cores = status
+            .of(member)
+            .into_iter()
+            .flat_map(|report| &report.cores);
+        rows.extend(cores.map(|core| core_row(member, core)));
+    }
+    page.table(CORE_HEADS, rows);
 }
 
 fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
@@ -219,22 +215,12 @@ fn write_data(page: &mut Page, status: &Status) {
         "data",
         &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)),
     );
-    let states = data.by_state().filter(|(_, count)| count.blobs > 0);
-    let states: Vec<String> = states
-        .map(|(state, count)| format!("{} {state}", count.blobs))
-        .collect();
-    if !states.is_empty() {
-        page.paragraph("blobs", &states.join(", "));
-    }
 }
 
 fn write_cluster(page: &mut Page, status: &Status) {
     page.paragraph(
         "cluster",
-        &format!(
-            "{} ({}), generation {}",
-            status.cluster_name, status.cluster_id, status.generation
-        ),
+        &format!("{} ({})", status.cluster_name, status.cluster_id),
     );
     let own_member = status.member(status.number);
     let name = own_member.map_or("", |member| &member.name);
@@ -316,7 +302,11 @@ fn write_keys(page: &mut Page, status: &Status) {
     }
     page.paragraph("keys", &text);
     for member in &status.members {
-        let Some(report) = status.of(member) else {
+        // A node that is not ready has a finding, which names the key.
+        let Some(report) = status
+            .of(member)
+            .filter(|report| report.waits_for.is_empty())
+        else {
             continue;
         };
         for key in [master, retiring] {
@@ -331,60 +321,41 @@ fn write_keys(page: &mut Page, status: &Status) {
     }
 }
 
-fn member_row(status: &Status, member: &Member) -> [String; 10] {
+fn node_row(status: &Status, member: &Member) -> [String; 10] {
+    let [requests, traffic, busy] = match status.of(member) {
+        Some(report) => load_cells(&report.cores),
+        None => ["-"; 3].map(str::to_owned),
+    };
     [
-        member.number.to_string(),
         member.name.clone(),
         member.host.clone(),
         member.zone.clone(),
         json_name(member.role()),
-        member_state(member),
-        seen_by(status, member),
-        last_contact(member),
+        node_state(status, member),
         bytes(member.drives.iter().map(|drive| drive.used_bytes).sum()),
         bytes(member.capacity_bytes),
+        requests,
+        traffic,
+        busy,
     ]
 }
 
-fn member_state(member: &Member) -> String {
+fn node_state(status: &Status, member: &Member) -> String {
+    let is_waiting = status
+        .of(member)
+        .is_some_and(|report| !report.waits_for.is_empty());
     if member.detached {
         "detached".to_owned()
     } else if member.disk_fault.is_some() {
         format!("disk {}", json_name(member.disk_fault()))
-    } else if !member.reachable && member.state() == MemberState::Active {
-        "down".to_owned()
-    } else {
+    } else if member.state() != MemberState::Active {
         json_name(member.state())
-    }
-}
-
-/// Says how many of the other responding nodes can reach the member.
-fn seen_by(status: &Status, member: &Member) -> String {
-    let mut observers = 0;
-    let mut reaching = 0;
-    for observer in status.all().filter(|other| other.number != member.number) {
-        observers += 1;
-        if observer
-            .members
-            .iter()
-            .any(|seen| seen.number == member.number && seen.reachable)
-        {
-            reaching += 1;
-        }
-    }
-    if observers == 0 {
-        return "-".to_owned();
-    }
-    format!("{reaching} of {observers}")
-}
-
-fn last_contact(member: &Member) -> String {
-    if member.reachable {
-        return "now".to_owned();
-    }
-    match member.last_contact_ms {
-        Some(ms) => format!("{} ago", duration(Duration::from_millis(ms))),
-        None => "-".to_owned(),
+    } else if !member.reachable {
+        "down".to_owned()
+    } else if is_waiting {
+        "not ready".to_owned()
+    } else {
+        "active".to_owned()
     }
 }
 
@@ -503,39 +474,26 @@ fn job_row(status: &Status, job: &Job) -> [String; 7] {
     ]
 }
 
-fn load_row(status: &Status, member: &Member) -> [String; 8] {
-    let [lag, requests, received, sent, busy] = match status.of(member) {
-        Some(report) => load_cells(status, report),
-        None => ["-"; 5].map(str::to_owned),
-    };
+/// Formats the requests, the traffic in both directions and the utilisation of a node's cores.
+fn load_cells(cores: &[Core]) -> [String; 3] {
+    let traffic = total(cores, |core| {
+        core.bytes_in_per_second + core.bytes_out_per_second
+    });
+    let busy_percent = 100.0 * total(cores, |core| core.utilization) / cores.len().max(1) as f64;
     [
-        member.name.clone(),
-        member.listen.clone(),
-        member.version.clone(),
-        lag,
-        requests,
-        received,
-        sent,
-        busy,
+        request_rate(total(cores, |core| core.requests_per_second)),
+        format!("{}/s", bytes(traffic as u64)),
+        format!("{busy_percent:.0} %"),
     ]
 }
 
-/// Formats the lag and the load of the node that sent `report`.
-fn load_cells(status: &Status, report: &Status) -> [String; 5] {
-    let committed = status.raft.as_ref().map_or(0, |raft| raft.committed);
-    let applied = report.raft.as_ref().map_or(0, |raft| raft.applied);
-    let cores = &report.cores;
-    let busy_percent = 100.0 * total(cores, |core| core.utilization) / cores.len().max(1) as f64;
-    [
-        committed.saturating_sub(applied).to_string(),
-        format!("{:.0}", total(cores, |core| core.requests_per_second)),
-        format!("{:.3}", total(cores, |core| core.bytes_in_per_second / 1e9)),
-        format!(
-            "{:.3}",
-            total(cores, |core| core.bytes_out_per_second / 1e9)
-        ),
-        format!("{busy_percent:.0} %"),
-    ]
+/// Formats requests per second, so that a few do not look like none.
+fn request_rate(rate: f64) -> String {
+    if rate > 0.0 && rate < 10.0 {
+        format!("{rate:.1}")
+    } else {
+        format!("{rate:.0}")
+    }
 }
 
 fn total(cores: &[Core], value: fn(&Core) -> f64) -> f64 {
@@ -543,12 +501,12 @@ fn total(cores: &[Core], value: fn(&Core) -> f64) -> f64 {
     cores.iter().map(value).fold(0.0, |sum, next| sum + next)
 }
 
-fn core_row(core: &Core) -> [String; 11] {
+fn core_row(member: &Member, core: &Core) -> [String; 11] {
     [
-        core.core.to_string(),
-        format!("{:.0}", core.requests_per_second),
-        format!("{:.3}", core.bytes_in_per_second / 1e9),
-        format!("{:.3}", core.bytes_out_per_second / 1e9),
+        format!("{}/{}", member.name, core.core),
+        request_rate(core.requests_per_second),
+        bytes(core.bytes_in_per_second as u64),
+        bytes(core.bytes_out_per_second as u64),
         format!("{:.2}", core.p50_us as f64 / 1e3),
         format!("{:.2}", core.p99_us as f64 / 1e3),
         format!("{:.0} %", core.utilization * 100.0),
@@ -565,8 +523,8 @@ fn core_row(core: &Core) -> [String; 11] {
 
 #[cfg(test)]
 mod tests {
+    use hamster_node::health::report::DiskFault;
     use hamster_node::health::report::examples::{cluster, kill, report};
-    use hamster_node::health::report::{Count, DiskFault};
     use hamster_node::health::verdict;
 
     use super::super::page::WIDTH;
@@ -579,41 +537,35 @@ mod tests {
     }
 
     #[test]
-    fn the_table_leads_with_the_verdict_and_shows_the_reachability_and_load_of_each_member() {
+    fn each_node_is_listed_once_and_light_traffic_is_visible() {
         let mut status = cluster(3);
         kill(&mut status, 2);
-        report(&mut status, 1).cores = vec![
-            Core {
-                requests_per_second: 200.0,
-                ..Core::default()
-            };
-            2
-        ];
-        status.data.critical = Count { blobs: 6, bytes: 6 };
+        report(&mut status, 1).cores = vec![Core {
+            requests_per_second: 0.4,
+            bytes_in_per_second: 512.0,
+            bytes_out_per_second: 2048.0,
+            ..Core::default()
+        }];
         status.health = verdict(&status);
         let text = table(&status);
-        let row = |start: &str| {
-            text.lines()
-                .find(|line| line.starts_with(start))
-                .unwrap()
-                .to_owned()
-        };
+        let nodes = "
+node  host  zone  role    state   used  capacity  req/s  traffic    busy
+n1    h1    z1    leader  active  0 B   0 B       0      0 B/s      0 %
+n2    h2    z2    voter   active  0 B   0 B       0.4    2.5 KiB/s  0 %
+n3    h3    z3    voter   down    0 B   0 B       -      -          -
+";
         assert!(
-            text.starts_with("health    ERROR\n") && text.contains("n3 is down"),
+            text.starts_with("health    WARN\n") && text.ends_with(nodes),
             "{text}"
         );
-        assert!(
-            row("2 ").contains("1 of 1") && row("n2 ").contains(" 400 "),
-            "{text}"
-        );
-        assert!(
-            row("3 ").contains("0 of 2") && row("3 ").contains(" down "),
-            "{text}"
-        );
-        assert!(
-            text.contains(" on io_uring, ready") && !text.contains("path"),
-            "{text}"
-        );
+
+        let mut page = Page::default();
+        write_cores(&mut page, &status, &Vec::from_iter(&status.members));
+        let cores = "
+core  req/s  in/s   out/s    p50 ms  p99 ms  busy  conns  queued  live  dead
+n2/0  0.4    512 B  2.0 KiB  0.00    0.00    0 %   0      0       0 B   0 B
+";
+        assert_eq!(page.text, cores);
     }
 
     #[test]

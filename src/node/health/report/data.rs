@@ -5,7 +5,7 @@ use std::fmt;
 
 use engine::placement::group::BlobCount;
 use engine::placement::plan::Reason;
-use engine::placement::redundancy::{State, Tolerance};
+use engine::placement::redundancy::Tolerance;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -242,21 +242,6 @@ pub struct Data {
     /// were down.
     #[prost(message, required, tag = "25")]
     pub too_narrow: Count,
-}
-
-impl Data {
-    /// Returns each state's name with its blobs.
-    pub fn by_state(&self) -> impl Iterator<Item = (&'static str, Count)> + use<> {
-        let counts = [
-            self.healthy,
-            self.misplaced,
-            self.degraded,
-            self.critical,
-            self.unavailable,
-            self.lost,
-        ];
-        State::ALL.map(State::name).into_iter().zip(counts)
-    }
 }
 
 /// A drive's committed state, which includes its node's state. Numbers are frozen.
