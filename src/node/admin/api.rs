@@ -264,11 +264,11 @@ operations! {
     /// Confirms the last recovery, which resumes orphan collection.
     // Orphan collection deletes the shards that a better copy of the metadata would still need.
     ConfirmRecovery = 41: ConfirmRequest => Confirmed, TIMEOUT, recovery::confirm, Local;
-    /// Creates an access key or a role, or imports a pair.
+    /// Creates an access key or a role, or imports credentials.
     CreateKey = 43: KeyRequest => KeyReport, TIMEOUT, keys::create, Operate;
     /// Changes a key's permissions, expiry or trust.
     UpdateKey = 45: KeyRequest => KeyReport, TIMEOUT, keys::update, Operate;
-    /// Gives a key a new pair.
+    /// Gives a key new credentials.
     RotateAccessKey = 47: RotateRequest => KeyReport, TIMEOUT, keys::rotate, Operate;
     /// Deletes a key.
     RevokeKey = 49: KeyName => KeyName, TIMEOUT, keys::revoke, Operate;

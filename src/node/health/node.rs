@@ -124,9 +124,9 @@ impl fmt::Display for Need {
             Need::WorkingDisk(fault) => write!(out, "{subject} ({fault})"),
             Need::RootCredential => write!(
                 out,
-                "{subject} (restart this node with the pair that all members last shared, either \
-                 as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
-                 HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use the pair of the recovered \
+                "{subject} (restart this node with the credentials that all members last shared, \
+                 either as its root credential or in HAMSTER_OLD_ACCESS_KEY_ID and \
+                 HAMSTER_OLD_SECRET_ACCESS_KEY; after a recovery, use those of the recovered \
                  metadata)"
             ),
             Need::Region(region) => {
@@ -226,7 +226,7 @@ impl Warning {
                 "restart without HAMSTER_OLD_* once all clients use the new credential"
             }
             Warning::CredentialDiffers(_) => {
-                "restart all nodes with the same pair before clients use it"
+                "restart all nodes with the same credentials before clients use them"
             }
             Warning::DataDirFull => FREE_DATA_DIR,
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",

@@ -338,7 +338,7 @@ pub fn is_valid_name(name: &str) -> bool {
 fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
-            "cannot import the pair: the access key id must have 3 to 128 characters (letters, \
+            "cannot import the credentials: the access key id must have 3 to 128 characters (letters, \
              digits or `_-.@+/`), and the secret 8 to 128 bytes without a control character",
         )
     })
@@ -356,7 +356,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     let imported = request.pair.take().map(import_pair).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
         return Err(invalid(
-            "cannot import a pair for a role: a role has no access key id or secret",
+            "cannot import credentials for a role: a role has no access key id or secret",
         ));
     }
     let mut key = KeyRecord {
@@ -382,7 +382,7 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     let becomes_role = request.web_identity.is_some() && old.web_identity.is_none();
     if request.pair.is_some() || becomes_role {
         return Err(invalid(
-            "an update cannot change a pair or turn a key into a role: use `hamster key rotate` \
+            "an update cannot change credentials or turn a key into a role: use `hamster key rotate` \
              or `create`",
         ));
     }

@@ -184,7 +184,7 @@ pub(in crate::admin) async fn acknowledge(
         .find(|state| state.missed() > state.record.progress.missed)
     {
         return Err(ErrorCode::FailedPrecondition.with(format!(
-            "the change log of {} is still dropping changes: mend the target first, or run `hamster target discard`",
+            "the change log of {} is still dropping changes: fix the target first, or run `hamster target discard`",
             state.record.bucket
         )));
     }

@@ -81,7 +81,7 @@ fn check_gaps(found: &mut Observations, target: &TargetLoad) {
     if target.was_recovered {
         found.add(
             CheckKind::ChangesMissed,
-            format!("the cluster was recovered, so the target {name} may have got changes that the cluster has lost"),
+            format!("the cluster was recovered, so the target {name} may have received changes that the cluster has lost"),
             next_step,
         );
     }
