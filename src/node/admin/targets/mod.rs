@@ -127,6 +127,13 @@ async fn save(
 ) -> RpcResult<TargetReport> {
     let root = root_secret(admin).await?;
     let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
+    // The update is not refused, because it is the only way to give the target new secrets.
+    if unlocked.is_none() && revision.is_some() {
+        tracing::warn!(
+            "cannot decrypt the secrets of the target {}, so its update keeps none of them",
+            record.name
+        );
+    }
     let old_secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
     let old_signing_key = old_secrets.signing_key.clone();
     let Target {

@@ -106,10 +106,9 @@ pub(crate) fn by_name<E: TryFrom<i32> + Serialize, N: Copy + Into<Option<i32>>, 
 
 /// Returns the name that an enum has in the JSON output.
 pub fn json_name(value: impl Serialize) -> String {
-    serde_json::json!(value)
-        .as_str()
-        .unwrap_or_default()
-        .to_owned()
+    let json = serde_json::json!(value);
+    debug_assert!(json.is_string(), "{json} is not a plain variant");
+    json.as_str().unwrap_or_default().to_owned()
 }
 
 /// A node's response to the status call. Field numbers are frozen.
