@@ -43,11 +43,10 @@ pub enum Damage {
 
 /// An object version or an open upload that cannot be read. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct DamagedObject {
-    /// The object's bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The object's key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The version id that clients see, which may be `null`; absent for an upload.

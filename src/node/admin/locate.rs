@@ -17,11 +17,10 @@ const PAGE_BLOBS: usize = 100;
 /// The request of [`super::api::LocateObject`]. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct LocateRequest {
-    /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The key.
     #[prost(string, tag = "2")]
     pub key: String,
     /// The version's id; by default the current version.

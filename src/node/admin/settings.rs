@@ -136,14 +136,12 @@ pub struct Settings {
 
 /// A node's labels. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct Labels {
-    /// The node's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The node's zone.
     #[prost(string, tag = "2")]
     pub zone: String,
-    /// The node's host.
     #[prost(string, tag = "3")]
     pub host: String,
     /// The node's weight in placement, bytes; absent if that is the size of its drives.

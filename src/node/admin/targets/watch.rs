@@ -49,6 +49,7 @@ pub struct ChangePage {
 
 /// One committed change of a version. Field numbers are frozen.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct ObjectChange {
     /// The cursor after this change. It begins with the `sequencer` of the change's notifications.
     #[prost(string, tag = "1")]
@@ -59,10 +60,8 @@ pub struct ObjectChange {
     /// The name of its notifications, such as `ObjectCreated:Put`.
     #[prost(string, tag = "3")]
     pub event: String,
-    /// The version's key.
     #[prost(string, tag = "4")]
     pub key: String,
-    /// The version's id.
     #[prost(string, tag = "5")]
     pub version_id: String,
     /// The version's size, bytes; absent for a delete marker.

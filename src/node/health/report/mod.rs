@@ -113,6 +113,7 @@ pub fn json_name(value: impl Serialize) -> String {
 
 /// A node's response to the status call. Field numbers are frozen.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct Status {
     /// The verdict on everything else in this report.
     #[prost(message, required, tag = "13")]
@@ -126,10 +127,8 @@ pub struct Status {
     /// The running version.
     #[prost(string, tag = "1")]
     pub version: String,
-    /// The cluster's id.
     #[prost(string, tag = "2")]
     pub cluster_id: String,
-    /// The cluster's name.
     #[prost(string, tag = "3")]
     pub cluster_name: String,
     /// Milliseconds since the node started.
@@ -254,11 +253,10 @@ impl Encryption {
 
 /// A member of the cluster. Tags 7, 10 and 13 are reserved.
 #[derive(Clone, PartialEq, prost::Message, Serialize, JsonSchema)]
+#[allow(missing_docs, reason = "the other fields need no explanation")]
 pub struct Member {
-    /// The node's id.
     #[prost(string, tag = "1")]
     pub node_id: String,
-    /// The member's name.
     #[prost(string, tag = "2")]
     pub name: String,
     /// The member's cluster port.
@@ -267,7 +265,6 @@ pub struct Member {
     /// The member's machine.
     #[prost(string, tag = "4")]
     pub host: String,
-    /// The member's zone.
     #[prost(string, tag = "5")]
     pub zone: String,
     /// The member's weight in placement, bytes: the size of its drives, unless an operator has set
@@ -279,7 +276,6 @@ pub struct Member {
     #[serde(serialize_with = "by_name::<MemberRole, _, _>")]
     #[schemars(with = "Option<MemberRole>")]
     pub role: i32,
-    /// The member's number.
     #[prost(uint32, tag = "8")]
     pub number: u32,
     /// The version that the member last started with.
@@ -310,7 +306,6 @@ pub struct Member {
     /// since its start.
     #[prost(uint64, optional, tag = "21")]
     pub last_contact_ms: Option<u64>,
-    /// The member's drives.
     #[prost(message, repeated, tag = "22")]
     pub drives: Vec<Drive>,
     /// The latest generation that the version of the member's last start supports.
