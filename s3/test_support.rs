@@ -44,10 +44,10 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
     let drives = config.drives.clone();
     let (node, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     block_on(async {
-        let bytes = ShardStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
+        let shards = ShardStore::open(shard::mesh_inits(1).pop().unwrap(), drives, |config| config)
             .await
             .unwrap();
-        let metadata = metadata.pop().unwrap().start(&bytes);
+        let metadata = metadata.pop().unwrap().start(&shards);
         let node = node.start(async { Ok(()) }).await.unwrap();
         let (balancer, inbox) = Balancer::for_cores(1, 100).pop().unwrap();
         let config = ServiceConfig {
@@ -68,8 +68,8 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             has_wrong_credential: Default::default(),
             is_traced: Default::default(),
         };
-        let cluster = ClusterView::new(bytes.clone(), Links::none());
-        let service = Service::new(config, metadata, bytes.clone(), cluster);
+        let cluster = ClusterView::new(shards.clone(), Links::none());
+        let service = Service::new(config, metadata, shards.clone(), cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = listener.local_addr().unwrap();
         serve(&service, vec![(crate::service::Port::S3, listener)], inbox);
@@ -79,7 +79,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             .await;
         assert!(made.0.starts_with("HTTP/1.1 200 "), "{made:?}");
         test(service, address).await;
-        bytes.close().await;
+        shards.close().await;
         node.stop().await.unwrap();
     })
     .unwrap();

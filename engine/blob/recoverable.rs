@@ -26,7 +26,7 @@ pub enum Source {
 ///
 /// # Errors
 /// A drive or node does not respond, or no memory is free: the answer is then unknown.
-pub async fn is_recoverable(bytes: &ShardStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
+pub async fn is_recoverable(store: &ShardStore, blob: BlobRef, sources: &[Source]) -> Result<bool> {
     let layout = blob.layout();
     let mut readers = Vec::new();
     for (index, source) in (0..).zip(sources) {
@@ -37,7 +37,7 @@ pub async fn is_recoverable(bytes: &ShardStore, blob: BlobRef, sources: &[Source
             ));
         }
     }
-    let _held = bytes
+    let _held = store
         .budget()
         .background_holder()
         .acquire(Class::Large, REBUILD_BLOCKS * BLOCK_BYTES)
@@ -50,7 +50,7 @@ pub async fn is_recoverable(bytes: &ShardStore, blob: BlobRef, sources: &[Source
             .map(|stripe| count_known_blocks(&blob, sources, stripe))
             .collect();
         for (index, reader) in &readers {
-            let read = read_run(bytes.clone(), reader.clone(), blob, *index, stripes.clone());
+            let read = read_run(store.clone(), reader.clone(), blob, *index, stripes.clone());
             let run = match read.await {
                 Err(error) if is_damage(&error) => Run::default(),
                 run => run?,

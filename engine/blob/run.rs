@@ -102,7 +102,7 @@ fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
 /// # Errors
 /// The errors of the read, if no block is intact.
 pub(super) async fn read_run(
-    bytes: ShardStore,
+    store: ShardStore,
     reader: Rc<ShardReader>,
     blob: BlobRef,
     index: u8,
@@ -117,7 +117,7 @@ pub(super) async fn read_run(
     let Err(error) = run.read(&reader, blob, shard, stripes.clone()).await else {
         return Ok(run);
     };
-    bytes.note_failed_read(&reader, &error);
+    store.note_failed_read(&reader, &error);
     if run.buffers.is_empty() && matches!(error, Error::Io { .. } | Error::Corrupt(_)) {
         for stripe in stripes {
             // A block that fails is left out; the failure was reported above.
@@ -152,7 +152,7 @@ const ATTEMPTS: usize = 3;
 /// # Errors
 /// The drive is missing or faulty, or the node is busy or stopping: the state of the shard is then unknown.
 pub async fn verify_shard(
-    bytes: &ShardStore,
+    store: &ShardStore,
     holder: &Holder,
     blob: BlobRef,
     index: u8,
@@ -161,7 +161,7 @@ pub async fn verify_shard(
     let blocks = blocks_of_shard(&blob, index);
     let mut bytes_read = 0;
     let mut reader = ShardReader::new(holder, blob, index, Hold::All, None);
-    let memory = bytes.budget().background_holder();
+    let memory = store.budget().background_holder();
     let step = REBUILD_BLOCKS.max(4);
     for start in (0..blocks).step_by(step) {
         let stripes = start..blocks.min(start + step as u64);

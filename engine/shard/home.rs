@@ -116,7 +116,7 @@ impl Home {
     /// Executes a request. The reply is sent at once, or from a task if it takes time.
     pub(super) fn serve(&self, request: StoreRequest, replier: Replier<MeshResponse>) {
         if self.0.is_released.get() {
-            return replier.send(MeshResponse::Bytes(Err(super::local::DRIVE_MISSING)));
+            return replier.send(MeshResponse::Store(Err(super::local::DRIVE_MISSING)));
         }
         self.release_leases();
         if let StoreRequest::Locate {
@@ -126,21 +126,21 @@ impl Home {
         } = request
         {
             let reply = self.locate(data_id, shard, hold).map(StoreReply::Located);
-            return replier.send(MeshResponse::Bytes(reply));
+            return replier.send(MeshResponse::Store(reply));
         }
         let home = self.clone();
         let disk = self.0.store.disk().clone();
         if disk.is_hung() {
-            return replier.send(MeshResponse::Bytes(Err(Error::DiskStalled)));
+            return replier.send(MeshResponse::Store(Err(Error::DiskStalled)));
         }
         self.0.executing.update(|count| count + 1);
         io::spawn(async move {
             let mut operation = pin!(home.execute(request));
             // The reply frees one of the caller's permits, which requests for other drives need too.
             match deadline::wait_for_write(&disk, operation.as_mut()).await {
-                Ok(reply) => replier.send(MeshResponse::Bytes(reply)),
+                Ok(reply) => replier.send(MeshResponse::Store(reply)),
                 Err(error) => {
-                    replier.send(MeshResponse::Bytes(Err(error)));
+                    replier.send(MeshResponse::Store(Err(error)));
                     if let Err(error) = operation.await {
                         tracing::warn!(%error, "an operation on a hung drive failed after its timeout");
                     }

@@ -314,7 +314,7 @@ pub enum StoreReply {
 /// A request from one core to another.
 pub enum MeshRequest {
     /// An operation on a store.
-    Bytes(StoreId, StoreRequest),
+    Store(StoreId, StoreRequest),
     /// A request about the drive in a slot.
     Slot(usize, SlotRequest),
     /// Asks which of these blobs are in flight on the target core.
@@ -326,7 +326,7 @@ pub enum MeshRequest {
 /// The response to the [`MeshRequest`] of the same kind.
 pub enum MeshResponse {
     /// The result of the operation.
-    Bytes(Result<StoreReply>),
+    Store(Result<StoreReply>),
     /// The yes or no that answers a [`SlotRequest`].
     Slot(bool),
     /// The blobs that are in flight.
@@ -380,10 +380,10 @@ struct MeshServer {
 impl MeshServer {
     fn serve(&self, request: MeshRequest, replier: Replier<MeshResponse>) {
         match request {
-            MeshRequest::Bytes(StoreId { slot, store }, request) => {
+            MeshRequest::Store(StoreId { slot, store }, request) => {
                 match &self.slots.state(slot).homes[store] {
                     Some(home) => home.serve(request, replier),
-                    None => replier.send(MeshResponse::Bytes(Err(local::DRIVE_MISSING))),
+                    None => replier.send(MeshResponse::Store(Err(local::DRIVE_MISSING))),
                 }
             }
             MeshRequest::Slot(slot, request) => self.slots.serve(slot, request, replier),

@@ -50,13 +50,13 @@ pub(super) struct PinTable(pub(super) RefCell<BTreeMap<ShardName, (Rc<LocatedSha
 
 /// Pins shards of this node until it is dropped.
 pub(super) struct LocalPins {
-    bytes: ShardStore,
+    shards: ShardStore,
     names: Vec<ShardName>,
 }
 
 impl Drop for LocalPins {
     fn drop(&mut self) {
-        let mut table = self.bytes.0.pins.0.borrow_mut();
+        let mut table = self.shards.0.pins.0.borrow_mut();
         for name in &self.names {
             let Some((_, count)) = table.get_mut(name) else {
                 continue;
@@ -98,7 +98,7 @@ impl ShardStore {
     /// [`super::LocalDrive::locate`].
     pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
         let mut pins = LocalPins {
-            bytes: self.clone(),
+            shards: self.clone(),
             names: Vec::with_capacity(names.len()),
         };
         for name in names {
@@ -138,7 +138,7 @@ async fn pin_on_drive(
 ) {
     let pinned = match &drive {
         Drive::Local(drive) => drive
-            .bytes
+            .shards
             .pin(names)
             .await
             .map(|pins| DrivePins::Local { _pins: pins }),

@@ -37,7 +37,7 @@ impl Placement {
         Placement {
             profile: Profile { k: 1, m: 0 },
             drives: SmallVec::from_iter([Drive::Local(drive.clone())]),
-            in_flight: drive.bytes.0.in_flight.clone(),
+            in_flight: drive.shards.0.in_flight.clone(),
             is_alone: true,
             alternatives: None,
         }

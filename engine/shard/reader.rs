@@ -99,7 +99,7 @@ impl LocalReader {
     async fn locate_again(&self, hold: Hold) -> Result<Rc<LocatedShard>> {
         let located = self
             .drive
-            .bytes
+            .shards
             .locate_pinned(self.shard.name, hold)
             .await?;
         self.located.replace(Some(located.clone()));

@@ -210,7 +210,7 @@ impl ShardStore {
         let drives = &self.0.drives;
         let slot = drives.fill_slot(config).ok_or(NO_FREE_SLOT)?;
         let drive = LocalDrive {
-            bytes: self.clone(),
+            shards: self.clone(),
             slot,
         };
         drive.disk().start_monitor(&drives.system);
@@ -240,7 +240,7 @@ impl LocalDrive {
 
     async fn ask_core(&self, core: usize, request: SlotRequest) -> Result<bool> {
         let request = MeshRequest::Slot(self.slot, request);
-        match self.bytes.0.mesh.call(core, Lane::Write, request).await? {
+        match self.shards.0.mesh.call(core, Lane::Write, request).await? {
             MeshResponse::Slot(answer) => Ok(answer),
             _ => Err(Error::Closed),
         }
@@ -248,7 +248,7 @@ impl LocalDrive {
 
     async fn ask_all_cores(&self, request: SlotRequest) -> Result<bool> {
         let mut all_agree = true;
-        for core in 0..self.bytes.cores() {
+        for core in 0..self.shards.cores() {
             all_agree &= self.ask_core(core, request).await?;
         }
         Ok(all_agree)

@@ -119,9 +119,9 @@ pub(crate) fn place(profile: Profile, nodes: &[ShardStore]) -> Result<Placement>
 pub(crate) fn on_one_core<T, F: Future<Output = T>>(test: impl FnOnce(ShardStore) -> F) -> T {
     let directory = directory();
     io::block_on(async {
-        let bytes = start(1, directory.path()).await;
-        let result = test(bytes.clone()).await;
-        bytes.home().segments().shutdown().await;
+        let shards = start(1, directory.path()).await;
+        let result = test(shards.clone()).await;
+        shards.home().segments().shutdown().await;
         result
     })
     .expect("executor")
@@ -142,11 +142,11 @@ pub(crate) async fn fill(writer: &mut BlobWriter, payload: &[u8], step: usize) -
 }
 
 /// Creates a reader for a range of a blob whose only shard is on this node.
-pub(crate) fn reader(bytes: &ShardStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
+pub(crate) fn reader(shards: &ShardStore, blob: BlobRef, range: Range<u64>) -> BlobReader {
     BlobReader::new(
-        bytes,
-        &[bytes.clone().into()],
-        &bytes.budget().holder(),
+        shards,
+        &[shards.clone().into()],
+        &shards.budget().holder(),
         blob,
         None,
         range,
@@ -154,7 +154,7 @@ pub(crate) fn reader(bytes: &ShardStore, blob: BlobRef, range: Range<u64>) -> Bl
 }
 
 pub(crate) async fn write(
-    bytes: &ShardStore,
+    shards: &ShardStore,
     partition: Partition,
     id: u8,
     payload: &[u8],
@@ -166,9 +166,9 @@ pub(crate) async fn write(
         ..Plan::default()
     };
     let mut writer = BlobWriter::new(
-        bytes,
-        Placement::local(&bytes.first_drive()),
-        &bytes.budget().holder(),
+        shards,
+        Placement::local(&shards.first_drive()),
+        &shards.budget().holder(),
         partition,
         DataId([id; 16]),
         size,

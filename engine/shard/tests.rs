@@ -8,23 +8,23 @@ use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, PIECE_BLOCKS
 
 #[test]
 fn a_cancelled_reservation_is_released() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         for wait_ms in [0, 1, 2, 5, 20] {
-            let drive = bytes.first_drive();
+            let drive = shards.first_drive();
             let reserve = drive.reserve(5, EXTENT_BYTES);
             let wait = std::time::Duration::from_millis(wait_ms);
             let _ = crate::io::timeout(wait, reserve).await;
         }
         // Operations are executed in order of arrival, so the last one has seen all before it.
-        let place = bytes
+        let place = shards
             .first_drive()
             .reserve(5, 4096)
             .await
             .expect("reserved");
         drop(place);
         crate::io::sleep(std::time::Duration::from_millis(50)).await;
-        bytes.home().release_leases();
-        assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
+        shards.home().release_leases();
+        assert_eq!(shards.home().segments().stats().extent_live_bytes, 0);
     });
 }
 
@@ -32,7 +32,7 @@ fn a_cancelled_reservation_is_released() {
 /// boundaries.
 #[test]
 fn a_piece_may_cross_the_end_of_an_extent() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         let payload = pattern(5 * PIECE_BLOCKS * BLOCK_PAYLOAD_BYTES + 1000);
         let data_id = DataId([1; 16]);
         let mut framed = vec![0; framed_len(payload.len() as u64) as usize];
@@ -50,8 +50,8 @@ fn a_piece_may_cross_the_end_of_an_extent() {
                 },
             );
         }
-        let mut writer = LocalWriter::new(&bytes.first_drive(), 5, 0, None);
-        let holder = bytes.budget().holder();
+        let mut writer = LocalWriter::new(&shards.first_drive(), 5, 0, None);
+        let holder = shards.budget().holder();
         let piece = PIECE_BLOCKS * BLOCK_BYTES;
         let (first, rest) = framed.split_at(piece / 4);
         for part in std::iter::once(first).chain(rest.chunks(piece)) {
@@ -77,7 +77,7 @@ fn a_piece_may_cross_the_end_of_an_extent() {
                 unhashed: Ranges::new(),
             }
         };
-        let mut short = LocalWriter::new(&bytes.first_drive(), 5, 1, Some(BLOCK_BYTES as u64));
+        let mut short = LocalWriter::new(&shards.first_drive(), 5, 1, Some(BLOCK_BYTES as u64));
         short
             .append(&holder, piece as u64, one_block(), BLOCK_BYTES)
             .await
@@ -109,8 +109,8 @@ fn a_piece_may_cross_the_end_of_an_extent() {
             size,
         };
         let found = read_to_vec(
-            &bytes,
-            &[bytes.clone().into()],
+            &shards,
+            &[shards.clone().into()],
             blob,
             None,
             0..size,
@@ -123,8 +123,8 @@ fn a_piece_may_cross_the_end_of_an_extent() {
 
 #[test]
 fn foreign_and_overfilled_reservations_are_not_published() {
-    on_one_core(|bytes| async move {
-        let mut place = bytes
+    on_one_core(|shards| async move {
+        let mut place = shards
             .first_drive()
             .reserve(5, 4096)
             .await
@@ -136,10 +136,10 @@ fn foreign_and_overfilled_reservations_are_not_published() {
             length: 40,
         };
         assert!(matches!(
-            bytes.first_drive().publish(5, vec![extent]).await,
+            shards.first_drive().publish(5, vec![extent]).await,
             Err(Error::Invalid(_))
         ));
-        let place = bytes
+        let place = shards
             .first_drive()
             .reserve(5, 4096)
             .await
@@ -150,24 +150,24 @@ fn foreign_and_overfilled_reservations_are_not_published() {
             length: 5000,
         };
         assert!(matches!(
-            bytes.first_drive().publish(5, vec![extent]).await,
+            shards.first_drive().publish(5, vec![extent]).await,
             Err(Error::Invalid(_))
         ));
-        bytes.home().release_leases();
-        assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
+        shards.home().release_leases();
+        assert_eq!(shards.home().segments().stats().extent_live_bytes, 0);
     });
 }
 
 #[test]
 fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
-    on_one_core(|bytes| async move {
-        bytes
+    on_one_core(|shards| async move {
+        shards
             .first_drive()
             .delete(5, vec![DataId([1; 16])])
             .await
             .expect("nothing to do");
         assert_eq!(
-            bytes
+            shards
                 .first_drive()
                 .locate(5, DataId([1; 16]), 0, Hold::Extents)
                 .await
@@ -180,8 +180,8 @@ fn deleting_a_blob_that_is_not_stored_is_not_an_error() {
 /// Regression: peers took its response to mean that the blob was still in flight, and never checked the blob again.
 #[test]
 fn an_incarnation_refuses_in_flight_queries_about_another() {
-    on_one_core(|bytes| async move {
-        bytes.set_incarnation(2);
+    on_one_core(|shards| async move {
+        shards.set_incarnation(2);
         let id = |incarnation, count| {
             DataId(
                 Origin {
@@ -194,14 +194,14 @@ fn an_incarnation_refuses_in_flight_queries_about_another() {
         };
         let held = id(2, 0);
         let released = id(2, 1);
-        let _guard = bytes.0.in_flight.track(held);
+        let _guard = shards.0.in_flight.track(held);
         assert_eq!(
-            bytes.filter_in_flight(vec![held, released]).await,
+            shards.filter_in_flight(vec![held, released]).await,
             Ok(vec![held])
         );
         for other in [1, 3] {
             assert!(matches!(
-                bytes.filter_in_flight(vec![held, id(other, 0)]).await,
+                shards.filter_in_flight(vec![held, id(other, 0)]).await,
                 Err(Error::Busy(_))
             ));
         }

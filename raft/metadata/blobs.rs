@@ -49,7 +49,7 @@ impl Metadata {
         if let Ok(outcome) = timeout(time_limit, &mut outcome).await {
             return outcome.unwrap_or(Err(Error::OutcomeUnknown));
         }
-        let shard_store = self.0.bytes.clone();
+        let shard_store = self.0.shards.clone();
         spawn(async move {
             // Apply does not release the blob of a stale command, and the caller no longer waits
             // to delete it, so its shards are orphans.
@@ -112,7 +112,7 @@ impl Metadata {
         cancellation: CancellationToken,
     ) -> Result<Outcome> {
         let data_id = blob.header.data_id;
-        let drive = self.0.bytes.drive(drive);
+        let drive = self.0.shards.drive(drive);
         let drive_and_home = drive
             .as_ref()
             .and_then(|drive| Some((drive, drive.home(blob.header.partition)?)));
@@ -187,7 +187,7 @@ impl Metadata {
         }
         let drive = self
             .0
-            .bytes
+            .shards
             .drive(shard.drive)
             .filter(|drive| drive.disk().fault().is_none())?;
         drive

@@ -125,7 +125,7 @@ struct CoreMetadata {
     writers: Writers,
     /// Notified when the feed has brought the keys, the settings, the members and the encryption settings.
     loaded: Event,
-    bytes: ShardStore,
+    shards: ShardStore,
     /// Current objects of this core's keys. The cache key is the bucket, a NUL, and the object key.
     rows: RefCell<Cache<VersionRecord>>,
     buckets: RefCell<Cache<BucketRecord>>,
@@ -173,17 +173,17 @@ pub struct MetadataStats {
 
 impl MetadataInit {
     /// Starts the metadata tasks on the current core, using that core's shard store.
-    pub fn start(self, bytes: &ShardStore) -> Metadata {
+    pub fn start(self, shards: &ShardStore) -> Metadata {
         let MetadataInit(init) = self;
         let inner = CoreMetadata {
-            core: bytes.core(),
-            cores: bytes.cores(),
+            core: shards.core(),
+            cores: shards.cores(),
             submit: init.submit,
             readers: init.readers,
             progress: init.progress,
             writers: init.writers,
             loaded: Event::new(),
-            bytes: bytes.clone(),
+            shards: shards.clone(),
             rows: RefCell::new(Cache::new(init.cache_bytes, weigh_version)),
             buckets: RefCell::new(Cache::new(BUCKET_CACHE_BYTES, |bucket| {
                 size_of::<BucketRecord>() + prost::Message::encoded_len(bucket)
@@ -208,7 +208,7 @@ impl MetadataInit {
         };
         let metadata = Metadata(Rc::new(inner));
         let weak = Rc::downgrade(&metadata.0);
-        bytes.set_handler(move |request, responder| {
+        shards.set_handler(move |request, responder| {
             if let Some(core) = weak.upgrade() {
                 Metadata(core).handle_request(request, responder);
             }
@@ -243,7 +243,7 @@ impl Metadata {
             | CoreRequest::ProposeUntilResolved(_)
             | CoreRequest::StoreAndCommit(_) => Lane::Write,
         };
-        match self.0.bytes.request(core, lane, request).await {
+        match self.0.shards.request(core, lane, request).await {
             Err(engine::Error::Busy(why)) => Err(Error::Unavailable(why)),
             reply => Ok(reply.ok()),
         }

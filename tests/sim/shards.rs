@@ -69,7 +69,7 @@ struct Rig {
 
 /// The stores that a process has opened.
 struct Stores {
-    bytes: ShardStore,
+    shards: ShardStore,
     /// One drive per disk.
     by_disk: Vec<LocalDrive>,
     /// Whether every disk's store could be opened.
@@ -132,9 +132,9 @@ impl Rig {
             reserve_bytes: Some(RESERVE_BYTES),
             ..config
         };
-        let bytes =
+        let shards =
             ShardStore::open(mesh_inits(1).pop().ok_or(Error::Closed)?, drives, configure).await?;
-        let mut by_disk = Vec::from_iter(bytes.drives());
+        let mut by_disk = Vec::from_iter(shards.drives());
         let mut all_opened = true;
         for disk in 0..by_disk.len() {
             if by_disk[disk].disk().missing_cause().is_some() {
@@ -146,7 +146,7 @@ impl Rig {
             }
         }
         Ok(Stores {
-            bytes,
+            shards,
             by_disk,
             all_opened,
         })
@@ -242,14 +242,14 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
     let shards = rig.shards(stores, first, rig.profile.shards(), &[]);
     rig.blobs.set(rig.blobs.get() + 1);
     let id = DataId(rig.blobs.get().to_be_bytes());
-    let bytes = &stores.bytes;
+    let store = &stores.shards;
     let known = random.one_in(2).then_some(contents.len() as u64);
-    let placement = Placement::over(bytes, rig.profile, shards.iter().cloned().map(Drive::Local))?;
+    let placement = Placement::over(store, rig.profile, shards.iter().cloned().map(Drive::Local))?;
     let partition = random.below(PARTITIONS.into()) as u16;
     let mut writer = BlobWriter::new(
-        bytes,
+        store,
         placement,
-        &bytes.budget().holder(),
+        &store.budget().holder(),
         partition,
         id,
         known,
@@ -289,7 +289,7 @@ async fn write(rig: &Rig, stores: &Stores, random: &mut Random) -> Result<()> {
         deleted: Rc::default(),
     };
     if let Some(key) = &written.key {
-        check_ciphertext(rig, bytes, &holders(shards), blob, key).await;
+        check_ciphertext(rig, store, &holders(shards), blob, key).await;
     }
     rig.written.borrow_mut().push(written);
     Ok(())
@@ -314,16 +314,16 @@ async fn read_all(mut reader: BlobReader) -> Result<Vec<u8>> {
 /// decrypt only at its own index.
 async fn check_ciphertext(
     rig: &Rig,
-    bytes: &ShardStore,
+    store: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     key: &DataKey,
 ) {
     let shards = &shards[..blob.profile.shards()];
     let reader = BlobReader::new(
-        bytes,
+        store,
         shards,
-        &bytes.budget().holder(),
+        &store.budget().holder(),
         blob,
         None,
         0..blob.size,
@@ -375,7 +375,7 @@ async fn read(rig: &Rig, stores: &Stores, written: Written, portion: Portion, ra
             (from, from + random.index(contents.len() - from + 1))
         }
     };
-    let here = &stores.bytes;
+    let here = &stores.shards;
     let holder = here.budget().holder();
     let mut reader = BlobReader::new(here, &shards, &holder, blob, None, from as u64..to as u64);
     if let Some(key) = key {
@@ -469,7 +469,7 @@ async fn work(rig: Rc<Rig>, mut random: Random) {
     for client in clients.collect::<Vec<_>>() {
         client.await;
     }
-    stores.bytes.close().await;
+    stores.shards.close().await;
 }
 
 /// Draws the faults of the next process.

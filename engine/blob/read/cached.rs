@@ -41,9 +41,9 @@ impl BlobReader {
         let held = self.holder.try_acquire(self.class, piece_bytes)?;
         let end = self.range.end.min(blocks.end * BLOCK_PAYLOAD_BYTES as u64);
         let data_id = self.blob.data_id;
-        let Some(cached) = self.bytes.cached(once((data_id, self.range.start..end))) else {
+        let Some(cached) = self.store.cached(once((data_id, self.range.start..end))) else {
             if self
-                .bytes
+                .store
                 .cache()
                 .admits_long_read(data_id, self.blocks.clone())
             {

@@ -46,7 +46,7 @@ const PIECE_SHARDS_MAX: usize = 4;
 
 /// Reads one range of one blob from front to back.
 pub struct BlobReader {
-    bytes: ShardStore,
+    store: ShardStore,
     holder: Rc<BudgetHolder>,
     class: MemoryClass,
     blob: BlobRef,
@@ -134,7 +134,7 @@ impl BlobReader {
     /// Creates a reader for the payload bytes `range`, clipped to the blob's size. Its buffers are charged to `holder`.
     /// `shards` are its shards, in order. `located` is the location of the only shard on this node, if the caller knows it.
     pub fn new(
-        bytes: &ShardStore,
+        store: &ShardStore,
         shards: &[Holder],
         holder: &Rc<BudgetHolder>,
         blob: BlobRef,
@@ -162,7 +162,7 @@ impl BlobReader {
             _ => Source::Sharded(Rc::new(ShardedReader::new(shards, blob))),
         };
         BlobReader {
-            bytes: bytes.clone(),
+            store: store.clone(),
             holder: holder.clone(),
             class: if length <= SMALL_BLOB_BYTES as u64 {
                 MemoryClass::Small
@@ -176,7 +176,7 @@ impl BlobReader {
             range,
             piece: None,
             verified: SmallVec::new(),
-            window: first_window(length, bytes.budget()),
+            window: first_window(length, store.budget()),
             ahead: VecDeque::new(),
             encryption: Encryption::None,
             caching: Caching::Off,
@@ -304,7 +304,7 @@ impl BlobReader {
                     self.piece = None;
                     continue;
                 }
-                self.bytes.note_failed_read(shard, &error);
+                self.store.note_failed_read(shard, &error);
             }
             self.piece = None;
             self.fail_over(error)?;
@@ -352,7 +352,7 @@ impl BlobReader {
             && let Source::Sharded(sharded) = &self.source
             && let Some(piece) = &mut self.piece
         {
-            let restored = Box::pin(sharded.restore(&self.bytes, piece, block)).await?;
+            let restored = Box::pin(sharded.restore(&self.store, piece, block)).await?;
             piece
                 .framed(block, restored.len())
                 .ok_or(Corrupt::Short)?
@@ -401,7 +401,7 @@ impl BlobReader {
         }
         self.tag = tag;
         if tag.is_none() {
-            let cache = self.bytes.cache();
+            let cache = self.store.cache();
             if self.class == MemoryClass::Small {
                 cache.note_read(self.blob.data_id, block, &framed[..len]);
             } else if self.caching == Caching::Filling {
@@ -467,7 +467,7 @@ impl BlobReader {
                 } else {
                     Pinning::Needed
                 };
-                Box::pin(sharded.read(&self.bytes, blocks, pinning, held)).await
+                Box::pin(sharded.read(&self.store, blocks, pinning, held)).await
             }
             Source::Whole(shard) => {
                 check_single_shard(&self.blob)?;
@@ -513,10 +513,10 @@ impl BlobReader {
             Source::Sharded(sharded) => {
                 let held = self.try_acquire_spare(sharded.buffer_bytes(&blocks))?;
                 let sharded = sharded.clone();
-                let bytes = self.bytes.clone();
+                let store = self.store.clone();
                 io::spawn(async move {
                     sharded
-                        .read(&bytes, blocks_to_read, Pinning::Needed, held)
+                        .read(&store, blocks_to_read, Pinning::Needed, held)
                         .await
                 })
             }
@@ -526,7 +526,7 @@ impl BlobReader {
 
     /// Takes memory for read-ahead without waiting, if the budget can spare it.
     fn try_acquire_spare(&self, bytes: usize) -> Option<BudgetPermit> {
-        if !self.bytes.budget().can_spare(bytes) {
+        if !self.store.budget().can_spare(bytes) {
             return None;
         }
         self.holder.try_acquire(self.class, bytes)
@@ -534,7 +534,7 @@ impl BlobReader {
 
     /// Returns the blocks of the piece that starts at `from`: within the range, and within one extent of each shard.
     fn next_blocks(&self, from: u64) -> Result<Range<u64>> {
-        let window = piece_blocks(self.bytes.budget()).min(self.window);
+        let window = piece_blocks(self.store.budget()).min(self.window);
         match &self.source {
             Source::Sharded(sharded) => {
                 // Each shard's part of a piece is one disk read and one message.
@@ -545,7 +545,7 @@ impl BlobReader {
                 };
                 for shards in (2..=widest).rev() {
                     let wide = sharded.piece(from..self.blocks.end, window * shards)?;
-                    if self.bytes.budget().can_spare(sharded.buffer_bytes(&wide)) {
+                    if self.store.budget().can_spare(sharded.buffer_bytes(&wide)) {
                         return Ok(wide);
                     }
                 }
@@ -608,7 +608,7 @@ pub async fn locate(
 /// # Errors
 /// As [`BlobReader::next`]; [`Error::Invalid`] if the range is longer than `limit` bytes.
 pub async fn read_to_vec(
-    bytes: &ShardStore,
+    store: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     located: Option<LocatedShard>,
@@ -616,9 +616,9 @@ pub async fn read_to_vec(
     limit: usize,
 ) -> Result<Vec<u8>> {
     let mut reader = BlobReader::new(
-        bytes,
+        store,
         shards,
-        &bytes.budget().holder(),
+        &store.budget().holder(),
         blob,
         located,
         range,

@@ -219,7 +219,7 @@ impl ShardedReader {
     /// [`Error::Unreachable`] or [`Error::Busy`] if too few nodes answer.
     pub(super) async fn read(
         &self,
-        bytes: &ShardStore,
+        store: &ShardStore,
         blocks: Range<u64>,
         pinning: Pinning,
         mut held: BudgetPermit,
@@ -228,7 +228,7 @@ impl ShardedReader {
         for shard in &self.shards {
             shard.pin_on_read(needs_pins);
         }
-        let (runs, missing) = self.fetch(bytes, &blocks).await?;
+        let (runs, missing) = self.fetch(store, &blocks).await?;
         if needs_pins && blocks.end - blocks.start >= self.blob.profile.k.into() {
             self.is_pinned.set(true);
         }
@@ -291,7 +291,7 @@ impl ShardedReader {
 
     /// Reads until the data shards have delivered `blocks`, or any k shards all the stripes that `blocks` touch. Also
     /// returns the shards that are missing or corrupt.
-    async fn fetch(&self, bytes: &ShardStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
+    async fn fetch(&self, store: &ShardStore, blocks: &Range<u64>) -> Result<(Runs, ShardSet)> {
         let k = u32::from(self.blob.profile.k);
         let mut reads = Reads::default();
         let mut runs = Runs::new();
@@ -324,7 +324,7 @@ impl ShardedReader {
                     if matches!(error, Error::NotFound | Error::Corrupt(_)) {
                         progress.missing.insert(index);
                     }
-                    bytes.note_failed_read(self.shard(index), &error);
+                    store.note_failed_read(self.shard(index), &error);
                     if matches!(
                         error,
                         Error::Unreachable | Error::Busy(_) | Error::DiskStalled
@@ -434,14 +434,14 @@ impl ShardedReader {
     /// arrive. Returns the framed block.
     pub(super) async fn restore(
         &self,
-        bytes: &ShardStore,
+        store: &ShardStore,
         piece: &Piece,
         block: u64,
     ) -> Result<Vec<u8>> {
         let lost = Position::of_block(self.blob.profile, block);
         let corrupt = Error::from(Corrupt::Block(lost.stripe as u32));
         if piece.delivered.contains(lost.shard) {
-            bytes.note_failed_read(self.shard(lost.shard), &corrupt);
+            store.note_failed_read(self.shard(lost.shard), &corrupt);
         }
         let has_responded = piece.delivered.union(piece.missing).contains(lost.shard);
         let mut reads = Reads::default();
@@ -465,7 +465,7 @@ impl ShardedReader {
             match event {
                 Event::Late => {}
                 Event::Done(Err(error)) => {
-                    bytes.note_failed_read(self.shard(index), &error);
+                    store.note_failed_read(self.shard(index), &error);
                     if error != Error::NotFound {
                         last_error = error;
                     }
@@ -477,7 +477,7 @@ impl ShardedReader {
                         ..lost
                     };
                     if self.verified(&runs, position).is_none() {
-                        bytes.note_failed_read(self.shard(index), &corrupt);
+                        store.note_failed_read(self.shard(index), &corrupt);
                     }
                     if let Some(framed) = self.verified(&runs, lost).and(self.find(&runs, lost)) {
                         return Ok(framed.to_vec());

@@ -15,8 +15,8 @@ use crate::shard::test_harness::{
 const LIMIT: usize = 1 << 30;
 
 /// Writes a payload and stores the blob, small or large.
-async fn stored(bytes: &ShardStore, partition: u16, id: u8, payload: &[u8]) -> BlobRef {
-    let (finished, _) = write(bytes, partition, id, payload, true).await;
+async fn stored(shards: &ShardStore, partition: u16, id: u8, payload: &[u8]) -> BlobRef {
+    let (finished, _) = write(shards, partition, id, payload, true).await;
     keep(finished).await
 }
 
@@ -27,26 +27,26 @@ proptest! {
         len in prop_oneof![1usize..131_072, 131_073usize..3_000_000],
         ranges in prop::collection::vec((any::<prop::sample::Index>(), 0usize..2_000_000), 30),
     ) {
-        on_one_core(|bytes| async move {
+        on_one_core(|shards| async move {
             let payload = pattern(len);
-            let blob = stored(&bytes, 3, 1, &payload).await;
+            let blob = stored(&shards, 3, 1, &payload).await;
             for (start, count) in ranges {
                 let start = start.index(len + 1);
                 let end = (start + count).min(len);
                 let range = start as u64..(start + count) as u64;
-                let back = read_to_vec(&bytes, &[bytes.clone().into()], blob, None, range, LIMIT).await.expect("read");
+                let back = read_to_vec(&shards, &[shards.clone().into()], blob, None, range, LIMIT).await.expect("read");
                 assert!(back == payload[start..end], "{start}..{end} of {len}");
             }
-            assert_eq!(bytes.budget_free(), BODY_BUDGET_BYTES);
+            assert_eq!(shards.budget_free(), BODY_BUDGET_BYTES);
         });
     }
 }
 
 #[test]
 fn a_small_range_of_a_large_blob_reads_one_block() {
-    on_one_core(|bytes| async move {
-        let blob = stored(&bytes, 3, 1, &pattern(5 << 20)).await;
-        let mut reader = reader(&bytes, blob, 1_000_000..1_004_096);
+    on_one_core(|shards| async move {
+        let blob = stored(&shards, 3, 1, &pattern(5 << 20)).await;
+        let mut reader = reader(&shards, blob, 1_000_000..1_004_096);
         assert_eq!(
             reader.next().await.expect("read").map(<[u8]>::len),
             Some(4096)
@@ -60,21 +60,21 @@ fn a_small_range_of_a_large_blob_reads_one_block() {
 
 #[test]
 fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         for len in [100_000, 5 << 20] {
             let payload = pattern(len);
             let id = (len % 251) as u8;
-            let blob = stored(&bytes, 3, id, &payload).await;
-            let located = bytes
+            let blob = stored(&shards, 3, id, &payload).await;
+            let located = shards
                 .first_drive()
                 .locate(3, DataId([id; 16]), 0, Hold::Extents)
                 .await
                 .expect("located");
-            flip(&bytes.first_drive(), 0, &located.locations[0], 65_536 + 10).await;
+            flip(&shards.first_drive(), 0, &located.locations[0], 65_536 + 10).await;
             drop(located);
             let whole = read_to_vec(
-                &bytes,
-                &[bytes.clone().into()],
+                &shards,
+                &[shards.clone().into()],
                 blob,
                 None,
                 0..len as u64,
@@ -83,8 +83,8 @@ fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
             .await;
             assert_eq!(whole, Err(Error::Corrupt(Corrupt::Block(1))), "{len} bytes");
             let first = read_to_vec(
-                &bytes,
-                &[bytes.clone().into()],
+                &shards,
+                &[shards.clone().into()],
                 blob,
                 None,
                 0..65_504,
@@ -95,7 +95,7 @@ fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
             assert_eq!(first, payload[..65_504]);
         }
         // The piece that was being read ahead arrives first.
-        while bytes.budget_free() < BODY_BUDGET_BYTES {
+        while shards.budget_free() < BODY_BUDGET_BYTES {
             io::sleep(std::time::Duration::from_millis(1)).await;
         }
     });
@@ -103,20 +103,20 @@ fn a_flipped_byte_is_found_in_its_block_and_in_no_other() {
 
 #[test]
 fn a_small_record_that_moved_is_located_again() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         let payload = pattern(10_000);
-        let blob = stored(&bytes, 3, 1, &payload).await;
+        let blob = stored(&shards, 3, 1, &payload).await;
         // As if the location known to the caller held other bytes by now.
         let other = pattern(10_000);
-        stored(&bytes, 3, 2, &other).await;
-        let stale = bytes
+        stored(&shards, 3, 2, &other).await;
+        let stale = shards
             .first_drive()
             .locate(3, DataId([2; 16]), 0, Hold::Extents)
             .await
             .expect("located");
         let back = read_to_vec(
-            &bytes,
-            &[bytes.clone().into()],
+            &shards,
+            &[shards.clone().into()],
             blob,
             Some(stale),
             0..u64::MAX,
@@ -125,14 +125,14 @@ fn a_small_record_that_moved_is_located_again() {
         .await
         .expect("read");
         assert_eq!(back, payload);
-        bytes
+        shards
             .first_drive()
             .delete(3, vec![DataId([1; 16])])
             .await
             .expect("deleted");
         let gone = read_to_vec(
-            &bytes,
-            &[bytes.clone().into()],
+            &shards,
+            &[shards.clone().into()],
             blob,
             None,
             0..u64::MAX,
@@ -147,14 +147,14 @@ fn a_small_record_that_moved_is_located_again() {
 /// as corruption, and the response was aborted.
 #[test]
 fn a_small_record_that_moves_again_is_located_again() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         let payload = pattern(100_000);
-        let blob = stored(&bytes, 3, 1, &payload).await;
-        let mut reader = reader(&bytes, blob, 0..u64::MAX);
+        let blob = stored(&shards, 3, 1, &payload).await;
+        let mut reader = reader(&shards, blob, 0..u64::MAX);
         let mut back = Vec::new();
         for other in [2, 3] {
-            stored(&bytes, 3, other, &pattern(100_000)).await;
-            let stale = bytes
+            stored(&shards, 3, other, &pattern(100_000)).await;
+            let stale = shards
                 .first_drive()
                 .locate(3, DataId([other; 16]), 0, Hold::Extents)
                 .await
@@ -166,56 +166,56 @@ fn a_small_record_that_moves_again_is_located_again() {
             reader.release().await;
         }
         assert!(back == payload);
-        assert_eq!(bytes.corrupt_reads(), 0);
+        assert_eq!(shards.corrupt_reads(), 0);
     });
 }
 
 #[test]
 fn a_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         let payload = pattern(6 << 20);
-        let blob = stored(&bytes, 3, 1, &payload).await;
-        let mut reader = reader(&bytes, blob, 0..u64::MAX);
+        let blob = stored(&shards, 3, 1, &payload).await;
+        let mut reader = reader(&shards, blob, 0..u64::MAX);
         let mut back = reader.next().await.expect("read").expect("bytes").to_vec();
-        bytes
+        shards
             .first_drive()
             .delete(3, vec![blob.data_id])
             .await
             .expect("deleted");
         // If its space were free, the next blob would take it.
-        stored(&bytes, 3, 2, &vec![0; 6 << 20]).await;
+        stored(&shards, 3, 2, &vec![0; 6 << 20]).await;
         while let Some(piece) = reader.next().await.expect("read") {
             back.extend_from_slice(piece);
         }
         assert!(back == payload);
         drop(reader);
-        bytes.home().release_leases();
-        bytes
+        shards.home().release_leases();
+        shards
             .first_drive()
             .delete(3, vec![DataId([2; 16])])
             .await
             .expect("deleted");
-        assert_eq!(bytes.home().segments().stats().extent_live_bytes, 0);
+        assert_eq!(shards.home().segments().stats().extent_live_bytes, 0);
     });
 }
 
 /// Deletes blob 0 and overwrites the segment that held it: writes more than a log segment holds, then the same amount
 /// again, which reuses a free segment.
-async fn delete_and_write_over(bytes: &ShardStore) {
+async fn delete_and_write_over(shards: &ShardStore) {
     for _ in 0..2 {
         let others = (1..=200).map(|id| {
-            let bytes = bytes.clone();
-            io::spawn(async move { stored(&bytes, 3, id, &vec![0xff; 100_000]).await })
+            let shards = shards.clone();
+            io::spawn(async move { stored(&shards, 3, id, &vec![0xff; 100_000]).await })
         });
         for other in others.collect::<Vec<_>>() {
             other.await.expect("stored");
         }
-        bytes
+        shards
             .first_drive()
             .delete(3, (0..=200).map(|id| DataId([id; 16])).collect())
             .await
             .expect("deleted");
-        while bytes.home().segments().reclaim().await.expect("reclaimed") {}
+        while shards.home().segments().reclaim().await.expect("reclaimed") {}
     }
 }
 
@@ -223,13 +223,13 @@ async fn delete_and_write_over(bytes: &ShardStore) {
 #[test]
 fn a_small_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
     for deleted_before in [false, true] {
-        on_one_core(|bytes| async move {
+        on_one_core(|shards| async move {
             let payload = pattern(100_000);
-            let blob = stored(&bytes, 3, 0, &payload).await;
-            let mut reader = reader(&bytes, blob, 0..u64::MAX);
+            let blob = stored(&shards, 3, 0, &payload).await;
+            let mut reader = reader(&shards, blob, 0..u64::MAX);
             let mut back = reader.next().await.expect("read").expect("bytes").to_vec();
             if deleted_before {
-                bytes
+                shards
                     .first_drive()
                     .delete(3, vec![blob.data_id])
                     .await
@@ -237,7 +237,7 @@ fn a_small_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
             }
             reader.release().await;
             assert_eq!(reader.holds_next(), deleted_before);
-            delete_and_write_over(&bytes).await;
+            delete_and_write_over(&shards).await;
             while let Some(piece) = reader.next().await.expect("read") {
                 back.extend_from_slice(piece);
             }
@@ -249,18 +249,18 @@ fn a_small_blob_deleted_while_it_is_read_can_be_read_to_its_end() {
 #[test]
 fn a_held_small_blob_can_be_read_after_its_segment_was_emptied() {
     for hold in [Hold::All, Hold::Extents] {
-        on_one_core(|bytes| async move {
+        on_one_core(|shards| async move {
             let payload = pattern(100_000);
-            let blob = stored(&bytes, 3, 0, &payload).await;
-            let located = bytes
+            let blob = stored(&shards, 3, 0, &payload).await;
+            let located = shards
                 .first_drive()
                 .locate(3, blob.data_id, 0, hold)
                 .await
                 .expect("located");
-            delete_and_write_over(&bytes).await;
+            delete_and_write_over(&shards).await;
             let read = read_to_vec(
-                &bytes,
-                &[bytes.clone().into()],
+                &shards,
+                &[shards.clone().into()],
                 blob,
                 Some(located),
                 0..u64::MAX,
@@ -291,21 +291,21 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
         let drives = drives.clone();
         let done = counted.clone();
         async move {
-            let bytes = open(init, drives).await;
+            let shards = open(init, drives).await;
             for (step, len) in [5_000, 3 << 20, 130_000, 9 << 20].into_iter().enumerate() {
                 for partition in [0, 1] {
                     let payload = pattern(len);
                     let id = (16 * step + 4 * core + partition as usize) as u8 + 1;
-                    let blob = stored(&bytes, partition, id, &payload).await;
-                    let located = bytes
+                    let blob = stored(&shards, partition, id, &payload).await;
+                    let located = shards
                         .first_drive()
                         .locate(partition, blob.data_id, 0, Hold::Extents)
                         .await
                         .expect("located");
                     assert_eq!(located.store, usize::from(partition));
                     let back = read_to_vec(
-                        &bytes,
-                        &[bytes.clone().into()],
+                        &shards,
+                        &[shards.clone().into()],
                         blob,
                         Some(located),
                         0..u64::MAX,
@@ -314,7 +314,7 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
                     .await;
                     assert!(back.expect("read") == payload);
                     if step % 2 == 1 {
-                        bytes
+                        shards
                             .first_drive()
                             .delete(partition, vec![blob.data_id])
                             .await
@@ -326,7 +326,7 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
             while done.load(Ordering::SeqCst) < 2 {
                 io::sleep(std::time::Duration::from_millis(1)).await;
             }
-            bytes.home().segments().shutdown().await;
+            shards.home().segments().shutdown().await;
         }
     });
     executors.expect("executors").join().expect("join");
@@ -335,11 +335,11 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
 
 #[test]
 fn a_released_reader_holds_nothing_and_continues_where_it_was() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         for len in [100_000, 5 << 20] {
             let payload = pattern(len);
-            let blob = stored(&bytes, 3, (len % 251) as u8, &payload).await;
-            let mut reader = reader(&bytes, blob, 1000..u64::MAX);
+            let blob = stored(&shards, 3, (len % 251) as u8, &payload).await;
+            let mut reader = reader(&shards, blob, 1000..u64::MAX);
             let mut back = Vec::new();
             let mut step = 1;
             loop {
@@ -352,7 +352,7 @@ fn a_released_reader_holds_nothing_and_continues_where_it_was() {
                 }
                 if step % 3 == 0 {
                     reader.release().await;
-                    while bytes.budget_free() < BODY_BUDGET_BYTES {
+                    while shards.budget_free() < BODY_BUDGET_BYTES {
                         // Wait for the read-ahead to complete.
                         io::sleep(std::time::Duration::from_millis(1)).await;
                     }

@@ -48,7 +48,7 @@ pub struct Target {
 /// [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, [`Error::Unreachable`] if too few can be
 /// reached, [`Error::Busy`], [`Error::Full`], [`Error::Io`].
 pub async fn rebuild_shard(
-    bytes: &ShardStore,
+    store: &ShardStore,
     holders: &[Holder],
     blob: BlobRef,
     target: Target,
@@ -71,9 +71,9 @@ pub async fn rebuild_shard(
     if blob.size == 0 {
         return Err(Error::Invalid("an empty blob has no shards"));
     }
-    let sources = Rc::new(Sources::new(bytes, holders, blob, index, on_read));
+    let sources = Rc::new(Sources::new(store, holders, blob, index, on_read));
     let single_shard = Profile { k: 1, m: 0 };
-    let placement = Placement::over(bytes, single_shard, [drive.clone()])?;
+    let placement = Placement::over(store, single_shard, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
     let durable = Durable::new(
         placement,
@@ -99,13 +99,13 @@ pub async fn rebuild_shard(
     let shard = blob.shard_at(index);
     let payload = blob.layout().shard_payload(shard);
     let is_small_blob = blob.size <= SMALL_BLOB_BYTES as u64;
-    if is_small_blob || (payload > 0 && bytes.has_small_shards(&blob)) {
+    if is_small_blob || (payload > 0 && store.has_small_shards(&blob)) {
         let len = framed_len(payload) as usize;
         if !is_small_blob {
             limiter.acquire(len).await;
         }
         let source_bytes = framed_len(blob.size) as usize;
-        let _held = bytes
+        let _held = store
             .budget()
             .background_holder()
             .acquire(Class::Large, source_bytes + 2 * len)
@@ -129,11 +129,11 @@ async fn write_extents(
     limiter: &RateLimiter,
 ) -> Result<ShardWriter> {
     let Sources {
-        bytes, blob, index, ..
+        store, blob, index, ..
     } = &**sources;
     let payload = blob.layout().shard_payload(*index);
     let mut writer = ShardWriter::new(drive, blob.partition, *index, Some(framed_len(payload)));
-    let holder = bytes.budget().background_holder();
+    let holder = store.budget().background_holder();
     let stripes = block_count(payload);
     let k = usize::from(blob.profile.k);
     // A power of two, so that no step crosses an extent boundary.
@@ -148,7 +148,7 @@ async fn write_extents(
             // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
             let held = if reads.is_empty() {
                 Some(holder.acquire(Class::Large, (k + 1) * len).await?)
-            } else if bytes.budget().is_plentiful() {
+            } else if store.budget().is_plentiful() {
                 holder.try_acquire(Class::Large, (k + 1) * len)
             } else {
                 None
@@ -182,7 +182,7 @@ async fn write_extents(
 
 /// The existing shards of a blob.
 struct Sources {
-    bytes: ShardStore,
+    store: ShardStore,
     blob: BlobRef,
     /// The shard to write.
     index: u8,
@@ -193,7 +193,7 @@ struct Sources {
 
 impl Sources {
     fn new(
-        bytes: &ShardStore,
+        store: &ShardStore,
         holders: &[Holder],
         blob: BlobRef,
         index: u8,
@@ -212,7 +212,7 @@ impl Sources {
             })
             .collect();
         Sources {
-            bytes: bytes.clone(),
+            store: store.clone(),
             blob,
             index,
             shards,
@@ -244,7 +244,7 @@ impl Sources {
                 for (source_index, shard) in to_read {
                     let rest = stripe..stripes.end;
                     let read = read_run(
-                        self.bytes.clone(),
+                        self.store.clone(),
                         shard.clone(),
                         self.blob,
                         *source_index,

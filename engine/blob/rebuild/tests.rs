@@ -24,7 +24,7 @@ fn new_id() -> DataId {
 
 /// Writes a new instance of a shard to a drive, and keeps it. Returns it and the number of bytes that were read.
 pub(crate) async fn rebuild(
-    bytes: &ShardStore,
+    store: &ShardStore,
     shards: &[Holder],
     blob: BlobRef,
     index: u8,
@@ -40,7 +40,7 @@ pub(crate) async fn rebuild(
     let counter = read.clone();
     let on_read = Rc::new(move |bytes| counter.set(counter.get() + bytes as u64));
     rebuild_shard(
-        bytes,
+        store,
         shards,
         blob,
         target,
@@ -60,7 +60,7 @@ pub(crate) async fn rebuild(
 
 /// A blob on the first drives of a node. The last drive is spare.
 struct Stored {
-    bytes: ShardStore,
+    store: ShardStore,
     blob: BlobRef,
     shards: Vec<Holder>,
     payload: Vec<u8>,
@@ -70,37 +70,37 @@ struct Stored {
 fn on_drives(count: u16, test: impl AsyncFnOnce(ShardStore)) {
     let directory = directory();
     io::block_on(async {
-        let bytes = open(
+        let store = open(
             mesh_inits(1).pop().expect("one"),
             drives_in(directory.path(), count, 1, 1),
         )
         .await;
-        test(bytes.clone()).await;
+        test(store.clone()).await;
         let released = async {
-            while bytes.budget_free() < BODY_BUDGET_BYTES {
+            while store.budget_free() < BODY_BUDGET_BYTES {
                 io::sleep(std::time::Duration::from_millis(1)).await;
             }
         };
         io::timeout(std::time::Duration::from_secs(60), released)
             .await
             .expect("all memory is released");
-        bytes.close().await;
+        store.close().await;
     })
     .expect("executor");
 }
 
 impl Stored {
-    async fn write(bytes: &ShardStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
+    async fn write(store: &ShardStore, (k, m): (u8, u8), len: usize, is_encrypted: bool) -> Stored {
         let profile = Profile { k, m };
         let id = new_id();
         let payload = pattern(len);
-        let drives = || bytes.drives().map(Drive::Local);
+        let drives = || store.drives().map(Drive::Local);
         let placement =
-            Placement::over(bytes, profile, drives().take(profile.shards())).expect("placed");
-        let holder = bytes.budget().holder();
+            Placement::over(store, profile, drives().take(profile.shards())).expect("placed");
+        let holder = store.budget().holder();
         let size = Some(len as u64);
         let mut writer = BlobWriter::new(
-            bytes,
+            store,
             placement,
             &holder,
             PARTITION,
@@ -124,7 +124,7 @@ impl Stored {
             .map(Holder::from)
             .collect();
         Stored {
-            bytes: bytes.clone(),
+            store: store.clone(),
             blob,
             shards,
             payload,
@@ -133,7 +133,7 @@ impl Stored {
     }
 
     fn spare(&self) -> LocalDrive {
-        self.bytes.drives().last().expect("a drive")
+        self.store.drives().last().expect("a drive")
     }
 
     fn lose(&mut self, index: usize) {
@@ -142,7 +142,7 @@ impl Stored {
 
     /// Corrupts one block of a shard that has not moved.
     async fn corrupt(&self, index: usize, stripe: usize) {
-        let drive = self.bytes.drives().nth(index).expect("a drive");
+        let drive = self.store.drives().nth(index).expect("a drive");
         let shard = self.blob.shard_at(index as u8);
         let located = drive
             .locate(PARTITION, self.blob.data_id, shard, Hold::All)
@@ -160,7 +160,7 @@ impl Stored {
     /// Replaces a shard by a new instance on the spare drive. Returns the number of bytes that were read.
     async fn rebuild(&mut self, index: usize) -> Result<u64> {
         let (new, read) = rebuild(
-            &self.bytes,
+            &self.store,
             &self.shards,
             self.blob,
             index as u8,
@@ -178,7 +178,7 @@ impl Stored {
 
     async fn verify(&self, index: usize) -> Result<Verdict> {
         verify_shard(
-            &self.bytes,
+            &self.store,
             &self.shards[index],
             self.blob,
             index as u8,
@@ -193,9 +193,9 @@ impl Stored {
     }
 
     async fn assert_readable(&self) {
-        let holder = self.bytes.budget().holder();
+        let holder = self.store.budget().holder();
         let mut reader = BlobReader::new(
-            &self.bytes,
+            &self.store,
             &self.shards,
             &holder,
             self.blob,
@@ -219,9 +219,9 @@ impl Stored {
 
 #[test]
 fn a_shard_that_is_intact_is_copied_without_reading_any_other() {
-    on_drives(7, async |bytes| {
+    on_drives(7, async |store| {
         for len in [100_000, 5_000_000] {
-            let mut stored = Stored::write(&bytes, (4, 2), len, false).await;
+            let mut stored = Stored::write(&store, (4, 2), len, false).await;
             for index in 0..stored.shards.len() {
                 assert_eq!(
                     stored.rebuild(index).await,
@@ -240,7 +240,7 @@ fn a_shard_that_is_intact_is_copied_without_reading_any_other() {
 /// The sizes leave data shards empty, short of the last stripe, and with a short last block.
 #[test]
 fn every_shard_can_be_lost_and_rebuilt_in_turn_at_any_size_and_without_the_key() {
-    on_drives(7, async |bytes| {
+    on_drives(7, async |store| {
         let blocks = [3, 4, 5]
             .into_iter()
             .flat_map(|count| [0, 1].map(|more| count * BLOCK_PAYLOAD_BYTES + more));
@@ -249,7 +249,7 @@ fn every_shard_can_be_lost_and_rebuilt_in_turn_at_any_size_and_without_the_key()
             .chain(blocks)
         {
             for (profile, is_encrypted) in [((4, 2), false), ((4, 2), true), ((1, 1), true)] {
-                let mut stored = Stored::write(&bytes, profile, len, is_encrypted).await;
+                let mut stored = Stored::write(&store, profile, len, is_encrypted).await;
                 for index in 0..stored.shards.len() {
                     stored.lose(index);
                     stored
@@ -266,10 +266,10 @@ fn every_shard_can_be_lost_and_rebuilt_in_turn_at_any_size_and_without_the_key()
 
 #[test]
 fn wide_profiles_are_written_read_and_rebuilt() {
-    on_drives(25, async |bytes| {
+    on_drives(25, async |store| {
         for (k, m) in [(8, 4), (16, 8), (16, 1), (5, 3), (1, 8)] {
             for (len, is_encrypted) in [(1000, false), (200_000, true), (6_000_001, k == 8)] {
-                let mut stored = Stored::write(&bytes, (k, m), len, is_encrypted).await;
+                let mut stored = Stored::write(&store, (k, m), len, is_encrypted).await;
                 stored.assert_readable().await;
                 let m = usize::from(m);
                 let shards = stored.shards.len();
@@ -289,10 +289,10 @@ fn wide_profiles_are_written_read_and_rebuilt() {
 
 #[test]
 fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
-    on_drives(7, async |bytes| {
+    on_drives(7, async |store| {
         for is_known in [false, true] {
             let mut stored =
-                Stored::write(&bytes, (4, 2), 80 * BLOCK_PAYLOAD_BYTES, is_known).await;
+                Stored::write(&store, (4, 2), 80 * BLOCK_PAYLOAD_BYTES, is_known).await;
             for index in 0..6 {
                 // Two bad blocks in each of six stripes, three of them in the second step.
                 for stripe in [index / 2, 17 + index % 3] {
@@ -310,7 +310,7 @@ fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
             }
             stored.assert_readable().await;
         }
-        let mut small = Stored::write(&bytes, (1, 1), 100_000, false).await;
+        let mut small = Stored::write(&store, (1, 1), 100_000, false).await;
         small.corrupt(0, 0).await;
         small.corrupt(1, 1).await;
         small
@@ -324,15 +324,15 @@ fn bad_blocks_in_all_shards_are_repaired_if_each_stripe_has_enough_good_ones() {
 
 #[test]
 fn a_stripe_with_too_few_good_blocks_fails_the_rebuild_and_leaves_nothing() {
-    on_drives(4, async |bytes| {
-        let mut stored = Stored::write(&bytes, (2, 1), 80 * BLOCK_PAYLOAD_BYTES, false).await;
+    on_drives(4, async |store| {
+        let mut stored = Stored::write(&store, (2, 1), 80 * BLOCK_PAYLOAD_BYTES, false).await;
         stored.lose(0);
         stored.corrupt(2, 35).await;
         assert!(matches!(
             stored.rebuild(0).await,
             Err(Error::Corrupt(_) | Error::NotFound)
         ));
-        let reported: Vec<_> = bytes
+        let reported: Vec<_> = store
             .take_suspects()
             .iter()
             .map(|shard| shard.drive.number())
@@ -348,7 +348,7 @@ fn a_stripe_with_too_few_good_blocks_fails_the_rebuild_and_leaves_nothing() {
             (all, BlobRef { size: 0, ..blob }, 0),
         ] {
             assert!(matches!(
-                rebuild(&bytes, shards, blob, index, &stored.spare()).await,
+                rebuild(&store, shards, blob, index, &stored.spare()).await,
                 Err(Error::Invalid(_))
             ));
         }
@@ -357,12 +357,12 @@ fn a_stripe_with_too_few_good_blocks_fails_the_rebuild_and_leaves_nothing() {
 
 #[test]
 fn a_shard_rebuilt_on_its_own_drive_outlives_the_delete_of_the_old_one() {
-    on_drives(3, async |bytes| {
+    on_drives(3, async |store| {
         for len in [1000, 1_000_000] {
-            let mut stored = Stored::write(&bytes, (2, 1), len, false).await;
+            let mut stored = Stored::write(&store, (2, 1), len, false).await;
             stored.corrupt(0, 0).await;
-            let drive = bytes.first_drive();
-            stored.shards[0] = rebuild(&bytes, &stored.shards, stored.blob, 0, &drive)
+            let drive = store.first_drive();
+            stored.shards[0] = rebuild(&store, &stored.shards, stored.blob, 0, &drive)
                 .await
                 .expect("rebuilt")
                 .0;
@@ -378,9 +378,9 @@ fn a_shard_rebuilt_on_its_own_drive_outlives_the_delete_of_the_old_one() {
 
 #[test]
 fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
-    on_drives(2, async |bytes| {
-        let stored = Stored::write(&bytes, (1, 1), 1_000_000, false).await;
-        let drive = bytes.first_drive();
+    on_drives(2, async |store| {
+        let stored = Stored::write(&store, (1, 1), 1_000_000, false).await;
+        let drive = store.first_drive();
         let stored_as = new_id();
         let target = Target {
             index: 0,
@@ -389,7 +389,7 @@ fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
         };
         let limiter = RateLimiter::new(u64::MAX);
         let new = rebuild_shard(
-            &bytes,
+            &store,
             &stored.shards,
             stored.blob,
             target,
@@ -417,8 +417,8 @@ fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
 
 #[test]
 fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_drive() {
-    on_drives(4, async |bytes| {
-        let mut stored = Stored::write(&bytes, (2, 1), 70 * BLOCK_PAYLOAD_BYTES + 5, true).await;
+    on_drives(4, async |store| {
+        let mut stored = Stored::write(&store, (2, 1), 70 * BLOCK_PAYLOAD_BYTES + 5, true).await;
         for (index, stripe) in [(0, 0), (0, 35), (1, 16), (1, 34), (2, 15), (2, 35)] {
             assert_eq!(
                 stored.verify(index).await,
@@ -432,7 +432,7 @@ fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_dri
             stored.corrupt(index, stripe).await;
         }
         // An intact shard of another blob.
-        let other = Stored::write(&bytes, (2, 1), stored.payload.len(), true).await;
+        let other = Stored::write(&store, (2, 1), stored.payload.len(), true).await;
         stored.shards[1].stored_as = Some(other.blob.data_id);
         assert!(matches!(
             stored.verify(1).await,
@@ -443,12 +443,12 @@ fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_dri
             stored.verify(0).await,
             Ok(Verdict::Damaged(Error::NotFound))
         );
-        bytes
+        store
             .first_drive()
             .disk()
             .set_fault(Some(DiskFault::Failing));
         assert!(matches!(stored.verify(0).await, Err(Error::Busy(_))));
-        bytes
+        store
             .first_drive()
             .disk()
             .set_missing("unmounted".to_owned());

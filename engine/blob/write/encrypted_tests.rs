@@ -216,16 +216,16 @@ fn a_damaged_encrypted_block_spoils_none_before_it_and_is_restored_if_there_is_p
 /// Otherwise an attacker with write access to the disk could make a reader return arbitrary bytes.
 #[test]
 fn a_plain_blob_does_not_pass_for_an_encrypted_one() {
-    on_one_core(|bytes| async move {
+    on_one_core(|shards| async move {
         let (finished, _) =
-            test_harness::write(&bytes, PARTITION, 1, &pattern(300_000), true).await;
+            test_harness::write(&shards, PARTITION, 1, &pattern(300_000), true).await;
         let blob = keep(finished).await;
         let key = WrappingKey::new(&[9; 32]);
         let key = key
             .unwrap(blob.data_id, &key.new_data_key(blob.data_id).1)
             .expect("a key");
         assert!(
-            read(reader(std::slice::from_ref(&bytes), blob).decrypt(key))
+            read(reader(std::slice::from_ref(&shards), blob).decrypt(key))
                 .await
                 .is_err()
         );
@@ -323,11 +323,11 @@ proptest::proptest! {
         known in proptest::bool::ANY,
         steps in proptest::collection::vec((1usize..60_000, proptest::bool::ANY), 1..40),
     ) {
-        on_one_core(|bytes| async move {
+        on_one_core(|shards| async move {
             let payload = pattern(len);
             let size = known.then_some(len as u64);
             let (mut writer, key) =
-                writer(Profile { k: 1, m: 0 }, std::slice::from_ref(&bytes), DataId([1; 16]), size);
+                writer(Profile { k: 1, m: 0 }, std::slice::from_ref(&shards), DataId([1; 16]), size);
             let mut rest = &payload[..];
             for (step, park) in steps.into_iter().cycle() {
                 let count = step.min(rest.len());
@@ -348,7 +348,7 @@ proptest::proptest! {
                 }
             }
             let blob = keep(writer.finish().await.expect("finished").0).await;
-            let found = read(reader(std::slice::from_ref(&bytes), blob).decrypt(key)).await.expect("read");
+            let found = read(reader(std::slice::from_ref(&shards), blob).decrypt(key)).await.expect("read");
             assert!(found == payload, "{len} bytes differ");
         });
     }

@@ -55,7 +55,7 @@ use crate::shard::{
 
 /// Writes one blob as its bytes arrive.
 pub struct BlobWriter {
-    bytes: ShardStore,
+    store: ShardStore,
     holder: Rc<BudgetHolder>,
     blob: BlobHeader,
     /// The exact payload size, if it was announced.
@@ -202,7 +202,7 @@ impl BlobWriter {
     /// # Errors
     /// [`Error::Busy`] if no disk space is left to reserve; this is checked before any bytes are received and hashed.
     pub fn new(
-        bytes: &ShardStore,
+        store: &ShardStore,
         placement: Placement,
         holder: &Rc<BudgetHolder>,
         partition: Partition,
@@ -231,9 +231,9 @@ impl BlobWriter {
             let payload = size.map(|size| Layout { profile, size }.shard_payload(shard));
             ShardWriter::new(drive, partition, shard, payload.map(framed_len))
         });
-        let hash = (plan != Plan::default()).then(|| bytes.hashes().open(plan));
+        let hash = (plan != Plan::default()).then(|| store.hashes().open(plan));
         Ok(Box::new(BlobWriter {
-            bytes: bytes.clone(),
+            store: store.clone(),
             holder: holder.clone(),
             blob,
             size,
@@ -241,7 +241,7 @@ impl BlobWriter {
             received: 0,
             closed_blocks: 0,
             filling: None,
-            window: first_window(size.unwrap_or(u64::MAX), bytes.budget()),
+            window: first_window(size.unwrap_or(u64::MAX), store.budget()),
             shards: shards.collect(),
             in_flight: placement.track_in_flight(data_id),
             placement,

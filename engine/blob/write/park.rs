@@ -68,19 +68,19 @@ fn copy_of(bytes: &[u8]) -> Buf {
 impl BlobWriter {
     /// Returns the size of the next buffer in blocks. With much parity, a whole piece could exceed what the budget can ever grant.
     pub(super) fn next_blocks(&self) -> usize {
-        let free_bytes = self.bytes.budget().free();
+        let free_bytes = self.store.budget().free();
         let piece_bytes = PIECE_BLOCKS * BLOCK_BYTES * self.shards.len() / usize::from(self.blob.k);
         let max_blocks = if piece_bytes <= free_bytes / 3 * 2 {
             PIECE_BLOCKS
         } else {
             SLICE_BLOCKS
         };
-        let blocks = piece_blocks(self.bytes.budget())
+        let blocks = piece_blocks(self.store.budget())
             .min(self.window)
             .min(max_blocks);
         // Each shard's part of a buffer is one write and one message, which should not shrink as k grows.
         let wide_bytes = SHARD_WRITE_BLOCKS * BLOCK_BYTES * self.shards.len();
-        if blocks == PIECE_BLOCKS && self.bytes.budget().can_spare(WRITES_IN_FLIGHT * wide_bytes) {
+        if blocks == PIECE_BLOCKS && self.store.budget().can_spare(WRITES_IN_FLIGHT * wide_bytes) {
             return blocks.max(SHARD_WRITE_BLOCKS * usize::from(self.blob.k));
         }
         blocks

@@ -53,16 +53,16 @@ async fn write(
     payload: &[u8],
     known: bool,
 ) -> BlobRef {
-    let bytes = &stores[0];
+    let store = &stores[0];
     let size = known.then_some(payload.len() as u64);
     let plan = Plan {
         md5: true,
         ..Plan::default()
     };
-    let holder = bytes.budget().holder();
+    let holder = store.budget().holder();
     let placement = place(profile, stores).expect("one node per shard");
     let mut writer = BlobWriter::new(
-        bytes,
+        store,
         placement,
         &holder,
         PARTITION,
@@ -154,11 +154,11 @@ fn a_blob_that_one_node_cannot_store_is_deleted_at_the_others() {
         let payload = pattern(3_000_000);
         let writer = async |id, size: usize| {
             let placement = place(profile, &stores).expect("one node per shard");
-            let bytes = &stores[0];
+            let store = &stores[0];
             let id = DataId([id; 16]);
-            let holder = bytes.budget().holder();
+            let holder = store.budget().holder();
             let writer = BlobWriter::new(
-                bytes,
+                store,
                 placement,
                 &holder,
                 PARTITION,
@@ -197,19 +197,19 @@ fn a_stalled_upload_of_three_copies_survives_the_loss_of_the_local_one() {
     on_nodes(3, async |_, stores, empty| {
         let payload = pattern(1_000_000);
         let (before, after) = payload.split_at(700_000);
-        let bytes = &stores[0];
+        let store = &stores[0];
         let placement = place(Profile { k: 1, m: 2 }, &stores).expect("one node per shard");
         let mut writer = BlobWriter::new(
-            bytes,
+            store,
             placement,
-            &bytes.budget().holder(),
+            &store.budget().holder(),
             PARTITION,
             DataId([1; 16]),
             Some(payload.len() as u64),
             Plan::default(),
         )
         .expect("writer");
-        bytes.home().segments().shutdown().await;
+        store.home().segments().shutdown().await;
         fill(&mut writer, before, 50_000).await.expect("written");
         writer.park().await.expect("parked");
         fill(&mut writer, after, 50_000).await.expect("written");
@@ -478,16 +478,16 @@ fn a_read_that_begins_in_the_cache_outlasts_the_deletion_of_its_blob() {
     on_nodes(3, async |profile, stores, _| {
         let payload = pattern(3_000_000);
         let blob = write(profile, &stores, 1, &payload, true).await;
-        let bytes = &stores[0];
-        let holder = bytes.budget().holder();
+        let store = &stores[0];
+        let holder = store.budget().holder();
         let open = |range| {
-            BlobReader::new(bytes, &holders(&stores), &holder, blob, None, range).through_cache()
+            BlobReader::new(store, &holders(&stores), &holder, blob, None, range).through_cache()
         };
         for _ in 0..2 {
             let mut reader = open(0..1_500_000);
             while reader.next().await.expect("read").is_some() {}
         }
-        assert_eq!(bytes.cache_hits(), 0);
+        assert_eq!(store.cache_hits(), 0);
         let mut reader = open(70_001..2_900_000);
         let mut found = reader.fill().await.expect("read")[..5].to_vec();
         reader.consume(5);
@@ -505,7 +505,7 @@ fn a_read_that_begins_in_the_cache_outlasts_the_deletion_of_its_blob() {
             }
         }
         assert!(found == payload[70_001..2_900_000]);
-        assert!(bytes.cache_hits() > 1);
+        assert!(store.cache_hits() > 1);
     });
 }
 
@@ -513,12 +513,12 @@ fn a_read_that_begins_in_the_cache_outlasts_the_deletion_of_its_blob() {
 fn the_writes_of_a_shard_do_not_shrink_with_more_data_shards() {
     for nodes in [3, 5, 6] {
         on_nodes(nodes, async |profile, stores, _| {
-            let bytes = &stores[0];
+            let store = &stores[0];
             let placement = place(profile, &stores).expect("one node per shard");
-            let holder = bytes.budget().holder();
+            let holder = store.budget().holder();
             let id = DataId([1; 16]);
             let writer = BlobWriter::new(
-                bytes,
+                store,
                 placement,
                 &holder,
                 PARTITION,

@@ -20,7 +20,7 @@ impl BlobWriter {
             .as_ref()
             .map_or(0, |filling| filling.start.div_ceil(BLOCK_BYTES));
         buffered_blocks as u64 == self.closed_blocks
-            && self.bytes.has_small_shards(&self.blob_ref())
+            && self.store.has_small_shards(&self.blob_ref())
     }
 
     /// Makes the shards durable. Returns the missing shards (bit i is shard i) and the digests.

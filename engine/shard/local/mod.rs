@@ -27,7 +27,7 @@ const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
 pub struct LocalDrive {
-    pub(super) bytes: ShardStore,
+    pub(super) shards: ShardStore,
     /// The drive's slot in [`NodeDrives`].
     pub(super) slot: usize,
 }
@@ -41,7 +41,7 @@ impl ShardStore {
     /// Returns a drive of this node.
     pub fn drive(&self, id: DriveId) -> Option<LocalDrive> {
         self.0.drives.slot_of(id).map(|slot| LocalDrive {
-            bytes: self.clone(),
+            shards: self.clone(),
             slot,
         })
     }
@@ -49,7 +49,7 @@ impl ShardStore {
     /// Returns all drives of this node.
     pub fn drives(&self) -> impl Iterator<Item = LocalDrive> {
         self.0.drives.current_slots().map(|slot| LocalDrive {
-            bytes: self.clone(),
+            shards: self.clone(),
             slot,
         })
     }
@@ -78,12 +78,12 @@ impl ShardStore {
 impl LocalDrive {
     /// The drive, as all cores share it.
     pub fn shared(&self) -> &NodeDrive {
-        self.bytes.0.drives.in_slot(self.slot)
+        self.shards.0.drives.in_slot(self.slot)
     }
 
     /// All drives of this node.
     pub fn node_drives(&self) -> &NodeDrives {
-        &self.bytes.0.drives
+        &self.shards.0.drives
     }
 
     /// Whether both handles refer to the same drive, and it was not reopened in between.
@@ -102,7 +102,7 @@ impl LocalDrive {
     }
 
     pub(super) fn state(&self) -> &DriveResources {
-        self.bytes.0.slots.state(self.slot)
+        self.shards.0.slots.state(self.slot)
     }
 
     pub(crate) fn files(&self) -> &Files {
@@ -122,7 +122,7 @@ impl LocalDrive {
 
     /// Returns this core's share of half the free space, in bytes. Reserving more counts as disk pressure.
     pub(super) fn disk_share(&self) -> usize {
-        let share = self.disk().unclaimed_bytes() / (2 * self.bytes.cores() as u64);
+        let share = self.disk().unclaimed_bytes() / (2 * self.shards.cores() as u64);
         usize::try_from(share).unwrap_or(usize::MAX)
     }
 
@@ -382,10 +382,10 @@ impl LocalDrive {
         } else {
             Lane::Write
         };
-        let mesh = &self.bytes.0.mesh;
-        let request = MeshRequest::Bytes(store, request);
+        let mesh = &self.shards.0.mesh;
+        let request = MeshRequest::Store(store, request);
         match mesh.call(self.core_of(partition), lane, request).await? {
-            MeshResponse::Bytes(reply) => reply,
+            MeshResponse::Store(reply) => reply,
             _ => Err(Error::Closed),
         }
     }

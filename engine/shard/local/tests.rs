@@ -31,16 +31,16 @@ fn on_node(
             let init = inits.lock().expect("not poisoned")[core]
                 .take()
                 .expect("once");
-            let bytes = open(init, drives).await;
+            let shards = open(init, drives).await;
             if core == cores - 1 {
                 let _ends = Ends(done);
-                test(bytes.clone()).await;
+                test(shards.clone()).await;
                 passed.fetch_add(1, Ordering::SeqCst);
             }
             while done.load(Ordering::SeqCst) == 0 {
                 io::sleep(Duration::from_millis(1)).await;
             }
-            assert!(bytes.close().await);
+            assert!(shards.close().await);
         }
     });
     executors.expect("executors").join().expect("join");
@@ -66,7 +66,7 @@ fn blobs() -> impl Iterator<Item = BlobRef> {
     })
 }
 
-async fn write_all(bytes: ShardStore) {
+async fn write_all(shards: ShardStore) {
     for BlobRef {
         data_id,
         partition,
@@ -75,11 +75,11 @@ async fn write_all(bytes: ShardStore) {
     } in blobs()
     {
         let placement =
-            Placement::over(&bytes, PROFILE, bytes.drives().map(Drive::Local)).expect("placed");
-        let holder = bytes.budget().holder();
+            Placement::over(&shards, PROFILE, shards.drives().map(Drive::Local)).expect("placed");
+        let holder = shards.budget().holder();
         let plan = Plan::default();
         let mut writer = BlobWriter::new(
-            &bytes,
+            &shards,
             placement,
             &holder,
             partition,
@@ -95,14 +95,14 @@ async fn write_all(bytes: ShardStore) {
     }
 }
 
-async fn read_all(bytes: &ShardStore) {
-    let shards: Vec<Holder> = bytes
+async fn read_all(store: &ShardStore) {
+    let shards: Vec<Holder> = store
         .drives()
         .map(|drive| Drive::Local(drive).into())
         .collect();
     for blob in blobs() {
         let found = read_to_vec(
-            bytes,
+            store,
             &shards[..blob.profile.shards()],
             blob,
             None,
@@ -115,7 +115,7 @@ async fn read_all(bytes: &ShardStore) {
             "{blob:?}"
         );
     }
-    assert_eq!(bytes.take_suspects(), []);
+    assert_eq!(store.take_suspects(), []);
 }
 
 #[test]
@@ -126,10 +126,10 @@ fn the_shards_on_all_drives_are_found_with_any_number_of_cores() {
         on_node(
             drives_in(directory.path(), 3, 2, cores),
             cores,
-            async move |bytes| {
-                assert_eq!(bytes.homes().count(), 6 / cores);
-                read_all(&bytes).await;
-                let drive = bytes.drives().nth(1).expect("a drive");
+            async move |shards| {
+                assert_eq!(shards.homes().count(), 6 / cores);
+                read_all(&shards).await;
+                let drive = shards.drives().nth(1).expect("a drive");
                 let unknown = DataId([99; 16]);
                 let mut named: Vec<_> =
                     blobs().map(|blob| (blob.partition, blob.data_id)).collect();
@@ -157,9 +157,9 @@ fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
             true => disk.set_missing("unmounted".to_owned()),
             false => std::fs::write(disk.path(), "not a directory").expect("written"),
         }
-        on_node(drives, 1, async |bytes| {
-            read_all(&bytes).await;
-            let drive = bytes.first_drive();
+        on_node(drives, 1, async |shards| {
+            read_all(&shards).await;
+            let drive = shards.first_drive();
             assert_eq!(drive.reserve(0, 4096).await.err(), Some(DRIVE_MISSING));
             assert_eq!(
                 drive.delete(0, vec![DataId([1; 16])]).await,

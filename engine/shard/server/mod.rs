@@ -323,12 +323,12 @@ fn decode<M: prost::Message + Default>(body: &[u8]) -> Result<M> {
 }
 
 /// Handles the request that another node sends on a channel.
-pub async fn serve(bytes: ShardStore, mut channel: Channel) {
+pub async fn serve(shards: ShardStore, mut channel: Channel) {
     let Ok(request) = channel.receive().await else {
         return;
     };
     let kind = request.kind;
-    let result = handle(&bytes, &mut channel, request).await;
+    let result = handle(&shards, &mut channel, request).await;
     if let Err(error @ (Error::Invalid(_) | Error::Unsupported(_) | Error::Io { .. })) = &result {
         tracing::warn!(kind, %error, "a peer's shard request failed");
     }
@@ -339,8 +339,8 @@ pub async fn serve(bytes: ShardStore, mut channel: Channel) {
     channel.finish(response).await.ok();
 }
 
-fn drive_of(bytes: &ShardStore, drive: u32) -> Result<LocalDrive> {
-    bytes.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
+fn drive_of(shards: &ShardStore, drive: u32) -> Result<LocalDrive> {
+    shards.drive(DriveId(drive)).ok_or(DRIVE_MISSING)
 }
 
 /// Runs the operation that stores a peer's shard, and tracks the shard until a command names it.
@@ -349,7 +349,7 @@ async fn track_arrival(
     header: BlobHeader,
     store: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    let arrivals = &drive.bytes.node_drives().arrivals;
+    let arrivals = &drive.shards.node_drives().arrivals;
     let shard = UnconfirmedShard {
         drive: drive.id(),
         partition: header.partition,
@@ -369,30 +369,30 @@ fn done() -> Message {
     message(ShardOp::Done, &(), Buf::empty())
 }
 
-async fn handle(bytes: &ShardStore, channel: &mut Channel, request: Message) -> Result<Message> {
+async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) -> Result<Message> {
     let Message { kind, body, bulk } = request;
     match ShardOp::try_from(i32::from(kind)) {
         Ok(ShardOp::Store) => {
             let blob = decode::<Blob>(&body)?;
-            store(&drive_of(bytes, blob.drive)?, blob.header()?, bulk).await?;
+            store(&drive_of(shards, blob.drive)?, blob.header()?, bulk).await?;
             Ok(done())
         }
         Ok(ShardOp::Verify) => {
             let name = decode::<BlobIds>(&body)?.shard_name()?;
-            bytes.add_suspect(UnconfirmedShard {
-                drive: drive_of(bytes, name.drive.0)?.id(),
+            shards.add_suspect(UnconfirmedShard {
+                drive: drive_of(shards, name.drive.0)?.id(),
                 partition: name.partition,
                 data_id: name.data_id,
             });
             Ok(done())
         }
         Ok(ShardOp::Write) => {
-            write(bytes, channel, decode(&body)?).await?;
+            write(shards, channel, decode(&body)?).await?;
             Ok(done())
         }
         Ok(ShardOp::Delete) => {
             let blobs = decode::<BlobIds>(&body)?;
-            let drive = drive_of(bytes, blobs.drive)?;
+            let drive = drive_of(shards, blobs.drive)?;
             let partition = partition_of(blobs.partition)?;
             // The shards stay among the arrivals: one of them may be stored only after this delete.
             drive.delete(partition, data_ids_of(&blobs.ids)?).await?;
@@ -400,19 +400,19 @@ async fn handle(bytes: &ShardStore, channel: &mut Channel, request: Message) -> 
         }
         Ok(ShardOp::InFlight) => {
             let BlobIds { ids, .. } = decode(&body)?;
-            let in_flight = bytes.filter_in_flight(data_ids_of(&ids)?).await?;
+            let in_flight = shards.filter_in_flight(data_ids_of(&ids)?).await?;
             let response = BlobIds::all(&in_flight);
             Ok(message(ShardOp::InFlight, &response, Buf::empty()))
         }
         Ok(ShardOp::Pin) => {
-            let Shards { shards } = decode(&body)?;
-            if shards.len() > LOCATED_PARTS {
+            let Shards { shards: requested } = decode(&body)?;
+            if requested.len() > LOCATED_PARTS {
                 return Err(MALFORMED);
             }
-            let names: Result<Vec<_>> = shards.iter().map(BlobIds::shard_name).collect();
-            let _pins = bytes.pin(names?).await?;
+            let names: Result<Vec<_>> = requested.iter().map(BlobIds::shard_name).collect();
+            let _pins = shards.pin(names?).await?;
             // The pins may last for hours, so free the request now.
-            drop((shards, body));
+            drop((requested, body));
             if channel.send(done()).await.is_ok() {
                 // Keep the pins until the other node drops the channel.
                 let _ = channel.receive().await;
@@ -420,7 +420,7 @@ async fn handle(bytes: &ShardStore, channel: &mut Channel, request: Message) -> 
             Ok(done())
         }
         Ok(ShardOp::Read) => {
-            let blocks = read(bytes, decode(&body)?).await?;
+            let blocks = read(shards, decode(&body)?).await?;
             Ok(message(ShardOp::Blocks, &(), blocks))
         }
         _ => Err(Error::Unsupported("a request of a later version")),
@@ -428,19 +428,19 @@ async fn handle(bytes: &ShardStore, channel: &mut Channel, request: Message) -> 
 }
 
 /// Reads consecutive blocks of a shard.
-async fn read(bytes: &ShardStore, request: ReadBlocks) -> Result<Buf> {
+async fn read(shards: &ShardStore, request: ReadBlocks) -> Result<Buf> {
     if !(1..=LINK_BULK_BYTES as u64).contains(&request.bytes) {
         return Err(MALFORMED);
     }
     let len = request.bytes as usize;
     let name = request.shard.ok_or(MALFORMED)?.shard_name()?;
     // The reader of an erasure-coded blob would take a record that moves during the read for a corrupt one.
-    let located = bytes.locate_pinned(name, Hold::All).await?;
+    let located = shards.locate_pinned(name, Hold::All).await?;
     let offset = request
         .start
         .checked_mul(BLOCK_BYTES as u64)
         .ok_or(MALFORMED)?;
-    let drive = drive_of(bytes, name.drive.0)?;
+    let drive = drive_of(shards, name.drive.0)?;
     let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len).await?;
     // The record of a small shard may begin anywhere in a page.
     if start_in_buffer > 0 {
@@ -475,13 +475,13 @@ async fn store(drive: &LocalDrive, header: BlobHeader, framed: Buf) -> Result<()
 }
 
 /// Writes a shard. If the other node drops the channel before the shard is complete, the shard is discarded.
-async fn write(bytes: &ShardStore, channel: &mut Channel, write: Write) -> Result<()> {
+async fn write(shards: &ShardStore, channel: &mut Channel, write: Write) -> Result<()> {
     let partition = partition_of(write.partition)?;
     let shard = shard_of(write.shard)?;
-    let drive = drive_of(bytes, write.drive)?;
+    let drive = drive_of(shards, write.drive)?;
     drive.check_disk()?;
     let mut writer = LocalWriter::new(&drive, partition, shard, write.total);
-    let holder = bytes.budget().holder();
+    let holder = shards.budget().holder();
     let mut received: u64 = 0;
     loop {
         let Message { kind, body, bulk } =

@@ -38,20 +38,20 @@ async fn peer(serve: impl Fn(Channel) + 'static) -> (Drive, Link, Link) {
 }
 
 async fn write_blob(
-    bytes: &ShardStore,
+    shards: &ShardStore,
     nodes: &[Drive],
     id: u8,
     payload: &[u8],
 ) -> Result<crate::blob::write::Finished> {
     let placement = Placement::over(
-        bytes,
+        shards,
         Profile::for_nodes(nodes.len()),
         nodes.iter().cloned(),
     )?;
-    let holder = bytes.budget().holder();
+    let holder = shards.budget().holder();
     let size = Some(payload.len() as u64);
     let mut writer = BlobWriter::new(
-        bytes,
+        shards,
         placement,
         &holder,
         7,
@@ -218,16 +218,16 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
     let directory = directory();
     let open = || start(1, directory.path());
     crate::io::block_on(async {
-        let bytes = open().await;
+        let shards = open().await;
         let payload = pattern(300_000);
         let blob = keep(
-            write_blob(&bytes, &[bytes.clone().into()], 9, &payload)
+            write_blob(&shards, &[shards.clone().into()], 9, &payload)
                 .await
                 .expect("written"),
         )
         .await;
         let handlers: Rc<RefCell<Vec<JoinHandle<()>>>> = Rc::default();
-        let store = bytes.clone();
+        let store = shards.clone();
         let started = handlers.clone();
         let (_node, link, _there) = peer(move |channel| {
             started
@@ -257,17 +257,17 @@ fn no_requests_make_the_handlers_panic_leak_or_damage_the_store() {
         for handler in handlers.take() {
             handler.await.expect("the handler did not panic");
         }
-        assert!(bytes.0.pins.0.borrow().is_empty());
+        assert!(shards.0.pins.0.borrow().is_empty());
         until(|| {
-            bytes.budget().held(Class::Space) == 0 && bytes.budget().free() == BODY_BUDGET_BYTES
+            shards.budget().held(Class::Space) == 0 && shards.budget().free() == BODY_BUDGET_BYTES
         })
         .await;
-        bytes.home().release_leases();
-        bytes.home().close().await;
-        let bytes = open().await;
-        assert_eq!(bytes.home().segments().report().damaged, 0);
-        assert!(read(&bytes, &[bytes.clone().into()], blob).await == Ok(payload));
-        bytes.home().close().await;
+        shards.home().release_leases();
+        shards.home().close().await;
+        let shards = open().await;
+        assert_eq!(shards.home().segments().report().damaged, 0);
+        assert!(read(&shards, &[shards.clone().into()], blob).await == Ok(payload));
+        shards.home().close().await;
     })
     .expect("executor");
 }
@@ -283,18 +283,18 @@ async fn until(condition: impl Fn() -> bool) {
         .expect("the condition is met");
 }
 
-async fn read(bytes: &ShardStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
+async fn read(store: &ShardStore, nodes: &[Drive], blob: BlobRef) -> Result<Vec<u8>> {
     let shards: Vec<Holder> = nodes[..blob.profile.shards()]
         .iter()
         .cloned()
         .map(Holder::from)
         .collect();
-    read_to_vec(bytes, &shards, blob, None, 0..blob.size, usize::MAX).await
+    read_to_vec(store, &shards, blob, None, 0..blob.size, usize::MAX).await
 }
 
 #[test]
 fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
-    on_one_core(async |bytes| {
+    on_one_core(async |shards| {
         let fuzzer = Rc::new(Fuzzer(Cell::new(2)));
         let lie = async |fuzzer: Rc<Fuzzer>, mut channel: Channel| {
             let request = channel.receive().await?;
@@ -323,7 +323,7 @@ fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
                 codec: 0,
                 size,
             };
-            let error = read(&bytes, &vec![node.clone(); 6], blob)
+            let error = read(&shards, &vec![node.clone(); 6], blob)
                 .await
                 .expect_err("no valid block was sent");
             assert!(!error.to_string().contains('\n'));
@@ -333,13 +333,13 @@ fn invalid_responses_never_make_a_reader_panic_or_return_bytes() {
 
 #[test]
 fn a_peer_cannot_overwrite_a_shard() {
-    on_one_core(async |bytes| {
-        let store = bytes.clone();
+    on_one_core(async |shards| {
+        let store = shards.clone();
         let (node, link, _there) =
             peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
         let nodes = [node];
         let blob = keep(
-            write_blob(&bytes, &nodes, 1, b"first")
+            write_blob(&shards, &nodes, 1, b"first")
                 .await
                 .expect("written"),
         )
@@ -366,15 +366,15 @@ fn a_peer_cannot_overwrite_a_shard() {
                 .message
                 .contains("stored already")
         );
-        assert_eq!(read(&bytes, &nodes, blob).await.expect("read"), b"first");
+        assert_eq!(read(&shards, &nodes, blob).await.expect("read"), b"first");
     });
 }
 
 /// Regression: a slow read was cancelled in favour of a hedged read, even if the hedged node was down.
 #[test]
 fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
-    on_one_core(async |bytes| {
-        let store = bytes.clone();
+    on_one_core(async |shards| {
+        let store = shards.clone();
         let asked = Rc::new(Cell::new(0));
         let kept = RefCell::new(Vec::new());
         let hesitate = async |store, channel| {
@@ -392,14 +392,14 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         let down = Drive::Remote(RemoteDrive::new(DriveId::new(3, 0), Links::none()));
         let mut blobs = Vec::new();
         for (id, payload) in [(1, pattern(50_000)), (2, pattern(300_000))] {
-            let written = write_blob(&bytes, &vec![bytes.clone().into(); 3], id, &payload).await;
+            let written = write_blob(&shards, &vec![shards.clone().into(); 3], id, &payload).await;
             blobs.push((keep(written.expect("written")).await, payload));
         }
         let read_without = async |absent: &Drive| {
             for ((blob, payload), index) in blobs.iter().flat_map(|blob| [(blob, 0), (blob, 1)]) {
                 let mut nodes = vec![late.clone(); 3];
                 nodes[index] = absent.clone();
-                let found = timeout(PEER_TIMEOUT / 2, read(&bytes, &nodes, *blob)).await;
+                let found = timeout(PEER_TIMEOUT / 2, read(&shards, &nodes, *blob)).await;
                 assert!(
                     found
                         .expect("it did not wait for the absent node")
@@ -415,11 +415,15 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
         disk.set_fault(Some(DiskFault::Hung));
         there.report_drives(&crate::drives::NodeDrives::single(DRIVE.node(), 1, disk));
         until(|| link.disk_fault() == Some(DiskFault::Hung)).await;
-        let nodes = [silent, bytes.clone().into(), bytes.clone().into()];
+        let nodes = [silent, shards.clone().into(), shards.clone().into()];
         let before = asked.get();
-        read(&bytes, &nodes, blobs[1].0).await.expect("read");
+        read(&shards, &nodes, blobs[1].0).await.expect("read");
         assert_eq!(asked.get(), before, "a hung disk is avoided");
-        let written = timeout(PEER_TIMEOUT / 2, write_blob(&bytes, &nodes, 3, &blobs[1].1)).await;
+        let written = timeout(
+            PEER_TIMEOUT / 2,
+            write_blob(&shards, &nodes, 3, &blobs[1].1),
+        )
+        .await;
         assert!(
             matches!(written, Ok(Err(Error::Busy(_)))),
             "a write gives up on a hung disk"
@@ -430,22 +434,22 @@ fn a_read_waits_for_a_late_shard_only_if_it_needs_it() {
 /// Regression: under load the last blocks were left for the shard's writer to hand back, which only a local one does.
 #[test]
 fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
-    on_one_core(async |bytes| {
-        let store = bytes.clone();
+    on_one_core(async |shards| {
+        let store = shards.clone();
         let (remote, _here, _there) =
             peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
         let payload = pattern(200_000);
         let _load = [(); 2].map(|()| crate::io::begin_request());
         let digests_on = async |drive: Drive, id: u8| {
             let placement =
-                Placement::over(&bytes, Profile::for_nodes(1), [drive]).expect("placed");
-            let holder = bytes.budget().holder();
+                Placement::over(&shards, Profile::for_nodes(1), [drive]).expect("placed");
+            let holder = shards.budget().holder();
             let plan = Plan {
                 md5: true,
                 ..Plan::default()
             };
             let writer = BlobWriter::new(
-                &bytes,
+                &shards,
                 placement,
                 &holder,
                 7,
@@ -463,7 +467,7 @@ fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
         };
         assert_eq!(
             digests_on(remote, 1).await,
-            digests_on(bytes.clone().into(), 2).await
+            digests_on(shards.clone().into(), 2).await
         );
     });
 }
@@ -471,24 +475,24 @@ fn the_digests_cover_all_blocks_of_a_blob_whose_only_shard_goes_to_a_peer() {
 /// Regression: the read failed with "not found", which clients got as a 500 and not as a 503.
 #[test]
 fn a_shard_on_a_missing_drive_of_a_peer_is_unavailable_and_not_lost() {
-    on_one_core(async |bytes| {
-        let store = bytes.clone();
+    on_one_core(async |shards| {
+        let store = shards.clone();
         let (remote, _here, _there) =
             peer(move |channel| drop(spawn(serve(store.clone(), channel)))).await;
         let drives = [remote];
         let blob = keep(
-            write_blob(&bytes, &drives, 1, &pattern(200_000))
+            write_blob(&shards, &drives, 1, &pattern(200_000))
                 .await
                 .expect("written"),
         )
         .await;
-        bytes
+        shards
             .drive(DRIVE)
             .expect("its drive")
             .disk()
             .set_missing("unmounted".to_owned());
         assert!(matches!(
-            read(&bytes, &drives, blob).await,
+            read(&shards, &drives, blob).await,
             Err(Error::Busy(_))
         ));
     });
@@ -558,9 +562,9 @@ fn a_remote_blob_that_is_deleted_during_a_download_is_read_to_its_end() {
 fn a_local_parity_shard_spares_the_read_of_a_remote_data_shard() {
     let directories = [(); 3].map(|()| directory());
     block_on(async {
-        let bytes = start(1, directories[0].path()).await;
+        let shards = start(1, directories[0].path()).await;
         let requests = Rc::new(Cell::new(0));
-        let mut stores = vec![bytes.clone()];
+        let mut stores = vec![shards.clone()];
         let mut drives = Vec::new();
         let mut links = Vec::new();
         for directory in &directories[1..] {
@@ -577,19 +581,19 @@ fn a_local_parity_shard_spares_the_read_of_a_remote_data_shard() {
             drives.push(drive);
             links.push((here, there));
         }
-        drives.push(bytes.clone().into());
-        bytes.allow_small_shards();
+        drives.push(shards.clone().into());
+        shards.allow_small_shards();
         let holders: Vec<_> = drives.iter().cloned().map(Holder::from).collect();
         for (id, length) in [(1, 256 << 10), (2, 900_000)] {
             let payload = pattern(length);
             let blob = keep(
-                write_blob(&bytes, &drives, id, &payload)
+                write_blob(&shards, &drives, id, &payload)
                     .await
                     .expect("written"),
             )
             .await;
             let read =
-                async || read_to_vec(&bytes, &holders, blob, None, 0..u64::MAX, length).await;
+                async || read_to_vec(&shards, &holders, blob, None, 0..u64::MAX, length).await;
             // A read that is late on a busy machine is hedged, and then takes both data shards.
             for attempt in 1.. {
                 requests.set(0);
@@ -600,7 +604,7 @@ fn a_local_parity_shard_spares_the_read_of_a_remote_data_shard() {
                 assert!(attempt < 100, "{length} bytes always take two requests");
             }
 
-            let drive = bytes.first_drive();
+            let drive = shards.first_drive();
             let parity = drive
                 .locate(7, blob.data_id, 2, Hold::All)
                 .await

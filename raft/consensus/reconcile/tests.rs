@@ -141,10 +141,10 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
         async move {
             let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
             let mesh = engine::shard::mesh_inits(1).remove(0);
-            let bytes = ShardStore::open(mesh, drives, |config| config)
+            let shards = ShardStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
-            let metadata = metadata.start(&bytes);
+            let metadata = metadata.start(&shards);
             let refusal = Error::Refused("blobs are there".to_owned());
             let may_found = async move { if may_found { Ok(()) } else { Err(refusal) } };
             let ended = match node.start(may_found).await {
@@ -165,7 +165,7 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
                 }
             };
             *result.lock().expect("lock") = Some(ended);
-            bytes.close().await;
+            shards.close().await;
         }
     });
     executors.expect("starts").join().expect("no core fails");

@@ -131,10 +131,10 @@ fn on_a_node_with_late_cores<F>(
                 .take()
                 .expect("one seed a core");
             seed.0.feed = delayed(seed.0.feed, late(core));
-            let bytes = ShardStore::open(mesh, drives, |config| config)
+            let shards = ShardStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
-            let metadata = seed.start(&bytes);
+            let metadata = seed.start(&shards);
             let node = if core == 0 {
                 shared.lock().expect("lock").0.take()
             } else {
@@ -145,7 +145,7 @@ fn on_a_node_with_late_cores<F>(
                 None => None,
             };
             test(core, node, metadata).await;
-            bytes.close().await;
+            shards.close().await;
         }
     })
     .expect("executors start")

@@ -88,14 +88,14 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
     let (group, mut metadata) = raft::assemble(config, Arc::new(MemoryKv::new())).unwrap();
     io::block_on(async {
         let mesh = shard::mesh_inits(1).pop().unwrap();
-        let bytes = ShardStore::open(mesh, drives, |config| config)
+        let shards = ShardStore::open(mesh, drives, |config| config)
             .await
             .unwrap();
-        let metadata = metadata.pop().unwrap().start(&bytes);
+        let metadata = metadata.pop().unwrap().start(&shards);
         let group = group.start(async { Ok(()) }).await.unwrap();
         let (balancer, inbox) = Balancer::for_cores(1, 1000).pop().unwrap();
-        let cluster = ClusterView::new(bytes.clone(), Links::none());
-        let service = Service::new(service_config(balancer), metadata, bytes.clone(), cluster);
+        let cluster = ClusterView::new(shards.clone(), Links::none());
+        let service = Service::new(service_config(balancer), metadata, shards.clone(), cluster);
         let listener = Listener::bind(([127, 0, 0, 1], 0).into()).unwrap();
         let mut node = Node {
             address: listener.local_addr().unwrap(),
@@ -104,7 +104,7 @@ pub fn run(test: impl AsyncFnOnce(&Node)) {
         s3::serve(&service, vec![(s3::service::Port::S3, listener)], inbox);
         node.populate().await;
         test(&node).await;
-        bytes.close().await;
+        shards.close().await;
         group.stop().await.unwrap();
     })
     .unwrap();

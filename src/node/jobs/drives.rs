@@ -109,7 +109,7 @@ impl DriveKeeper {
     fn in_use(&self) -> Vec<u16> {
         let open_drives = self
             .context
-            .bytes
+            .shards
             .drives()
             .filter(|drive| !self.with_absence(drive, |absence| absence.is_released));
         open_drives.map(|drive| drive.id().number()).collect()
@@ -149,7 +149,7 @@ impl DriveKeeper {
         let keeper = self.clone();
         let task = spawn(async move {
             let _changing = keeper.state.changing.acquire(1).await;
-            keeper.context.bytes.node_drives().check_free_slot()?;
+            keeper.context.shards.node_drives().check_free_slot()?;
             let source = keeper.source.clone();
             let in_use = keeper.in_use();
             let removed = keeper.removed();
@@ -180,15 +180,15 @@ impl DriveKeeper {
         &self,
         FoundDrive { config, records }: FoundDrive,
     ) -> Result<LocalDrive, JobError> {
-        let bytes = &self.context.bytes;
-        if let Some(old) = bytes
+        let shards = &self.context.shards;
+        if let Some(old) = shards
             .drives()
             .find(|drive| drive.id().number() == config.number)
         {
             let history = old.disk().history();
             config.disk.update_history(|new| *new = history);
         }
-        let drive = bytes.open_drive(config, self.sizes).await?;
+        let drive = shards.open_drive(config, self.sizes).await?;
         self.with_absence(&drive, |absence| {
             absence.is_released = false;
             absence.openings += 1;
@@ -297,7 +297,7 @@ impl DriveKeeper {
         // An operator may have added the drive again meanwhile.
         let is_current = self
             .context
-            .bytes
+            .shards
             .drive(drive.id())
             .is_some_and(|current| current.is_same(drive));
         if !is_current {
@@ -314,7 +314,7 @@ impl DriveKeeper {
                     .into(),
             );
         }
-        self.context.bytes.node_drives().check_free_slot()?;
+        self.context.shards.node_drives().check_free_slot()?;
         let source = self.source.clone();
         let in_use = self.in_use();
         let removed = self.removed();
@@ -336,7 +336,7 @@ impl Job for DriveKeeper {
             return Ok(Next::Idle);
         };
         let removed = self.removed();
-        for drive in self.context.bytes.drives().collect::<Vec<_>>() {
+        for drive in self.context.shards.drives().collect::<Vec<_>>() {
             let is_removed = removed.contains(&drive.id().number().into());
             let is_released = self.with_absence(&drive, |absence| absence.is_released);
             if is_removed || (drive.shared().is_gone() && !is_released) {

@@ -148,7 +148,7 @@ impl Inventory {
 
     /// Follows the drives that are opened and closed. Each opening needs an inventory.
     fn update_drives(&mut self) {
-        let current: Vec<LocalDrive> = self.context.bytes.drives().collect();
+        let current: Vec<LocalDrive> = self.context.shards.drives().collect();
         self.drives
             .retain(|state| current.iter().any(|drive| drive.is_same(&state.drive)));
         for drive in current {

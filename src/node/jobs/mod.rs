@@ -39,7 +39,7 @@ pub struct Context {
     /// The metadata.
     pub metadata: Metadata,
     /// This node's drives.
-    pub bytes: ShardStore,
+    pub shards: ShardStore,
     /// This core's view of the cluster.
     pub cluster: ClusterView,
     /// Where jobs publish their progress.

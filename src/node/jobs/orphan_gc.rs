@@ -100,7 +100,7 @@ impl Job for OrphanGc {
             });
         }
         let context = &self.context;
-        let arrivals = &self.context.bytes.node_drives().arrivals;
+        let arrivals = &self.context.shards.node_drives().arrivals;
         let shards = arrivals.older_than(ORPHAN_GC_INTERVAL);
         self.checked_at = now();
         self.is_waiting = !shards.is_empty();
@@ -147,7 +147,7 @@ impl Job for OrphanGc {
         context.metadata.wait_for_cores().await?;
         context.metadata.permit_deletes().await?;
         for (id, shards) in orphans {
-            let Some(drive) = context.bytes.drive(id) else {
+            let Some(drive) = context.shards.drive(id) else {
                 continue;
             };
             if let Err(error) = drive.delete_orphans(shards.iter().copied()).await {

@@ -10,16 +10,16 @@ use super::Context;
 
 /// Makes this core delete the blobs that apply releases. The metadata calls it when there is work.
 pub fn start(context: &Context) {
-    let bytes = context.bytes.clone();
+    let shards = context.shards.clone();
     context.metadata.start_reclaim(Box::new(move |blobs| {
-        Box::pin(reclaim(bytes.clone(), blobs))
+        Box::pin(reclaim(shards.clone(), blobs))
     }));
 }
 
 /// Deletes this node's shards of the blobs. Returns their ids, or none if the batch must be retried.
-async fn reclaim(bytes: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
+async fn reclaim(store: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     let mut tasks = Vec::new();
-    for drive in bytes.drives().filter(|drive| !drive.shared().is_gone()) {
+    for drive in store.drives().filter(|drive| !drive.shared().is_gone()) {
         let shards = blobs
             .iter()
             .filter(|blob| blob.drives().any(|holder| holder == drive.id()))

@@ -176,7 +176,7 @@ impl Scrub {
 
     /// Moves the position of one drive. The slowest drive sets the position of the whole pass.
     fn set_cursor(&self, record: &mut ScrubRecord, moved: DriveId, cursor: Vec<u8>) {
-        let drives = self.context.bytes.drives().map(|drive| drive.id());
+        let drives = self.context.shards.drives().map(|drive| drive.id());
         let mut cursors: BTreeMap<u32, Vec<u8>> = drives
             .map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec()))
             .collect();
@@ -258,7 +258,7 @@ impl Scrub {
         }
         let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
         if is_complete
-            && let Some(drive) = self.context.bytes.drive(id)
+            && let Some(drive) = self.context.shards.drive(id)
             && drive.disk().fault().is_none()
         {
             drive.disk().update_history(|history| {
@@ -304,7 +304,7 @@ impl Scrub {
             self.urgent_drives.clear();
         }
         let mut is_behind = false;
-        for drive in self.context.bytes.clone().drives() {
+        for drive in self.context.shards.clone().drives() {
             is_behind |= self.start_step(record, drive, end);
         }
         self.set_rate(record);
@@ -319,7 +319,7 @@ impl Scrub {
         }
         let position = key::partition_in_index(&record.cursor);
         progress.set_fraction(Some(f64::from(position) / f64::from(PARTITIONS)));
-        let has_no_drive = self.context.bytes.drives().next().is_none();
+        let has_no_drive = self.context.shards.drives().next().is_none();
         if end == PARTITIONS && (position >= PARTITIONS || has_no_drive) {
             let ScrubFindings {
                 shards,
@@ -431,7 +431,7 @@ impl DriveReader {
             ..ScrubFindings::default()
         };
         let verdict =
-            verify_shard(&context.bytes, &holder, blob, index as u8, Some(&limiter)).await;
+            verify_shard(&context.shards, &holder, blob, index as u8, Some(&limiter)).await;
         let error = match verdict {
             Ok(Verdict::Intact(bytes)) if !shard.is_damaged => {
                 return Ok(ScrubFindings { bytes, ..read });

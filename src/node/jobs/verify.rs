@@ -81,7 +81,7 @@ impl Context {
             let verdict = if keeps_stalling {
                 Verdict::Damaged(engine::Error::DiskStalled)
             } else {
-                verify_shard(&self.bytes, &holder, blob, index, None).await?
+                verify_shard(&self.shards, &holder, blob, index, None).await?
             };
             let is_damaged = matches!(verdict, Verdict::Damaged(_));
             if is_damaged == address.is_damaged {
@@ -101,7 +101,7 @@ impl Context {
                 Verdict::Damaged(error) => {
                     tracing::error!(object, %drive, %error, "a shard is missing or corrupt; check the drive");
                     if is_corruption(&error)
-                        && let Some(drive) = self.bytes.drive(drive)
+                        && let Some(drive) = self.shards.drive(drive)
                     {
                         drive.disk().update_history(DriveHistory::add_corrupt_shard);
                     }
@@ -192,7 +192,7 @@ async fn verify_suspects(
         }
         if result.is_ok() {
             stalls.borrow_mut().remove(shard);
-            context.bytes.node_drives().suspects.remove(shard);
+            context.shards.node_drives().suspects.remove(shard);
             progress.add(BlobCount::one(0));
         }
     }
@@ -209,7 +209,7 @@ impl Job for Verify {
     const NAME: &'static str = "verify";
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
-        let drives = self.context.bytes.node_drives();
+        let drives = self.context.shards.node_drives();
         if drives.suspects_waiting() == 0 && !self.lanes.is_running() {
             return Ok(Next::Idle);
         }

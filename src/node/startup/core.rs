@@ -54,18 +54,18 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     let Some(parts) = shared.take_parts(core) else {
         return;
     };
-    let bytes = open_shard_store(core, &shared, parts.bytes).await;
-    let metadata = parts.metadata.start(&bytes);
+    let shards = open_shard_store(core, &shared, parts.shards).await;
+    let metadata = parts.metadata.start(&shards);
     let peer_pool = PeerPool::start(
         &shared.plan.identity,
         parts.handover,
-        &bytes,
+        &shards,
         metadata.nonce(),
     );
     follow_cluster_changes(core, &shared, &metadata, peer_pool.clone());
     let context = Context {
         metadata: metadata.clone(),
-        bytes: bytes.clone(),
+        shards: shards.clone(),
         cluster: peer_pool.cluster.clone(),
         registry: shared.plan.telemetry.registry.clone(),
     };
@@ -75,7 +75,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
             &shared,
             &metadata,
             &peer_pool.cluster,
-            &bytes,
+            &shards,
             parts.balancer,
         )
     });
@@ -96,11 +96,11 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     }
     shared.group_started.wait().await;
     if shared.start_cancelled.load(Ordering::Acquire) {
-        return close(&shared, &bytes, group).await;
+        return close(&shared, &shards, group).await;
     }
     // A core whose drives opened after the group had started has not read its feed yet.
     metadata.wait_until_loaded().await;
-    bytes.set_incarnation(metadata.incarnation());
+    shards.set_incarnation(metadata.incarnation());
     jobs::start_on_every_core(
         &context,
         shared.plan.keys.clone(),
@@ -123,7 +123,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         shared.clone(),
         stats::Sources {
             service: service.clone(),
-            bytes: bytes.clone(),
+            shards: shards.clone(),
             metadata: metadata.clone(),
             peer_pool: peer_pool.clone(),
         },
@@ -143,7 +143,7 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     if let Some(resignation) = resignation {
         resignation.await;
     }
-    close(&shared, &bytes, group).await;
+    close(&shared, &shards, group).await;
 }
 
 /// Opens a core's segments on every drive. Core 0 also starts to watch the drives.
@@ -156,24 +156,24 @@ async fn open_shard_store(core: usize, shared: &NodeContext, init: ShardStoreIni
         sizes,
         ..config
     });
-    let bytes = match opened.await {
-        Ok(bytes) => bytes,
+    let shards = match opened.await {
+        Ok(shards) => shards,
         Err(error) => fatal::exit(&Error::refused(format!(
             "cannot open the segments: {error}"
         ))),
     };
     if core == 0 {
-        for drive in bytes.drives() {
+        for drive in shards.drives() {
             spawn(drive.run_trials());
         }
     }
     let mut index_entries = 0;
-    for home in bytes.homes() {
+    for home in shards.homes() {
         stats::log_damage(home.segments());
         index_entries += home.segments().stats().index_entries;
     }
     shared.core_opened(index_entries);
-    bytes
+    shards
 }
 
 /// Passes each change of the members or the settings to the peer pool and to the repair limiter.
@@ -199,12 +199,12 @@ fn follow_cluster_changes(
 }
 
 /// Closes a core's segments and, on core 0, the Raft node, once all cores have finished their requests.
-async fn close(shared: &NodeContext, bytes: &ShardStore, group: Option<raft::Node>) {
+async fn close(shared: &NodeContext, shards: &ShardStore, group: Option<raft::Node>) {
     shared.drained.fetch_add(1, Ordering::AcqRel);
     // Other cores may still need this core's segments, and core 0's Raft log.
     wait_for_all_cores(shared, &shared.drained).await;
     let closed = async {
-        if !bytes.close().await {
+        if !shards.close().await {
             tracing::error!("cannot close a drive, because it does not respond: check dmesg");
         }
         shared.closed.fetch_add(1, Ordering::AcqRel);
@@ -457,7 +457,7 @@ fn open_s3(
     shared: &Arc<NodeContext>,
     metadata: &Metadata,
     cluster: &ClusterView,
-    bytes: &ShardStore,
+    shards: &ShardStore,
     (balancer, inbox): (Balancer, Inbox),
 ) -> Option<Rc<Service>> {
     let plan = &shared.plan;
@@ -501,7 +501,7 @@ fn open_s3(
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };
-    let service = Service::new(config, metadata.clone(), bytes.clone(), cluster.clone());
+    let service = Service::new(config, metadata.clone(), shards.clone(), cluster.clone());
     service.set_starting(true);
     s3::serve(&service, listeners, inbox);
     if let Some(admin_port) = &plan.outside.admin_port {

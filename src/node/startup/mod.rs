@@ -231,7 +231,7 @@ pub struct NodeContext {
 /// The components of one core, which that core takes when it starts.
 pub struct CoreParts {
     /// The core's part of the shard store.
-    pub bytes: shard::ShardStoreInit,
+    pub shards: shard::ShardStoreInit,
     /// The core's part of the metadata.
     pub metadata: MetadataInit,
     /// The Raft node, and the opener of `group_started`. Only core 0 has them.
@@ -266,10 +266,10 @@ impl NodeContext {
             .zip(metadata)
             .zip(Balancer::for_cores(cores, plan.sizing.connections_per_core))
             .zip(Handover::for_cores(cores))
-            .map(|(((mut bytes, metadata), balancer), handover)| {
-                bytes.memory = plan.sizing.core_memory;
+            .map(|(((mut shards, metadata), balancer), handover)| {
+                shards.memory = plan.sizing.core_memory;
                 Mutex::new(Some(CoreParts {
-                    bytes,
+                    shards,
                     metadata,
                     group: group.take(),
                     balancer,

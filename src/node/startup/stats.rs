@@ -23,7 +23,7 @@ use crate::telemetry::metrics::{CoreStats, Latency, RequestCount, SystemStats};
 /// The components that a core's statistics are read from.
 pub struct Sources {
     pub service: Option<Rc<Service>>,
-    pub bytes: ShardStore,
+    pub shards: ShardStore,
     pub metadata: Metadata,
     pub peer_pool: Rc<PeerPool>,
 }
@@ -57,19 +57,19 @@ pub async fn publish_every(
 
 fn core_stats(sources: &Sources) -> CoreStats {
     let store = sources
-        .bytes
+        .shards
         .homes()
         .map(|home| home.segments().stats())
         .fold(Stats::default(), Stats::plus);
     let metadata = sources.metadata.stats();
     let (busy, total) = io::busy_share();
-    let budget = sources.bytes.budget();
+    let budget = sources.shards.budget();
     let mut stats = CoreStats {
         at: io::now(),
         queues: vec![
-            ("bytes", sources.bytes.depths().requests as u64),
+            ("bytes", sources.shards.depths().requests as u64),
             ("commit", metadata.pending as u64),
-            ("hash", sources.bytes.hashes().depth() as u64),
+            ("hash", sources.shards.hashes().depth() as u64),
             ("reclaim", metadata.reclaim_queue as u64),
         ],
         commit_records: store.records,
@@ -90,18 +90,18 @@ fn core_stats(sources: &Sources) -> CoreStats {
         orphans_deleted: store.orphans_deleted,
         index_entries: store.index_entries as u64,
         index_bytes: store.index_bytes as u64,
-        buffers_used_bytes: (budget.memory().bodies - sources.bytes.budget_free()) as u64,
+        buffers_used_bytes: (budget.memory().bodies - sources.shards.budget_free()) as u64,
         buffers_limit_bytes: budget.memory().bodies as u64,
         shortages: budget.shortages(),
         input_used_bytes: budget.held(MemoryClass::Input) as u64,
         reserved_bytes: budget.held(MemoryClass::Space) as u64,
-        corrupt_reads: sources.bytes.corrupt_reads(),
+        corrupt_reads: sources.shards.corrupt_reads(),
         damaged: store.damaged,
         busy,
         total,
         cache_hits: metadata.rows.hits,
         cache_misses: metadata.rows.misses,
-        blob_cache_hits: sources.bytes.cache_hits(),
+        blob_cache_hits: sources.shards.cache_hits(),
         peers: sources.peer_pool.stats(),
         ..CoreStats::default()
     };

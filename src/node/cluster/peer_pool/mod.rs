@@ -92,7 +92,7 @@ impl PeerPool {
     pub fn start(
         local: &LocalNode,
         handover: Handover,
-        bytes: &ShardStore,
+        shards: &ShardStore,
         nonce: u64,
     ) -> Rc<PeerPool> {
         let Handover {
@@ -115,7 +115,7 @@ impl PeerPool {
                 spawn_urgent(handle_raft_request(handler.clone(), member, channel));
             }
         });
-        let store = bytes.clone();
+        let store = shards.clone();
         let serve_data: Serve = Box::new(move |_, channel| {
             spawn(serve(store.clone(), channel));
         });
@@ -130,7 +130,7 @@ impl PeerPool {
                 roster: RefCell::new(initial_roster(local)),
                 handshakes: Handshakes::default(),
                 raft_links: new_links(this.clone(), PURPOSE_RAFT, serve_raft, health.clone()),
-                cluster: ClusterView::new(bytes.clone(), data_links.clone()),
+                cluster: ClusterView::new(shards.clone(), data_links.clone()),
                 data_links,
                 dialler,
                 members: RefCell::default(),

@@ -111,7 +111,7 @@ impl Repair {
     async fn plan(&mut self, topology: &Topology) -> Vec<(Group, Step)> {
         let Context {
             metadata,
-            bytes,
+            shards,
             cluster,
             ..
         } = &self.repairer.context;
@@ -120,7 +120,7 @@ impl Repair {
         metadata
             .census()
             .for_each(
-                |partition| home_core(partition, bytes.cores()) == bytes.core(),
+                |partition| home_core(partition, shards.cores()) == shards.core(),
                 |group: Group, _| {
                     groups += 1;
                     if self.settled.contains(&group) {
@@ -269,7 +269,7 @@ impl Repair {
 
     /// Logs the beginning and the end of a run of work.
     fn log_start_or_finish(&mut self, first: Option<&Step>) {
-        let core = self.repairer.context.bytes.core();
+        let core = self.repairer.context.shards.core();
         let was_announced = std::mem::replace(&mut self.is_announced, first.is_some());
         match (was_announced, first) {
             (false, Some(step)) => {

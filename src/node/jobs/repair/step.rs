@@ -96,7 +96,7 @@ impl Repairer {
     /// Queues a new shard for verification if its drive has recently returned many corrupt ones. A
     /// drive that corrupts everything is then reported at once, and not after the next scrub.
     fn read_back_if_doubtful(&self, shard: UnconfirmedShard) {
-        let drives = self.context.bytes.node_drives();
+        let drives = self.context.shards.node_drives();
         let integrity = drives
             .get(shard.drive)
             .map(|drive| drive.disk.history().integrity());
@@ -155,14 +155,14 @@ impl Repairer {
     ) -> Result<(Durable, BlobRecord), JobError> {
         let Context {
             metadata,
-            bytes,
+            shards,
             cluster,
             ..
         } = &self.context;
         let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
         if reason == Reason::Rebalance
-            && bytes
+            && shards
                 .drive(to)
                 .is_some_and(|local_drive| is_almost_full(&local_drive, size))
         {
@@ -187,7 +187,7 @@ impl Repairer {
             drive,
             stored_as,
         };
-        let durable = rebuild_shard(bytes, &holders, blob, target, &self.limiter, on_read).await?;
+        let durable = rebuild_shard(shards, &holders, blob, target, &self.limiter, on_read).await?;
         engine::reach!("shard-rebuilt");
         progress.add_traffic(0, size);
         Ok((durable, old.with_shard(index.into(), to, stored_as)))
@@ -203,20 +203,20 @@ impl Repairer {
     ) -> Result<(Durable, BlobRecord), JobError> {
         let Context {
             metadata,
-            bytes,
+            shards,
             cluster,
             ..
         } = &self.context;
-        let _permit = bytes.copy_permit(blob.size).await;
-        let reading = bytes.budget().background_holder();
-        let writing = bytes.budget().background_holder();
+        let _permit = shards.copy_permit(blob.size).await;
+        let reading = shards.budget().background_holder();
+        let writing = shards.budget().background_holder();
         // An encrypted blob stays encrypted with the same key. This node need not know the key, which may be a client's.
         let key = KeyResolver::new(&self.keys, None)
             .data_key(old)
             .ok()
             .flatten();
         let reader = BlobReader::new(
-            bytes,
+            shards,
             &cluster.holders(old.shards()),
             &reading,
             blob,
@@ -227,7 +227,7 @@ impl Repairer {
         let data_id = metadata.new_data_id();
         let placement = cluster.place_on(profile, to)?;
         let mut writer = BlobWriter::new(
-            bytes,
+            shards,
             placement,
             &writing,
             blob.partition,
