@@ -7,6 +7,7 @@
     not(target_arch = "x86_64"),
     allow(unused, reason = "only x86-64 has vector kernels")
 )]
+#![cfg_attr(sim, allow(unused, reason = "the simulator runs no kernels"))]
 
 mod autotune;
 mod blocks;

@@ -22,7 +22,7 @@ use super::blocks::BLOCK;
 #[cfg(target_arch = "x86_64")]
 use super::lanes::x86::{Avx2, Avx512};
 use super::lanes::{Cpu, Lanes, Vectors, gather, scatter};
-use super::stream::{HashFunction, MAX_STREAMS, Stream, simulate};
+use super::stream::{HashFunction, MAX_STREAMS, Stream};
 
 /// The incremental MD5 state of one stream.
 pub type Md5 = Stream<Function>;
@@ -49,9 +49,8 @@ impl HashFunction for Function {
     }
 
     fn advance(cpu: Cpu, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
-        if cfg!(sim) {
-            return simulate(states, inputs);
-        }
+        #[cfg(sim)]
+        return super::stream::simulate(states, inputs);
         advance(cpu.vectors, states, inputs);
     }
 }

@@ -15,7 +15,7 @@ use super::blocks::BLOCK;
 #[cfg(target_arch = "x86_64")]
 use super::lanes::x86::{Avx2, Avx512};
 use super::lanes::{Cpu, Lanes, Vectors, gather, scatter};
-use super::stream::{HashFunction, Stream, simulate};
+use super::stream::{HashFunction, Stream};
 
 /// The incremental SHA-256 state of one stream.
 pub type Sha256 = Stream<Function>;
@@ -53,9 +53,8 @@ impl HashFunction for Function {
     }
 
     fn advance(cpu: Cpu, states: &mut [[u32; 8]], inputs: &[&Blocks]) {
-        if cfg!(sim) {
-            return simulate(states, inputs);
-        }
+        #[cfg(sim)]
+        return super::stream::simulate(states, inputs);
         #[cfg(target_arch = "x86_64")]
         if cpu.sha {
             for (states, inputs) in states.chunks_mut(2).zip(inputs.chunks(2)) {

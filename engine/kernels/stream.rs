@@ -130,6 +130,7 @@ fn update_many_with<F: HashFunction>(cpu: Cpu, streams: &mut [&mut Stream<F>], i
 
 /// Stands in for both functions in the simulator, which would spend a third of its time on them. The result depends on
 /// every bit and on the order of the words.
+#[cfg(sim)]
 pub(super) fn simulate<const WORDS: usize>(states: &mut [[u32; WORDS]], inputs: &[&[[u8; BLOCK]]]) {
     const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
     for (state, blocks) in states.iter_mut().zip(inputs) {
