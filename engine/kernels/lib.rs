@@ -9,7 +9,6 @@
 )]
 #![cfg_attr(sim, allow(unused, reason = "the simulator runs no kernels"))]
 
-mod autotune;
 mod blocks;
 mod lanes;
 mod md5;

@@ -13,11 +13,10 @@
 //!
 //! With AVX-512, four interleaved scalar streams beat half-empty vectors. On Zen 3 they lose, and a vector takes the
 //! same time however full it is. Two scalar streams win there only while the sibling hardware thread is idle: if it is
-//! busy, they reach 0.7 and vectors 0.9. So for two streams both variants are timed at run time.
+//! busy, they reach 0.7 and vectors 0.9. Time matters most on a busy machine, so two streams use vectors too.
 
 #![allow(unsafe_code)]
 
-use super::autotune::Autotuner;
 use super::blocks::BLOCK;
 #[cfg(target_arch = "x86_64")]
 use super::lanes::x86::{Avx2, Avx512};
@@ -213,22 +212,11 @@ unsafe fn avx512<const I: usize>(
     unsafe { compress::<Avx512, I>(states, inputs, blocks, &mut ()) }
 }
 
-thread_local! {
-    /// Chooses between vector and scalar code for two streams on a CPU with AVX2 only.
-    static TWO_STREAMS: Autotuner = Autotuner::default();
-}
-
 fn advance(vectors: Vectors, states: &mut [[u32; 4]], inputs: &[&[[u8; BLOCK]]]) {
     let Some(first) = inputs.first() else { return };
     let blocks = first.len();
     match (states.len(), vectors) {
         (1, _) => scalar::<1>(states, inputs, blocks),
-        (2, Vectors::Avx2) => TWO_STREAMS.with(|autotuner| {
-            autotuner.run(blocks, |variant| match variant {
-                0 => advance_vectors(vectors, states, inputs),
-                _ => scalar::<2>(states, inputs, blocks),
-            });
-        }),
         (_, Vectors::Avx2) => advance_vectors(vectors, states, inputs),
         (2, _) => scalar::<2>(states, inputs, blocks),
         (3, _) => scalar::<3>(states, inputs, blocks),
