@@ -11,7 +11,7 @@ use super::batch::{Moved, NewRecord, Outcome, PendingEntry};
 use super::extent::Reservation;
 use super::log::SharedStore;
 use super::log_usage::{LogSegment, Stage};
-use super::open::ReadRange;
+use super::read_range::{self, ReadRange};
 use super::recovery::Damage;
 use super::state::{blob_slot, key_of, slot_offset};
 use super::store::entry_of;
@@ -525,7 +525,7 @@ impl ReadWindow {
             self.start = io::align_down(offset);
             let read_bytes = (MAX_BATCH_BYTES as u64).max(io::align_up(end) - self.start);
             let read_bytes = read_bytes.min(self.end.saturating_sub(self.start)) as usize;
-            self.range = open::read(file, self.start, read_bytes).await;
+            self.range = read_range::read(file, self.start, read_bytes).await;
         }
         let mut unreadable = self.range.unreadable.iter();
         if unreadable.any(|page| *page < end && offset < page + PAGE_BYTES as u64) {

@@ -4,7 +4,7 @@
 //! takes its place. Either end is enough. The salt is never computed from a record's checksum, because the old records of a reused
 //! file would verify with the result.
 
-use super::open::read;
+use super::read_range::read;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{FooterTrailer, PAGE_BYTES, RecordHeader, Salt, SegmentHeader};
 use crate::io::{self, File};

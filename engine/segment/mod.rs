@@ -31,6 +31,7 @@ mod names;
 mod open;
 mod prepare;
 mod read_back;
+mod read_range;
 mod recovery;
 mod restart;
 mod state;

@@ -49,18 +49,16 @@ use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
 use super::names::{self, Role, file_name};
 use super::prepare::{FreeFile, PreparedSegment, open_free_file};
+use super::read_range::{ReadRange, read};
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
 use super::state::StoreState;
 use super::{Class, Config, core_dir};
-use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, decode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, File, SpaceReuse};
 use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
 
-/// Attempts to read a page before it counts as unreadable.
-const PAGE_READS: usize = 3;
 /// Bytes read at a time while scanning; several batches fit.
 const SCAN_BYTES: usize = 4 * MAX_BATCH_BYTES;
 
@@ -646,64 +644,4 @@ async fn find_later_batch(
         io::yield_if_needed().await;
     }
     Ok(None)
-}
-
-/// The result of reading a range of a file.
-#[derive(Default)]
-pub(super) struct ReadRange {
-    pub(super) bytes: Buf,
-    /// Offsets of pages that the disk cannot read. They are zeros in `bytes`.
-    pub(super) unreadable: Vec<u64>,
-}
-
-#[cfg(test)]
-thread_local! {
-    /// Fault injection: reads that cover this offset fail, in every file.
-    pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
-}
-
-async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
-    #[cfg(test)]
-    if UNREADABLE
-        .get()
-        .is_some_and(|offset| (start..start + length as u64).contains(&offset))
-    {
-        return Err(std::io::ErrorKind::Other.into());
-    }
-    file.read_at(start, length).await
-}
-
-/// Reads a range; page by page if it can't be read as a whole.
-pub(super) async fn read(file: &File, start: u64, length: usize) -> ReadRange {
-    if length == 0 {
-        return ReadRange::default();
-    }
-    if let Ok(bytes) = try_read(file, start, length).await {
-        return ReadRange {
-            bytes,
-            unreadable: Vec::new(),
-        };
-    }
-    let mut range = ReadRange {
-        bytes: Buf::with_capacity(length),
-        unreadable: Vec::new(),
-    };
-    for offset in (start..start + length as u64).step_by(PAGE_BYTES) {
-        let mut page = try_read(file, offset, PAGE_BYTES).await;
-        for _ in 1..PAGE_READS {
-            if page.is_err() {
-                page = try_read(file, offset, PAGE_BYTES).await;
-            }
-        }
-        match page {
-            Ok(page) => range.bytes.extend_from_slice(&page),
-            Err(error) => {
-                tracing::error!(offset = offset, %error, "cannot read a page of a log segment; check the disk");
-                crate::reach!("page-unreadable-at-open");
-                range.unreadable.push(offset);
-                range.bytes.extend_from_slice(&[0; PAGE_BYTES]);
-            }
-        }
-    }
-    range
 }

@@ -2,7 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Reservation;
+/// Space reserved for one extent. Its holder must either publish or release it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reservation {
+    /// Extent segment.
+    pub segment: u32,
+    /// Offset of the first block, bytes; a multiple of 4096.
+    pub offset: u64,
+    /// Bytes that may be written, a multiple of 4096.
+    pub length: u64,
+    /// Distinguishes successive reservations of the same range. 0 for a range that no writer holds.
+    pub(super) number: u64,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct FreeRanges {

@@ -16,22 +16,10 @@ mod free;
 use std::collections::{BTreeMap, BTreeSet};
 
 use free::FreeRanges;
+pub use free::Reservation;
 
 use super::index::Key;
 use crate::io::align_up;
-
-/// Space reserved for one extent. Its holder must either publish or release it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reservation {
-    /// Extent segment.
-    pub segment: u32,
-    /// Offset of the first block, bytes; a multiple of 4096.
-    pub offset: u64,
-    /// Bytes that may be written, a multiple of 4096.
-    pub length: u64,
-    /// Distinguishes successive reservations of the same range. 0 for a range that no writer holds.
-    number: u64,
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RangeState {

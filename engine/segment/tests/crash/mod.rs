@@ -546,9 +546,9 @@ fn an_unreadable_page_affects_only_its_own_records() {
             .delete(&dead.map(id).collect::<Vec<_>>())
             .await
             .expect("delete");
-        open::UNREADABLE.set(Some(lost));
+        read_range::UNREADABLE.set(Some(lost));
         reclaim_all(&store).await;
-        open::UNREADABLE.set(None);
+        read_range::UNREADABLE.set(None);
         assert_eq!(
             kept.map(|n| record(&store, n).0 == first),
             [false, true, false]

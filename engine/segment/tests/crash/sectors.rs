@@ -36,10 +36,10 @@ impl Fault {
                 overwrite(data, Class::Log, log, start, &[bytes[start as usize] ^ 4]).await;
             }
             Fault::ZeroedSector => overwrite(data, Class::Log, log, start, &[0; 512]).await,
-            Fault::UnreadablePage => open::UNREADABLE.set(Some(start)),
+            Fault::UnreadablePage => read_range::UNREADABLE.set(Some(start)),
         }
         let store = open(data).await;
-        open::UNREADABLE.set(None);
+        read_range::UNREADABLE.set(None);
         store
     }
 }

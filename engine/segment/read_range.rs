@@ -1,0 +1,68 @@
+//! Reads a range of a log segment, so that a page that the disk cannot read costs only that page.
+
+use crate::buf::Buf;
+use crate::format::PAGE_BYTES;
+use crate::io::File;
+
+/// Attempts to read a page before it counts as unreadable.
+const PAGE_READS: usize = 3;
+
+/// The result of reading a range of a file.
+#[derive(Default)]
+pub(super) struct ReadRange {
+    pub(super) bytes: Buf,
+    /// Offsets of pages that the disk cannot read. They are zeros in `bytes`.
+    pub(super) unreadable: Vec<u64>,
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Fault injection: reads that cover this offset fail, in every file.
+    pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+}
+
+async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
+    #[cfg(test)]
+    if UNREADABLE
+        .get()
+        .is_some_and(|offset| (start..start + length as u64).contains(&offset))
+    {
+        return Err(std::io::ErrorKind::Other.into());
+    }
+    file.read_at(start, length).await
+}
+
+/// Reads a range; page by page if it can't be read as a whole.
+pub(super) async fn read(file: &File, start: u64, length: usize) -> ReadRange {
+    if length == 0 {
+        return ReadRange::default();
+    }
+    if let Ok(bytes) = try_read(file, start, length).await {
+        return ReadRange {
+            bytes,
+            unreadable: Vec::new(),
+        };
+    }
+    let mut range = ReadRange {
+        bytes: Buf::with_capacity(length),
+        unreadable: Vec::new(),
+    };
+    for offset in (start..start + length as u64).step_by(PAGE_BYTES) {
+        let mut page = try_read(file, offset, PAGE_BYTES).await;
+        for _ in 1..PAGE_READS {
+            if page.is_err() {
+                page = try_read(file, offset, PAGE_BYTES).await;
+            }
+        }
+        match page {
+            Ok(page) => range.bytes.extend_from_slice(&page),
+            Err(error) => {
+                tracing::error!(offset = offset, %error, "cannot read a page of a log segment; check the disk");
+                crate::reach!("page-unreadable-at-open");
+                range.unreadable.push(offset);
+                range.bytes.extend_from_slice(&[0; PAGE_BYTES]);
+            }
+        }
+    }
+    range
+}
