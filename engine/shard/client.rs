@@ -12,8 +12,7 @@ use std::time::Duration;
 use futures_lite::future::try_zip;
 use prost::Message as _;
 
-use super::drive::StoredShard;
-use super::pin::ShardName;
+use super::blob::{ShardName, StoredShard};
 use super::server::{
     BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
 };

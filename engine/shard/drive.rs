@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::blob::{ShardName, StoredShard};
 use super::client::{RemoteDrive, RemoteReader, RemoteWriter};
-use super::pin::ShardName;
 use super::reader::LocalReader;
 use super::writer::LocalWriter;
 use super::{BlobRef, Blocks, Hold, LocalDrive, LocatedShard, SmallShard};
@@ -56,6 +56,16 @@ pub(crate) struct ReadRank {
 }
 
 impl Holder {
+    /// Returns the name of the shard at `index` in the blob's drive list.
+    pub(super) fn shard_name(&self, blob: &BlobRef, index: u8) -> ShardName {
+        ShardName {
+            drive: self.drive.id(),
+            partition: blob.partition,
+            data_id: self.stored_as.unwrap_or(blob.data_id),
+            shard: blob.shard_at(index),
+        }
+    }
+
     /// Returns a sort key for reads, lowest first: this node, peers by latency, then shards that are damaged or whose
     /// drives are faulty, slow or down.
     pub(crate) fn read_rank(&self) -> ReadRank {
@@ -196,14 +206,6 @@ impl ShardWriter {
     }
 }
 
-/// The shard that a reader reads.
-#[derive(Clone, Copy)]
-pub(super) struct StoredShard {
-    pub(super) blob: BlobRef,
-    pub(super) name: ShardName,
-    is_damaged: bool,
-}
-
 /// Reads one shard from a drive. A clone shares the located shard.
 #[derive(Clone)]
 pub(crate) enum ShardReader {
@@ -220,7 +222,7 @@ impl ShardReader {
         hold: Hold,
         located: Option<LocatedShard>,
     ) -> ShardReader {
-        let name = ShardName::of(&blob, holder, index);
+        let name = holder.shard_name(&blob, index);
         let shard = StoredShard {
             blob,
             name,

@@ -8,10 +8,8 @@ use std::time::Duration;
 use crossbeam::queue::SegQueue;
 
 use super::lease::{Returned, Returns};
-use super::{
-    Hold, LocatedShard, MeshResponse, ReservedSpace, SmallBlob, SmallShard, StoreReply,
-    StoreRequest, WrittenExtent, deadline,
-};
+use super::request::{DRIVE_MISSING, MeshResponse, StoreReply, StoreRequest, WrittenExtent};
+use super::{Hold, LocatedShard, ReservedSpace, SmallBlob, SmallShard, deadline};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io;
@@ -116,7 +114,7 @@ impl Home {
     /// Executes a request. The reply is sent at once, or from a task if it takes time.
     pub(super) fn serve(&self, request: StoreRequest, replier: Replier<MeshResponse>) {
         if self.0.is_released.get() {
-            return replier.send(MeshResponse::Store(Err(super::local::DRIVE_MISSING)));
+            return replier.send(MeshResponse::Store(Err(DRIVE_MISSING)));
         }
         self.release_leases();
         if let StoreRequest::Locate {

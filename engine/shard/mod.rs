@@ -8,6 +8,7 @@
 //! Guarantees: an operation is executed even if its caller stops waiting, and any lease in its result is then released.
 //! Not handled here: the contents of blocks ([`crate::frame`]), and which blobs are still referenced.
 
+mod blob;
 mod client;
 mod cluster_view;
 mod damage;
@@ -21,6 +22,7 @@ mod local;
 mod pin;
 mod placement;
 mod reader;
+mod request;
 mod server;
 mod slots;
 mod stragglers;
@@ -34,6 +36,7 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+pub use blob::{BlobRef, ShardAddress, SmallBlob, SmallShard};
 pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
 pub use drive::{Drive, Holder};
@@ -50,290 +53,28 @@ pub use local::LocalDrive;
 use pin::PinTable;
 pub use pin::Pins;
 pub use placement::Placement;
+use request::{MeshRequest, MeshResponse, StoreId};
 pub use server::serve;
-pub use slots::SlotRequest;
 use smallvec::SmallVec;
 pub(crate) use writer::Blocks;
 #[cfg(test)]
 pub(crate) use writer::LocalWriter;
 
 use crate::budget::{Budget, CoreMemory};
-use crate::buf::Buf;
 use crate::drives::{BlockCache, CachedBytes, NodeDrives};
-use crate::erasure::{Layout, Position, REED_SOLOMON};
 pub use crate::error::Error;
 use crate::error::Result;
-use crate::format::BlobHeader;
-use crate::frame::{BlockId, block_count, block_len, framed_len};
+use crate::frame::framed_len;
 use crate::hash::HashService;
 use crate::ids::{DataId, Origin};
 use crate::io::{Permit, Semaphore};
 use crate::limits::{
-    BLOCK_BYTES, COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
+    COPY_CONCURRENCY, PEER_OPERATIONS, PEER_OPERATIONS_PER_PAIR, SMALL_BLOB_BYTES,
     SMALL_COPY_CONCURRENCY, SMALL_SHARD_BYTES,
 };
-use crate::placement::group::BlobCount;
-use crate::placement::{DriveId, Partition, Profile};
-use crate::segment::{Config, Location};
+use crate::segment::Config;
 pub use crate::transport::mesh::Lane;
 use crate::transport::mesh::{self, Depths, Mesh, MeshInit, Replier};
-
-/// The id and layout of a blob; stored with the object's metadata.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlobRef {
-    /// The blob.
-    pub data_id: DataId,
-    /// The blob's partition, which determines the home core.
-    pub partition: Partition,
-    /// The blob's numbers of data and parity shards.
-    pub profile: Profile,
-    /// Erasure codec; 0 if there is none.
-    pub codec: u8,
-    /// Payload size, bytes.
-    pub size: u64,
-}
-
-impl BlobRef {
-    /// Describes a blob with the codec that its profile implies.
-    pub fn new(data_id: DataId, partition: Partition, profile: Profile, size: u64) -> BlobRef {
-        BlobRef {
-            data_id,
-            partition,
-            profile,
-            codec: if profile.k > 1 { REED_SOLOMON } else { 0 },
-            size,
-        }
-    }
-
-    /// Returns the shard stored by the drive at `index` in the blob's drive list: always 0 for the copies of a small
-    /// blob.
-    pub fn shard_at(&self, index: u8) -> u8 {
-        if self.size <= SMALL_BLOB_BYTES as u64 {
-            0
-        } else {
-            index
-        }
-    }
-
-    /// Returns how the blob's blocks are distributed over its shards.
-    pub(crate) fn layout(&self) -> Layout {
-        Layout {
-            profile: self.profile,
-            size: self.size,
-        }
-    }
-
-    /// Returns the framed length of a shard's blocks in these stripes, in bytes.
-    pub(crate) fn framed(&self, shard: u8, stripes: &Range<u64>) -> usize {
-        let last = self.layout().payload(Position {
-            shard,
-            stripe: stripes.end - 1,
-        });
-        (stripes.end - stripes.start - 1) as usize * BLOCK_BYTES + block_len(last)
-    }
-
-    /// Returns the position of payload block `block`, as covered by its checksum.
-    pub(crate) fn place(&self, block: u64) -> BlockId {
-        let Position { shard, stripe } = Position::of_block(self.profile, block);
-        BlockId {
-            data_id: self.data_id,
-            shard,
-            block: stripe as u32,
-        }
-    }
-}
-
-/// Where one shard of a blob is stored, according to the blob's record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ShardAddress {
-    /// The drive; [`DriveId::NONE`] if the shard was never written.
-    pub drive: DriveId,
-    /// The id under which the drive stores the shard: the blob's data id, or a new id if the shard
-    /// was moved or rebuilt. The checksums of its blocks always cover the blob's data id.
-    pub stored_as: DataId,
-    /// Whether the drive has reported the shard as missing or corrupt. Some of its blocks may still
-    /// be readable.
-    pub is_damaged: bool,
-}
-
-/// A small blob that is framed but not yet stored: it travels with the command that commits it.
-#[derive(Debug)]
-pub struct SmallBlob {
-    /// The header of the blob's record.
-    pub header: BlobHeader,
-    /// The blob's framed blocks.
-    pub framed: Buf,
-}
-
-impl SmallBlob {
-    /// The blob's id and layout.
-    pub fn blob_ref(&self) -> BlobRef {
-        let header = &self.header;
-        BlobRef {
-            data_id: header.data_id,
-            partition: header.partition,
-            profile: Profile {
-                k: header.k,
-                m: header.m,
-            },
-            codec: header.codec,
-            size: header.payload_bytes,
-        }
-    }
-}
-
-/// A shard that is stored as one record of a log. Its clones share the blocks.
-#[derive(Clone, Debug)]
-pub struct SmallShard {
-    /// The header of the record.
-    pub header: BlobHeader,
-    /// The shard's framed blocks.
-    pub framed: Arc<Buf>,
-}
-
-impl SmallShard {
-    /// Describes the `framed` blocks of one shard of the blob with this header.
-    pub(crate) fn of(blob: BlobHeader, shard: u8, framed: Buf) -> SmallShard {
-        let layout = Layout {
-            profile: Profile {
-                k: blob.k,
-                m: blob.m,
-            },
-            size: blob.payload_bytes,
-        };
-        let payload_bytes = layout.shard_payload(shard);
-        debug_assert_eq!(framed_len(payload_bytes), framed.len() as u64);
-        let header = BlobHeader {
-            shard,
-            last: true,
-            blocks: block_count(payload_bytes) as u32,
-            payload_bytes,
-            ..blob
-        };
-        SmallShard {
-            header,
-            framed: Arc::new(framed),
-        }
-    }
-}
-
-impl From<SmallBlob> for SmallShard {
-    /// Returns a copy of the blob.
-    fn from(blob: SmallBlob) -> SmallShard {
-        SmallShard {
-            header: blob.header,
-            framed: Arc::new(blob.framed),
-        }
-    }
-}
-
-/// An extent that is written, ready to be synced and published.
-#[derive(Debug)]
-pub struct WrittenExtent {
-    /// The space that the extent was written to.
-    pub space: ReservedSpace,
-    /// The header of the extent's publish record.
-    pub header: BlobHeader,
-    /// Framed bytes.
-    pub length: u32,
-}
-
-/// An operation at a home core.
-#[derive(Debug)]
-pub enum StoreRequest {
-    /// Stores a small shard, durably.
-    Store(SmallShard),
-    /// Like `Store`, but refused if the shard is stored already.
-    StoreNew(SmallShard),
-    /// Reserves space for an extent of this many framed bytes.
-    Reserve {
-        /// Framed bytes.
-        bytes: u64,
-    },
-    /// Syncs the written extents of one shard and adds them to the index.
-    Publish(Vec<WrittenExtent>),
-    /// Locates a shard and pins it.
-    Locate {
-        /// The blob.
-        data_id: DataId,
-        /// The shard.
-        shard: u8,
-        /// What to pin.
-        hold: Hold,
-    },
-    /// Deletes blobs, durably. Blobs that are not stored are not an error.
-    Delete(Vec<DataId>),
-    /// Like `Delete`, but counts the blobs as orphans.
-    DeleteOrphans(Vec<DataId>),
-    /// Removes all marks.
-    Unmark,
-    /// Marks shards as referenced, and finds the shards that the store lacks.
-    Mark(Vec<DataId>),
-    /// Finds the shards that are not marked.
-    Unmarked,
-    /// Counts the shards that are not marked.
-    CountUnmarked,
-    /// Keeps or releases the space that recovery withheld from reuse.
-    Withhold {
-        /// Whether the space must still be withheld.
-        is_needed: bool,
-    },
-    /// Tests whether the store can be written.
-    TryWrite,
-    /// Looks for segment files that were removed or replaced.
-    CheckFiles,
-}
-
-/// Names a store of this node.
-#[derive(Clone, Copy, Debug)]
-pub struct StoreId {
-    /// The drive's slot in [`NodeDrives`].
-    slot: usize,
-    store: usize,
-}
-
-/// The reply to the [`StoreRequest`] of the same kind.
-#[derive(Debug)]
-pub enum StoreReply {
-    /// The location of the small shard.
-    Stored(Location),
-    /// The reserved space.
-    Reserved(ReservedSpace),
-    /// The shards that were found.
-    Blobs(Vec<DataId>),
-    /// The number of shards, and their bytes.
-    Count(BlobCount),
-    /// Whether the store withholds space.
-    Withholds(bool),
-    /// The location of the shard.
-    Located(LocatedShard),
-    /// Success, with no result.
-    Done,
-}
-
-/// A request from one core to another.
-pub enum MeshRequest {
-    /// An operation on a store.
-    Store(StoreId, StoreRequest),
-    /// A request about the drive in a slot.
-    Slot(usize, SlotRequest),
-    /// Asks which of these blobs are in flight on the target core.
-    InFlight(Vec<DataId>),
-    /// An opaque request of a higher layer.
-    Other(Box<dyn Any + Send>),
-}
-
-/// The response to the [`MeshRequest`] of the same kind.
-pub enum MeshResponse {
-    /// The result of the operation.
-    Store(Result<StoreReply>),
-    /// The yes or no that answers a [`SlotRequest`].
-    Slot(bool),
-    /// The blobs that are in flight.
-    InFlight(Vec<DataId>),
-    /// An opaque response of a higher layer.
-    Other(Box<dyn Any + Send>),
-}
 
 /// Sends the response to one request of a higher layer.
 pub struct Responder(Replier<MeshResponse>);
@@ -383,7 +124,7 @@ impl MeshServer {
             MeshRequest::Store(StoreId { slot, store }, request) => {
                 match &self.slots.state(slot).homes[store] {
                     Some(home) => home.serve(request, replier),
-                    None => replier.send(MeshResponse::Store(Err(local::DRIVE_MISSING))),
+                    None => replier.send(MeshResponse::Store(Err(request::DRIVE_MISSING))),
                 }
             }
             MeshRequest::Slot(slot, request) => self.slots.serve(slot, request, replier),

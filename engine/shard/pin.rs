@@ -10,39 +10,16 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::local::DRIVE_MISSING;
+use super::blob::ShardName;
+use super::request::DRIVE_MISSING;
 use super::{BlobRef, Drive, Hold, Holder, LocatedShard, ShardStore};
 use crate::error::{Error, Result};
-use crate::ids::DataId;
 use crate::io::{now, spawn, timeout};
-use crate::placement::{DriveId, Partition};
+use crate::placement::DriveId;
 use crate::transport::link::Channel;
 
 /// How long a download waits for the pins of a slow node. They take effect when they arrive.
 const PIN_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// Names a shard on a drive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ShardName {
-    pub(super) drive: DriveId,
-    pub(super) partition: Partition,
-    /// The id under which the drive stores the shard.
-    pub(super) data_id: DataId,
-    pub(super) shard: u8,
-}
-
-impl ShardName {
-    /// Returns the name of the shard at `index` in the blob's drive list.
-    pub(super) fn of(blob: &BlobRef, holder: &Holder, index: u8) -> ShardName {
-        let data_id = holder.stored_as.unwrap_or(blob.data_id);
-        ShardName {
-            drive: holder.drive.id(),
-            partition: blob.partition,
-            data_id,
-            shard: blob.shard_at(index),
-        }
-    }
-}
 
 /// The shards that are pinned through one core, each with the number of its pins.
 #[derive(Default)]
@@ -169,7 +146,7 @@ impl Pins {
                 let (_, names) = by_drive
                     .entry(holder.drive.id())
                     .or_insert_with(|| (holder.drive.clone(), Vec::new()));
-                names.push(ShardName::of(blob, holder, index));
+                names.push(holder.shard_name(blob, index));
             }
         }
         let pins = Pins::default();

@@ -10,7 +10,8 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
-use super::drive::StoredShard;
+use super::blob::StoredShard;
+use super::request::DRIVE_MISSING;
 use super::{Hold, LocalDrive, LocatedShard};
 use crate::buf::Buf;
 use crate::drives::IoSource;
@@ -27,7 +28,7 @@ pub(super) async fn read_located(
     len: usize,
 ) -> Result<(Buf, usize)> {
     if located.slot.is_some_and(|slot| slot != drive.slot) {
-        return Err(super::local::DRIVE_MISSING);
+        return Err(DRIVE_MISSING);
     }
     let len = len as u64;
     let (location, offset) = located

@@ -9,7 +9,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Home, Lane, LocalDrive, MeshRequest, MeshResponse, ShardStore, deadline};
+use super::request::{MeshRequest, MeshResponse, SlotRequest};
+use super::{Home, Lane, LocalDrive, ShardStore, deadline};
 use crate::drives::{DiskFault, DriveConfig, NO_FREE_SLOT, NodeDrives};
 use crate::error::{Error, Result};
 use crate::io::{JoinHandle, Semaphore, spawn};
@@ -36,17 +37,6 @@ enum Stage {
     Open,
     Closing,
     Closed,
-}
-
-/// A request that each core gets about the drive in one slot. The response is a yes or no.
-#[derive(Clone, Copy, Debug)]
-pub enum SlotRequest {
-    /// Opens the drive's stores.
-    Open(Sizes),
-    /// Asks whether no reader pins a shard of the drive.
-    IsUnpinned,
-    /// Begins to close the drive's stores, and asks whether that is complete.
-    Close,
 }
 
 /// One core's state of all drives, by slot.

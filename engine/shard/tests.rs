@@ -1,10 +1,14 @@
+use super::request::WrittenExtent;
 use super::test_harness::{on_one_core, pattern};
 use super::*;
 use crate::blob::read::read_to_vec;
+use crate::buf::Buf;
 use crate::error::Error;
+use crate::format::BlobHeader;
 use crate::frame::{BlockId, close_block, framed_len};
 use crate::hash::Ranges;
 use crate::limits::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, EXTENT_BYTES, PIECE_BLOCKS};
+use crate::placement::Profile;
 
 #[test]
 fn a_cancelled_reservation_is_released() {

@@ -14,7 +14,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{LocalDrive, ReservedSpace, WrittenExtent, deadline};
+use super::request::WrittenExtent;
+use super::{LocalDrive, ReservedSpace, deadline};
 use crate::budget::{BudgetHolder, BudgetPermit};
 use crate::buf::Buf;
 use crate::drives::IoSource;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::deadline;
-use super::slots::DriveResources;
-use super::{
-    Hold, Home, Lane, LocatedShard, MeshRequest, MeshResponse, ReservedSpace, ShardStore,
-    SmallShard, StoreId, StoreReply, StoreRequest, WrittenExtent,
+use super::request::{
+    DRIVE_MISSING, MeshRequest, MeshResponse, StoreId, StoreReply, StoreRequest, WrittenExtent,
 };
+use super::slots::DriveResources;
+use super::{Hold, Home, Lane, LocatedShard, ReservedSpace, ShardStore, SmallShard};
 use crate::drives::{Disk, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
@@ -18,8 +18,6 @@ use crate::io::{sleep, spawn};
 use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
-
-pub(super) const DRIVE_MISSING: Error = Error::Busy(crate::error::busy::DRIVE_MISSING);
 
 /// How often a drive is checked for a trial that is due.
 const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -16,12 +16,12 @@
 
 use std::sync::Arc;
 
+use super::blob::ShardName;
 use super::home::ALREADY_STORED;
-use super::local::DRIVE_MISSING;
-use super::pin::ShardName;
 use super::reader::read_located;
+use super::request::{DRIVE_MISSING, StoreRequest};
 use super::writer::LocalWriter;
-use super::{Blocks, Hold, LocalDrive, ShardStore, SmallShard, StoreRequest};
+use super::{Blocks, Hold, LocalDrive, ShardStore, SmallShard};
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;

@@ -1,0 +1,132 @@
+//! The requests that the cores of a node send to each other, and their responses.
+
+use std::any::Any;
+
+use super::blob::SmallShard;
+use super::lease::{Hold, LocatedShard, ReservedSpace};
+use crate::error::{Error, Result};
+use crate::format::BlobHeader;
+use crate::ids::DataId;
+use crate::placement::group::BlobCount;
+use crate::segment::{Location, Sizes};
+
+pub(super) const DRIVE_MISSING: Error = Error::Busy(crate::error::busy::DRIVE_MISSING);
+
+/// An extent that is written, ready to be synced and published.
+#[derive(Debug)]
+pub struct WrittenExtent {
+    /// The space that the extent was written to.
+    pub space: ReservedSpace,
+    /// The header of the extent's publish record.
+    pub header: BlobHeader,
+    /// Framed bytes.
+    pub length: u32,
+}
+
+/// An operation at a home core.
+#[derive(Debug)]
+pub enum StoreRequest {
+    /// Stores a small shard, durably.
+    Store(SmallShard),
+    /// Like `Store`, but refused if the shard is stored already.
+    StoreNew(SmallShard),
+    /// Reserves space for an extent of this many framed bytes.
+    Reserve {
+        /// Framed bytes.
+        bytes: u64,
+    },
+    /// Syncs the written extents of one shard and adds them to the index.
+    Publish(Vec<WrittenExtent>),
+    /// Locates a shard and pins it.
+    Locate {
+        /// The blob.
+        data_id: DataId,
+        /// The shard.
+        shard: u8,
+        /// What to pin.
+        hold: Hold,
+    },
+    /// Deletes blobs, durably. Blobs that are not stored are not an error.
+    Delete(Vec<DataId>),
+    /// Like `Delete`, but counts the blobs as orphans.
+    DeleteOrphans(Vec<DataId>),
+    /// Removes all marks.
+    Unmark,
+    /// Marks shards as referenced, and finds the shards that the store lacks.
+    Mark(Vec<DataId>),
+    /// Finds the shards that are not marked.
+    Unmarked,
+    /// Counts the shards that are not marked.
+    CountUnmarked,
+    /// Keeps or releases the space that recovery withheld from reuse.
+    Withhold {
+        /// Whether the space must still be withheld.
+        is_needed: bool,
+    },
+    /// Tests whether the store can be written.
+    TryWrite,
+    /// Looks for segment files that were removed or replaced.
+    CheckFiles,
+}
+
+/// Names a store of this node.
+#[derive(Clone, Copy, Debug)]
+pub struct StoreId {
+    /// The drive's slot in [`crate::drives::NodeDrives`].
+    pub(super) slot: usize,
+    pub(super) store: usize,
+}
+
+/// The reply to the [`StoreRequest`] of the same kind.
+#[derive(Debug)]
+pub enum StoreReply {
+    /// The location of the small shard.
+    Stored(Location),
+    /// The reserved space.
+    Reserved(ReservedSpace),
+    /// The shards that were found.
+    Blobs(Vec<DataId>),
+    /// The number of shards, and their bytes.
+    Count(BlobCount),
+    /// Whether the store withholds space.
+    Withholds(bool),
+    /// The location of the shard.
+    Located(LocatedShard),
+    /// Success, with no result.
+    Done,
+}
+
+/// A request that each core gets about the drive in one slot. The response is a yes or no.
+#[derive(Clone, Copy, Debug)]
+pub enum SlotRequest {
+    /// Opens the drive's stores.
+    Open(Sizes),
+    /// Asks whether no reader pins a shard of the drive.
+    IsUnpinned,
+    /// Begins to close the drive's stores, and asks whether that is complete.
+    Close,
+}
+
+/// A request from one core to another.
+pub enum MeshRequest {
+    /// An operation on a store.
+    Store(StoreId, StoreRequest),
+    /// A request about the drive in a slot.
+    Slot(usize, SlotRequest),
+    /// Asks which of these blobs are in flight on the target core.
+    InFlight(Vec<DataId>),
+    /// An opaque request of a higher layer.
+    Other(Box<dyn Any + Send>),
+}
+
+/// The response to the [`MeshRequest`] of the same kind.
+pub enum MeshResponse {
+    /// The result of the operation.
+    Store(Result<StoreReply>),
+    /// The yes or no that answers a [`SlotRequest`].
+    Slot(bool),
+    /// The blobs that are in flight.
+    InFlight(Vec<DataId>),
+    /// An opaque response of a higher layer.
+    Other(Box<dyn Any + Send>),
+}
