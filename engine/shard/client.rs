@@ -13,7 +13,7 @@ use futures_lite::future::try_zip;
 use prost::Message as _;
 
 use super::blob::{ShardName, StoredShard};
-use super::server::{
+use super::protocol::{
     BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
 };
 use super::{SmallShard, deadline};

@@ -21,6 +21,7 @@ mod lease;
 mod local;
 mod pin;
 mod placement;
+mod protocol;
 mod reader;
 mod request;
 mod server;
