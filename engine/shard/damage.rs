@@ -1,37 +1,10 @@
 //! Reports the missing and corrupt shards that reads find: to the shard's node, which verifies it and records the damage
 //! in the metadata, and to the metrics and the log.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
 use super::{Drive, ShardReader, ShardStore};
 use crate::drives::UnconfirmedShard;
 use crate::error::Error;
-use crate::io::{Instant, now, spawn};
-
-/// A core reports the same shard at most once in this time, because each report makes its node read the whole shard.
-const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of shards that a core reports in [`REPORT_INTERVAL`]. Later reads or the scrub find the rest.
-const MAX_REPORTS: usize = 1000;
-
-/// The shards that a core has recently reported.
-#[derive(Default)]
-pub(super) struct Reported {
-    shards: BTreeSet<UnconfirmedShard>,
-    since: Instant,
-}
-
-impl Reported {
-    fn admit(&mut self, shard: UnconfirmedShard) -> bool {
-        if self.since.elapsed() > REPORT_INTERVAL {
-            *self = Reported {
-                shards: BTreeSet::new(),
-                since: now(),
-            };
-        }
-        self.shards.len() < MAX_REPORTS && self.shards.insert(shard)
-    }
-}
+use crate::io::spawn;
 
 impl ShardStore {
     /// Number of corrupt blocks that reads on this core have found.

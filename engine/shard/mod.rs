@@ -23,6 +23,7 @@ mod pin;
 mod placement;
 mod protocol;
 mod reader;
+mod reported;
 mod request;
 mod server;
 mod slots;
@@ -33,10 +34,12 @@ mod writer;
 
 use std::any::Any;
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use blob::ShardName;
 pub use blob::{BlobRef, ShardAddress, SmallBlob, SmallShard};
 pub use client::RemoteDrive;
 pub use cluster_view::ClusterView;
@@ -51,7 +54,6 @@ pub use in_flight::InFlightGuard;
 pub(crate) use in_flight::InFlightWrites;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
 pub use local::LocalDrive;
-use pin::PinTable;
 pub use pin::Pins;
 pub use placement::Placement;
 use request::{MeshRequest, MeshResponse, StoreId};
@@ -141,6 +143,10 @@ impl MeshServer {
     }
 }
 
+/// The shards that are pinned through one core, each with the number of its pins.
+#[derive(Default)]
+struct PinTable(RefCell<BTreeMap<ShardName, (Rc<LocatedShard>, usize)>>);
+
 struct ShardStoreInner {
     drives: Arc<NodeDrives>,
     slots: Rc<slots::Slots>,
@@ -159,7 +165,7 @@ struct ShardStoreInner {
     small_copies: Semaphore,
     hashes: HashService,
     corrupt_reads: Cell<u64>,
-    reported: RefCell<damage::Reported>,
+    reported: RefCell<reported::Reported>,
     cache: Arc<BlockCache>,
     cache_hits: Cell<u64>,
 }

@@ -11,91 +11,14 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use super::blob::ShardName;
-use super::request::DRIVE_MISSING;
-use super::{BlobRef, Drive, Hold, Holder, LocatedShard, ShardStore};
-use crate::error::{Error, Result};
+use super::local::LocalPins;
+use super::{BlobRef, Drive, Holder};
 use crate::io::{now, spawn, timeout};
 use crate::placement::DriveId;
 use crate::transport::link::Channel;
 
 /// How long a download waits for the pins of a slow node. They take effect when they arrive.
 const PIN_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The shards that are pinned through one core, each with the number of its pins.
-#[derive(Default)]
-pub(super) struct PinTable(pub(super) RefCell<BTreeMap<ShardName, (Rc<LocatedShard>, usize)>>);
-
-/// Pins shards of this node until it is dropped.
-pub(super) struct LocalPins {
-    shards: ShardStore,
-    names: Vec<ShardName>,
-}
-
-impl Drop for LocalPins {
-    fn drop(&mut self) {
-        let mut table = self.shards.0.pins.0.borrow_mut();
-        for name in &self.names {
-            let Some((_, count)) = table.get_mut(name) else {
-                continue;
-            };
-            *count -= 1;
-            if *count == 0 {
-                table.remove(name);
-            }
-        }
-    }
-}
-
-impl ShardStore {
-    /// Locates a shard, even if it is deleted but still pinned.
-    ///
-    /// # Errors
-    /// The errors of [`super::LocalDrive::locate`].
-    pub(super) async fn locate_pinned(
-        &self,
-        name: ShardName,
-        hold: Hold,
-    ) -> Result<Rc<LocatedShard>> {
-        let drive = self.drive(name.drive).ok_or(DRIVE_MISSING)?;
-        if let Some((located, _)) = self.0.pins.0.borrow().get(&name)
-            && located.slot == Some(drive.slot)
-        {
-            return Ok(located.clone());
-        }
-        let located = drive
-            .locate(name.partition, name.data_id, name.shard, hold)
-            .await?;
-        Ok(Rc::new(located))
-    }
-
-    /// Pins the named shards of one drive, and skips any that the drive does not have.
-    ///
-    /// # Errors
-    /// [`Error::NotFound`] if the drive has none of the shards; the errors of
-    /// [`super::LocalDrive::locate`].
-    pub(super) async fn pin(&self, names: Vec<ShardName>) -> Result<LocalPins> {
-        let mut pins = LocalPins {
-            shards: self.clone(),
-            names: Vec::with_capacity(names.len()),
-        };
-        for name in names {
-            let located = match self.locate_pinned(name, Hold::All).await {
-                Err(Error::NotFound) => continue,
-                located => located?,
-            };
-            let mut table = self.0.pins.0.borrow_mut();
-            // This replaces a pin from before the drive was opened again.
-            let count = table.get(&name).map_or(0, |(_, count)| *count);
-            table.insert(name, (located, count + 1));
-            pins.names.push(name);
-        }
-        if pins.names.is_empty() {
-            Err(Error::NotFound)
-        } else {
-            Ok(pins)
-        }
-    }
-}
 
 /// Pins the shards of some blobs at their nodes until it is dropped.
 #[derive(Default)]

@@ -1,7 +1,4 @@
-//! Opens and closes the stores of a drive on all cores: at the start, and while the node runs.
-//!
-//! Guarantee: once [`LocalDrive::close`] has returned true, no write through that handle or its clones is in flight or can begin.
-//! The same directory may then be opened again.
+//! One core's stores of each drive: opens and closes them at the start, and when another core asks.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::pin::Pin;
@@ -9,13 +6,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::request::{MeshRequest, MeshResponse, SlotRequest};
-use super::{Home, Lane, LocalDrive, ShardStore, deadline};
-use crate::drives::{DiskFault, DriveConfig, NO_FREE_SLOT, NodeDrives};
+use super::request::{MeshResponse, SlotRequest};
+use super::{Home, deadline};
+use crate::drives::{DiskFault, NodeDrives};
 use crate::error::{Error, Result};
 use crate::io::{JoinHandle, Semaphore, spawn};
 use crate::limits::WRITES_PER_DRIVE;
-use crate::segment::{Config, Files, Sizes};
+use crate::segment::{Config, Files};
 use crate::transport::mesh::Replier;
 
 /// One core's state of one drive.
@@ -186,89 +183,5 @@ impl Slots {
         // A store that was still opening, and then failed, has left its files in the table.
         state.files.close();
         state.stage.set(Stage::Closed);
-    }
-}
-
-impl ShardStore {
-    /// Opens a drive on all cores, and starts using it. If it was open before, its old handle must
-    /// be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the
-    /// core that runs the monitors.
-    ///
-    /// # Errors
-    /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
-    pub async fn open_drive(&self, config: DriveConfig, sizes: Sizes) -> Result<LocalDrive> {
-        let drives = &self.0.drives;
-        let slot = drives.fill_slot(config).ok_or(NO_FREE_SLOT)?;
-        let drive = LocalDrive {
-            shards: self.clone(),
-            slot,
-        };
-        drive.disk().start_monitor(&drives.system);
-        let tasks: Vec<_> = (0..self.cores())
-            .map(|core| spawn(drive.clone().open_on(core, sizes)))
-            .collect();
-        for task in tasks {
-            task.await.unwrap_or(Err(Error::Closed))?;
-        }
-        drives.make_current(slot);
-        spawn(drive.clone().run_trials());
-        Ok(drive)
-    }
-}
-
-impl LocalDrive {
-    /// Opens the drive's stores on one core. An overloaded core is asked again, because the slot
-    /// must be open on all cores before it gets any other request.
-    async fn open_on(self, core: usize, sizes: Sizes) -> Result<bool> {
-        loop {
-            match self.ask_core(core, SlotRequest::Open(sizes)).await {
-                Err(Error::Busy(_)) => continue,
-                result => return result,
-            }
-        }
-    }
-
-    async fn ask_core(&self, core: usize, request: SlotRequest) -> Result<bool> {
-        let request = MeshRequest::Slot(self.slot, request);
-        match self.shards.0.mesh.call(core, Lane::Write, request).await? {
-            MeshResponse::Slot(answer) => Ok(answer),
-            _ => Err(Error::Closed),
-        }
-    }
-
-    async fn ask_all_cores(&self, request: SlotRequest) -> Result<bool> {
-        let mut all_agree = true;
-        for core in 0..self.shards.cores() {
-            all_agree &= self.ask_core(core, request).await?;
-        }
-        Ok(all_agree)
-    }
-
-    /// Whether no download pins a shard of the drive.
-    ///
-    /// # Errors
-    /// A core is overloaded or stopping.
-    pub async fn is_unpinned(&self) -> Result<bool> {
-        self.ask_all_cores(SlotRequest::IsUnpinned).await
-    }
-
-    /// Makes the drive refuse all operations, and begins to close its files. Returns whether that
-    /// is complete. Call it again until it returns true, which never happens while the drive hangs.
-    ///
-    /// # Errors
-    /// A core is overloaded or stopping.
-    pub async fn close(&self) -> Result<bool> {
-        self.shared().set_closed();
-        let is_closed = self.ask_all_cores(SlotRequest::Close).await?;
-        if is_closed && !Arc::ptr_eq(self.disk(), &self.node_drives().system) {
-            self.disk().stop_monitor();
-            return Ok(!self.disk().is_probing());
-        }
-        Ok(is_closed)
-    }
-
-    /// Takes a closed drive off the node's list.
-    pub fn forget(self) {
-        self.node_drives().forget(self.slot);
     }
 }

@@ -1,9 +1,15 @@
 //! A drive of this node, as one core uses it: routes each operation to the core that owns the partition's store.
 
+mod open;
+mod pins;
+
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
+
+pub(super) use pins::LocalPins;
 
 use super::deadline;
 use super::request::{
@@ -15,12 +21,16 @@ use crate::drives::{Disk, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
 use crate::io::{sleep, spawn};
+use crate::limits::DISK_TIMEOUT;
 use crate::placement::group::BlobCount;
 use crate::placement::{DriveId, Partition};
 use crate::segment::{Files, Location};
 
 /// How often a drive is checked for a trial that is due.
 const TRIAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A read times out after this many checks in which its drive was hung.
+const HUNG_READ_CHECKS: u32 = 4;
 
 /// A drive of this node. Cheap to clone.
 #[derive(Clone)]
@@ -386,6 +396,55 @@ impl LocalDrive {
             MeshResponse::Store(reply) => reply,
             _ => Err(Error::Closed),
         }
+    }
+}
+
+/// The waits for the drive's disk.
+impl LocalDrive {
+    /// Refuses work for a missing drive, or work that would only queue up behind a hung drive.
+    pub(super) fn check_disk(&self) -> Result<()> {
+        if self.disk().is_hung() {
+            Err(Error::DiskStalled)
+        } else {
+            self.check_present()
+        }
+    }
+
+    /// Waits for an operation that writes to this drive.
+    ///
+    /// # Errors
+    /// [`Error::DiskStalled`] once the drive is hung, or after [`DISK_TIMEOUT`]. The write may
+    /// still happen.
+    pub async fn wait_for_write<F: Future>(&self, write: Pin<&mut F>) -> Result<F::Output> {
+        deadline::wait_for_write(self.disk(), write).await
+    }
+
+    /// Waits for a task that writes to this drive.
+    pub(crate) async fn wait_for_task<T>(
+        &self,
+        task: impl Future<Output = Option<T>>,
+    ) -> Result<T> {
+        self.wait_for_write(pin!(task)).await?.ok_or(Error::Closed)
+    }
+
+    /// Waits for a read from this drive. A frozen file system still serves reads, so a hung drive is tried until one read
+    /// has timed out. No more are started then, because each would keep its caller waiting.
+    pub(super) async fn wait_for_read<F: Future>(&self, read: Pin<&mut F>) -> Result<F::Output> {
+        let timed_out = &self.state().read_timed_out;
+        if timed_out.get() {
+            self.check_disk()?;
+            timed_out.set(false);
+        }
+        let hung_checks = Cell::new(0);
+        let is_stuck = || {
+            hung_checks.update(|checks| checks + u32::from(self.disk().is_hung()));
+            hung_checks.get() >= HUNG_READ_CHECKS
+        };
+        let Some(output) = deadline::wait(read, DISK_TIMEOUT, is_stuck).await else {
+            timed_out.set(true);
+            return Err(Error::DiskStalled);
+        };
+        Ok(output)
     }
 }
 
