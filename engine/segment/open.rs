@@ -23,7 +23,7 @@
 //! | S18 | a `log-` file is missing                             | operator error; not detectable here                   | its blobs are not found, all others are         |
 //! | S19 | `extent-` with a range that no publish record claims | reserved or freed when the process ended              | the range is free                               |
 //! | S20 | `extent-` of length 0                                | created, and not grown yet                            | grows when needed                               |
-//! | S21 | `extent-` too short for its published extents        | damage                                                | reported; the entry stays, so that reads fail   |
+//! | S21 | `extent-` too short for its published extents        | damage                                                | reported, sealed; the entry stays, reads fail   |
 //! | S22 | no `extent-` of an id that a publish record names    | damage                                                | as S21; the id is not used again                |
 //! | S23 | publish records that overlap                         | the earlier was never acknowledged, or is deleted     | the later record wins                           |
 //! | S24 | some extents of a blob, but not the last             | publishing was interrupted                            | reads fail; deleted as an orphan                |
@@ -376,13 +376,14 @@ impl Replay<'_> {
     }
 
     /// Reports extents that lie outside their files. They stay in the index, so that a read fails with an error instead
-    /// of "not found".
+    /// of "not found". Their segments are sealed, because a file that grew again would give their ranges to a second owner.
     fn check_extents(&mut self) {
         for (key, slot) in self.state.index.iter().filter(|(_, slot)| slot.in_extent) {
             let offset = super::state::slot_offset(slot);
             let end = offset + u64::from(slot.length);
             if !self.state.extents.in_file(slot.segment, end) {
                 crate::reach!("extent-outside-its-file");
+                self.state.extents.seal(slot.segment);
                 let data_id = Some(key.data_id);
                 self.report.add(Damage {
                     segment: slot.segment,

@@ -25,7 +25,8 @@ fn an_extent_segment_of_length_0_grows_when_needed() {
     });
 }
 
-/// S21: too short for its published extents.
+/// S21: too short for its published extents. Once its space was no longer withheld, such a file used to take new extents
+/// beyond its end, and to hand out their ranges again when it grew.
 #[test]
 fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
     run(async |data| {
@@ -51,7 +52,10 @@ fn whole_extents_of_a_truncated_segment_are_read_and_the_others_fail() {
         expect(&store, 1, 70_000).await;
         assert!(store.shared().files.read(3, &second).await.is_err());
         store.delete(&[id(2)]).await.expect("delete");
+        store.end_withholding();
         put_large(&store, 3, 2, 70_000).await;
+        let third = store.locate(id(3), 0).expect("placed");
+        assert!(third.iter().all(|extent| extent.segment != first.segment));
         let store = reopen(store, data).await;
         assert_eq!(store.report().damaged, 0);
         expect(&store, 1, 70_000).await;
