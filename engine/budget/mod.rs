@@ -620,6 +620,10 @@ impl Drop for WaitGuard<'_> {
             .budget
             .ledger_mut()
             .dequeue(self.class, self.account, self.ticket);
+        debug_assert_eq!(
+            was_waiting,
+            self.budget.0.waiters.borrow().contains_key(&self.ticket)
+        );
         if was_waiting {
             // The waiter is dropped only after the table is no longer borrowed.
             let waiter = self.budget.0.waiters.borrow_mut().remove(&self.ticket);
@@ -633,6 +637,7 @@ impl Drop for WaitGuard<'_> {
 impl BudgetPermit {
     /// Charges the bytes to the holder, once the ledger has granted them.
     fn grant(&mut self) {
+        debug_assert!(!self.granted);
         self.granted = true;
         let held = self.holder.held(self.class);
         held.set(held.get() + self.bytes);

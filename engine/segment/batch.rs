@@ -40,7 +40,8 @@ impl<T> Default for Outcome<T> {
 
 impl<T: Clone> Outcome<T> {
     pub(super) fn set(&self, result: Result<T>) {
-        *self.result.borrow_mut() = Some(result);
+        let previous = self.result.replace(Some(result));
+        debug_assert!(previous.is_none(), "the outcome was already reported");
         self.waiters.wake_all();
     }
 
@@ -174,6 +175,10 @@ impl Batch {
     /// Puts the batch number and checksum on each record and returns the bytes to write, leaving an empty buffer.
     pub(super) fn finish(&mut self, salt: Salt, number: u32) -> Buf {
         let bytes = self.bytes() as u32;
+        debug_assert!(
+            bytes as usize <= MAX_BATCH_BYTES,
+            "recovery would refuse the batch"
+        );
         for (index, &start) in self.records.iter().enumerate() {
             let length = if index == 0 { bytes } else { 0 };
             RecordHeader::put_in_batch(&mut self.buf[start as usize..], salt, number, length);
@@ -234,6 +239,11 @@ impl Queue {
         };
         let offset = batch.push(record);
         pending(offset, &mut batch.pending);
+        debug_assert_eq!(
+            batch.pending.last().map(|pending| pending.entry.record),
+            Some(offset),
+            "each record needs an entry in the footer"
+        );
         if let Some(room) = room {
             batch.queue_permits.push(room);
         }

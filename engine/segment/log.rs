@@ -203,6 +203,14 @@ impl SharedStore {
         id
     }
 
+    /// Whether the accounts of the logs agree with the writer about the active segment.
+    fn is_in_step_with(&self, active: &ActiveSegment) -> bool {
+        let state = self.state.borrow();
+        state.logs.get(active.id).is_some_and(|log| {
+            log.stage == Stage::Active && PAGE_BYTES as u64 + log.used == active.tail
+        })
+    }
+
     /// Spawns a background task. Shutdown waits for it; the caller does not, because a sync task runs for as long as
     /// other writers request more syncs.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
@@ -380,9 +388,11 @@ async fn write(
     let Some(segment) = active.as_mut().filter(|active| active.fits(batch)) else {
         return Err(Error::Invalid("the batch is larger than a log segment"));
     };
+    debug_assert!(shared.is_in_step_with(segment));
     let offset = segment.tail;
     let bytes = batch.bytes();
     let buf = batch.finish(segment.salt(), segment.batch + 1);
+    debug_assert_eq!(buf.len() as u64, bytes);
     match write_synced(shared, &segment.file, buf, offset).await {
         Ok(()) => {
             segment.tail += bytes;
@@ -393,6 +403,7 @@ async fn write(
                 segment.entries.push(pending.entry);
             }
             shared.state.borrow_mut().logs.add_used(segment.id, bytes);
+            debug_assert!(shared.is_in_step_with(segment));
             Ok(BatchLocation {
                 segment: segment.id,
                 offset,
@@ -441,6 +452,7 @@ async fn rotate(
     active: &mut Option<ActiveSegment>,
     batch: &Batch,
 ) -> Result<()> {
+    let previous_id = active.as_ref().map(|full| full.id);
     if let Some(full) = active.take() {
         shared.pool.note_batches(full.batch, full.tail);
         shared
@@ -453,6 +465,10 @@ async fn rotate(
     let needed_bytes = batch.bytes() + io::align_up(batch.footer_bytes()) + 2 * PAGE_BYTES as u64;
     let min_bytes = needed_bytes.min(shared.config.sizes.log_segment_bytes);
     let prepared = shared.take_prepared(min_bytes).await?;
+    debug_assert!(
+        previous_id < Some(prepared.id),
+        "logs are replayed in the order of their ids"
+    );
     shared.state.borrow_mut().logs.add(
         prepared.id,
         prepared.generation,

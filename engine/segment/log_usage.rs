@@ -31,6 +31,20 @@ pub(super) enum Stage {
     Dead,
 }
 
+impl Stage {
+    fn may_become(self, next: Stage) -> bool {
+        use Stage::{Active, Compacting, Damaged, Dead, Sealed, Sealing, Unsealed};
+        match self {
+            Active => matches!(next, Sealing | Unsealed),
+            Sealing => matches!(next, Sealed | Unsealed),
+            // Only recovery makes a choice other than compaction.
+            Sealed | Unsealed => matches!(next, Compacting | Active | Sealing | Unsealed),
+            Compacting => matches!(next, Dead | Damaged | Sealed | Unsealed),
+            Damaged | Dead => false,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct LogSegment {
     pub(super) generation: u32,
@@ -105,7 +119,8 @@ impl Logs {
         let old = self.segments.insert(id, segment);
         assert!(old.is_none(), "log segment {id} was added twice");
         self.length += length;
-        self.set_stage(id, stage);
+        debug_assert_ne!(stage, Stage::Dead);
+        self.change(id, |segment| segment.stage = stage);
     }
 
     pub(super) fn get(&self, id: u32) -> Option<&LogSegment> {
@@ -137,6 +152,7 @@ impl Logs {
         let rank = segment.rank();
         self.damaged -= usize::from(segment.stage == Stage::Damaged);
         change(segment);
+        debug_assert!(segment.stage != Stage::Dead || segment.live == 0);
         self.damaged += usize::from(segment.stage == Stage::Damaged);
         self.used = self.used - old_used + segment.used;
         self.needed = self.needed - old_needed + segment.needed();
@@ -152,11 +168,12 @@ impl Logs {
     }
 
     pub(super) fn set_stage(&mut self, id: u32, stage: Stage) {
-        self.change(id, |segment| segment.stage = stage);
+        self.change(id, |segment| {
+            let old = std::mem::replace(&mut segment.stage, stage);
+            debug_assert!(old.may_become(stage), "segment {id}: {old:?} to {stage:?}");
+        });
         if stage == Stage::Dead {
             self.dead.insert(id);
-        } else {
-            self.dead.remove(&id);
         }
     }
 
@@ -171,6 +188,7 @@ impl Logs {
         self.shadowed.remove(&id);
         self.dead.remove(&id);
         let removed = self.segments.remove(&id)?;
+        debug_assert_eq!(removed.pins, 0, "segment {id} is still being read");
         self.length -= removed.length;
         for witness in &removed.witnesses {
             if let Some(filed) = self.tombstones.get_mut(witness) {
@@ -358,6 +376,7 @@ mod tests {
             logs.add_used(id, 100);
             logs.add_live(id, live);
         }
+        logs.set_stage(4, Stage::Compacting);
         logs.set_stage(4, Stage::Damaged);
         assert_eq!(logs.totals().damaged_segments, 1);
         assert_eq!(logs.victim(50), Some(3));

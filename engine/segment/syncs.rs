@@ -47,6 +47,7 @@ impl Syncs {
     /// Returns the next round to run, after the current round has ended.
     fn next(&self, segment: u32) -> Option<Round> {
         let mut running = self.0.borrow_mut();
+        debug_assert!(running.contains_key(&segment));
         let next = running.get_mut(&segment).and_then(Option::take);
         if next.is_none() {
             running.remove(&segment);

@@ -91,6 +91,10 @@ impl Ledger {
         self.accounts.get(&account).copied().unwrap_or(0)
     }
 
+    fn held_by_credential(&self, credential: u64) -> usize {
+        self.credentials.get(&credential).copied().unwrap_or(0)
+    }
+
     /// Returns the mean of the body bytes over the accounts that hold any.
     pub(super) fn fair_share(&self) -> usize {
         let holders = self.accounts.values().filter(|held| **held > 0).count();
@@ -116,6 +120,7 @@ impl Ledger {
             *self.accounts.entry(account).or_default() += bytes;
             *self.credentials.entry(account.credential).or_default() += bytes;
         }
+        debug_assert!(self.is_consistent(account));
     }
 
     /// Releases `bytes`.
@@ -131,10 +136,25 @@ impl Ledger {
             *account_bytes -= bytes;
             *credential_bytes -= bytes;
         }
+        debug_assert!(self.is_consistent(account));
+    }
+
+    /// Whether the limits hold, and the bytes of an account are part of its credential's and of the total.
+    fn is_consistent(&self, account: Account) -> bool {
+        let bodies = self.held(Class::Small) + self.held(Class::Large);
+        let large_limit = self.memory.bodies - self.memory.scale(SMALL_RESERVE_BYTES);
+        let credential_bytes = self.held_by_credential(account.credential);
+        self.held(Class::Input) <= self.memory.input
+            && self.held(Class::Space) <= SPACE_BUDGET_BYTES
+            && self.held(Class::Large) <= large_limit
+            && self.held_by(account) <= credential_bytes
+            && credential_bytes <= bodies
+            && bodies <= self.memory.bodies
     }
 
     /// Queues a request. [`Ledger::next`] returns its ticket when it is served.
     pub(super) fn queue(&mut self, class: Class, account: Account, bytes: usize) -> u64 {
+        debug_assert_ne!(class, Class::Space, "nothing serves such a waiter");
         self.last_ticket += 1;
         self.waiting_bytes[class as usize] += bytes;
         let waiting = Waiting {
@@ -162,6 +182,7 @@ impl Ledger {
         if queue.is_empty() {
             self.queues[class as usize].remove(&account);
         }
+        debug_assert!(!self.queues[class as usize].is_empty() || self.waiting(class) == 0);
         true
     }
 
@@ -178,11 +199,7 @@ impl Ledger {
             .iter()
             .filter_map(|(account, queue)| Some((*account, *queue.front()?)))
             .min_by_key(|(account, waiting)| {
-                let credential_bytes = self
-                    .credentials
-                    .get(&account.credential)
-                    .copied()
-                    .unwrap_or(0);
+                let credential_bytes = self.held_by_credential(account.credential);
                 (credential_bytes, self.held_by(*account), waiting.ticket)
             })?;
         if bytes > self.free(class) {

@@ -33,6 +33,13 @@ impl FreeRanges {
         if length == 0 {
             return;
         }
+        debug_assert!(
+            self.by_address
+                .range((segment, offset)..(segment, offset + length))
+                .next()
+                .is_none(),
+            "free ranges must not overlap"
+        );
         if let Some((&(_, previous_offset), &previous_length)) = self
             .by_address
             .range((segment, 0)..(segment, offset))
@@ -51,6 +58,7 @@ impl FreeRanges {
         self.by_address.insert((segment, offset), length);
         self.by_length.insert((length, segment, offset));
         self.bytes += length;
+        debug_assert_eq!(self.by_address.len(), self.by_length.len());
     }
 
     /// Removes the range that begins at an address. Returns its length; 0 if there is none.

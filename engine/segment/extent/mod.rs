@@ -68,6 +68,12 @@ impl Segment {
     fn is_usable(&self) -> bool {
         !self.missing && !self.sealed && !self.withheld
     }
+
+    /// Whether any part of a range is taken.
+    fn overlaps_taken(&self, offset: u64, length: u64) -> bool {
+        let last = self.taken.range(..offset + length).next_back();
+        last.is_some_and(|(start, taken)| start + taken.length > offset)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -158,6 +164,13 @@ impl Extents {
         }
     }
 
+    /// Whether a range may be in a free list.
+    fn is_untaken(&self, range: Reservation) -> bool {
+        self.segments
+            .get(&range.segment)
+            .is_some_and(|segment| !segment.overlaps_taken(range.offset, range.length))
+    }
+
     fn taken_mut(&mut self, segment: u32, offset: u64) -> Option<&mut TakenRange> {
         self.segments.get_mut(&segment)?.taken.get_mut(&offset)
     }
@@ -192,6 +205,7 @@ impl Extents {
         let Reservation {
             segment, offset, ..
         } = self.usable.backed.take(length, length)?;
+        debug_assert!(self.in_file(segment, offset + length));
         self.last_reservation += 1;
         self.take(
             segment,
@@ -215,6 +229,7 @@ impl Extents {
 
     /// Adds a free range that has space on disk.
     pub(super) fn add_backed(&mut self, range: Reservation) {
+        debug_assert!(self.is_untaken(range), "{range:?} is taken");
         self.free_space(range.segment)
             .backed
             .add(range.segment, range.offset, range.length);
@@ -222,6 +237,7 @@ impl Extents {
 
     /// Adds a free range that may have no space on disk.
     pub(super) fn add_sparse(&mut self, range: Reservation) {
+        debug_assert!(self.is_untaken(range), "{range:?} is taken");
         self.free_space(range.segment)
             .sparse
             .add(range.segment, range.offset, range.length);
@@ -229,6 +245,7 @@ impl Extents {
 
     fn take(&mut self, segment: u32, offset: u64, length: u64, state: RangeState) {
         if let Some(segment) = self.segments.get_mut(&segment) {
+            debug_assert!(!segment.overlaps_taken(offset, length));
             let old = segment.taken.insert(
                 offset,
                 TakenRange {
@@ -254,6 +271,7 @@ impl Extents {
     pub(super) fn grow(&mut self, id: u32, new_length: u64) {
         if let Some(segment) = self.segments.get_mut(&id) {
             let old_length = std::mem::replace(&mut segment.file_bytes, new_length);
+            debug_assert!(!segment.overlaps_taken(old_length, new_length - old_length));
             self.free_space(id)
                 .backed
                 .add(id, old_length, new_length - old_length);
@@ -269,6 +287,7 @@ impl Extents {
 
     /// Notes that a free range at the end of a segment's file was cut off.
     pub(super) fn shrink(&mut self, tail: Reservation) {
+        debug_assert!(self.is_tail(tail) && self.is_untaken(tail));
         if let Some(segment) = self.segments.get_mut(&tail.segment) {
             segment.file_bytes = tail.offset;
         }
@@ -343,6 +362,7 @@ impl Extents {
 
     /// Notes that the publish record of a reserved range is about to be queued. Its writer can't release it any more.
     pub(super) fn publishing(&mut self, reservation: Reservation) {
+        debug_assert!(self.is_reserved(reservation));
         if let Some(taken) = self.taken_mut(reservation.segment, reservation.offset) {
             taken.state = RangeState::Publishing;
         }
@@ -353,6 +373,7 @@ impl Extents {
         let Some(taken) = self.taken_mut(segment, offset) else {
             return;
         };
+        debug_assert_eq!(taken.state, RangeState::Publishing);
         let used_bytes = align_up(length);
         assert!(
             used_bytes <= taken.length,
@@ -453,6 +474,7 @@ impl Extents {
         let Some(taken) = self.taken_mut(id, offset) else {
             return;
         };
+        debug_assert_eq!(taken.state, RangeState::Deleting);
         if taken.state == RangeState::Deleting {
             taken.state = RangeState::Deleted;
             crate::reach!("extent-deleted-while-read", taken.pins > 0);

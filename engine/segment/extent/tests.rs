@@ -54,6 +54,7 @@ fn free_ranges_join() {
 fn a_range_is_free_only_when_its_delete_is_durable_and_its_last_reader_has_finished() {
     let mut extents = grown(2);
     let at = extents.reserve(2 * PAGE).expect("room");
+    extents.publishing(at);
     extents.published(1, at.offset, 2 * PAGE, key(1), 7);
     assert!(!extents.release(at), "published");
     assert!(extents.pin(1, 0) && extents.pin(1, 0));
@@ -73,6 +74,7 @@ fn a_range_is_free_only_when_its_delete_is_durable_and_its_last_reader_has_finis
 fn a_reservation_that_was_published_does_not_release_its_successor() {
     let mut extents = grown(1);
     let first = extents.reserve(PAGE).expect("room");
+    extents.publishing(first);
     extents.published(1, first.offset, PAGE, key(1), 7);
     extents.begin_delete(1, first.offset);
     extents.end_delete(1, first.offset);
@@ -123,6 +125,7 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
 fn a_sealed_segment_takes_no_reservations_and_its_free_space_is_punched_out() {
     let mut extents = grown(10);
     let [kept, released] = [0, 1].map(|_| extents.reserve(2 * PAGE).expect("room"));
+    extents.publishing(kept);
     extents.published(1, kept.offset, 2 * PAGE, key(1), 7);
     extents.seal(1);
     assert!(extents.release(released));
@@ -173,6 +176,7 @@ proptest! {
                 3 if !reserved.is_empty() => {
                     let at = reserved.swap_remove(which.index(reserved.len()));
                     let length = at.length.min(pages * PAGE);
+                    extents.publishing(at);
                     extents.published(1, at.offset, length, key(1), 1);
                     published.push(Reservation { length, ..at });
                 }

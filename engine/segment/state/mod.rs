@@ -170,6 +170,7 @@ impl StoreState {
 
     /// Notes that one of a blob's copies is durable or has failed.
     fn copy_done(&mut self, data_id: DataId) {
+        debug_assert!(self.queued_copies.contains_key(&data_id));
         match self.queued_copies.get_mut(&data_id) {
             Some(copies @ 2..) => *copies -= 1,
             _ => {
