@@ -1,13 +1,15 @@
 //! Formats and parses the dates of HTTP and S3: RFC 9110's IMF-fixdate (and the two obsolete
 //! formats, for parsing only), ISO 8601 with milliseconds, and the basic format of `x-amz-date`.
-//! Formatting uses hand-written calendar arithmetic for speed, since a list page prints 1,000
-//! dates.
+//! The calendar is jiff's. Its formatters would be slower, and a list page prints 1,000 dates. Its
+//! parsers accept other spellings than S3 does, and refuse the last day of the year 9999.
 
+use jiff::Timestamp;
 use jiff::civil::DateTime;
+use jiff::tz::Offset;
 
 use super::head::parse_decimal;
 
-const DAYS: [&[u8; 3]; 7] = [b"Thu", b"Fri", b"Sat", b"Sun", b"Mon", b"Tue", b"Wed"];
+const DAYS: [&[u8; 3]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"];
 const MONTHS: [&[u8; 3]; 12] = [
     b"Jan", b"Feb", b"Mar", b"Apr", b"May", b"Jun", b"Jul", b"Aug", b"Sep", b"Oct", b"Nov", b"Dec",
 ];
@@ -15,44 +17,13 @@ const MONTHS: [&[u8; 3]; 12] = [
 /// The latest second that can be printed: the end of the year 9999. Later times print as this one.
 pub const LAST_SECOND: u64 = 253_402_300_799;
 
-struct Civil {
-    year: u32,
-    month: u32,
-    day: u32,
-    hour: u32,
-    minute: u32,
-    second: u32,
-    weekday: usize,
-}
-
-/// Converts seconds since 1970 to a date of the proleptic Gregorian calendar. It counts from 1
-/// March, so that the leap day comes last.
-fn civil(unix_s: u64) -> Civil {
-    let unix_s = unix_s.min(LAST_SECOND);
-    let days = (unix_s / 86_400) as u32;
-    let rest = (unix_s % 86_400) as u32;
-    // There are 719,468 days between 0000-03-01 and 1970-01-01; an era is 400 years.
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let month = if shifted_month < 10 {
-        shifted_month + 3
-    } else {
-        shifted_month - 9
-    };
-    Civil {
-        year: era * 400 + year_of_era + u32::from(month <= 2),
-        month,
-        day: day_of_year - (153 * shifted_month + 2) / 5 + 1,
-        hour: rest / 3_600,
-        minute: rest / 60 % 60,
-        second: rest % 60,
-        weekday: (days % 7) as usize,
-    }
+/// Converts seconds since 1970 to a date and time in UTC.
+#[inline]
+fn civil(unix_s: u64) -> DateTime {
+    // A `Timestamp` ends one offset before the year 9999 does, so go back by that offset first.
+    let earlier_s = unix_s.min(LAST_SECOND).cast_signed() - i64::from(Offset::MAX.seconds());
+    let earlier = Timestamp::from_second(earlier_s).unwrap_or(Timestamp::MAX);
+    Offset::MAX.to_datetime(earlier)
 }
 
 /// Converts a date and time to seconds since 1970; `None` if a field is out of range or the year is
@@ -75,7 +46,8 @@ fn unix(year: u32, month: u32, day: u32, (hour, minute, second): (u32, u32, u32)
 
 /// Writes the last digits of a number into `field`, with leading zeros.
 #[inline]
-fn write_digits(field: &mut [u8], mut number: u32) {
+fn write_digits(field: &mut [u8], number: impl Into<i16>) {
+    let mut number = number.into().cast_unsigned();
     for digit in field.iter_mut().rev() {
         *digit = b'0' + (number % 10) as u8;
         number /= 10;
@@ -86,13 +58,13 @@ fn write_digits(field: &mut [u8], mut number: u32) {
 pub fn http_date(unix_s: u64) -> [u8; 29] {
     let time = civil(unix_s);
     let mut out = *b"Thu, 01 Jan 1970 00:00:00 GMT";
-    out[..3].copy_from_slice(DAYS[time.weekday]);
-    write_digits(&mut out[5..7], time.day);
-    out[8..11].copy_from_slice(MONTHS[time.month as usize - 1]);
-    write_digits(&mut out[12..16], time.year);
-    write_digits(&mut out[17..19], time.hour);
-    write_digits(&mut out[20..22], time.minute);
-    write_digits(&mut out[23..25], time.second);
+    out[..3].copy_from_slice(DAYS[time.weekday().to_monday_zero_offset() as usize]);
+    write_digits(&mut out[5..7], time.day());
+    out[8..11].copy_from_slice(MONTHS[time.month() as usize - 1]);
+    write_digits(&mut out[12..16], time.year());
+    write_digits(&mut out[17..19], time.hour());
+    write_digits(&mut out[20..22], time.minute());
+    write_digits(&mut out[23..25], time.second());
     out
 }
 
@@ -105,13 +77,13 @@ pub fn http_date_string(unix_s: u64) -> String {
 pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
     let time = civil(unix_ms / 1000);
     let mut out = *b"1970-01-01T00:00:00.000Z";
-    write_digits(&mut out[..4], time.year);
-    write_digits(&mut out[5..7], time.month);
-    write_digits(&mut out[8..10], time.day);
-    write_digits(&mut out[11..13], time.hour);
-    write_digits(&mut out[14..16], time.minute);
-    write_digits(&mut out[17..19], time.second);
-    write_digits(&mut out[20..23], (unix_ms % 1000) as u32);
+    write_digits(&mut out[..4], time.year());
+    write_digits(&mut out[5..7], time.month());
+    write_digits(&mut out[8..10], time.day());
+    write_digits(&mut out[11..13], time.hour());
+    write_digits(&mut out[14..16], time.minute());
+    write_digits(&mut out[17..19], time.second());
+    write_digits(&mut out[20..23], (unix_ms % 1000) as i16);
     out
 }
 
@@ -120,12 +92,12 @@ pub fn iso8601_ms(unix_ms: u64) -> [u8; 24] {
 pub fn amz_date(unix_s: u64) -> [u8; 16] {
     let time = civil(unix_s);
     let mut out = *b"19700101T000000Z";
-    write_digits(&mut out[..4], time.year);
-    write_digits(&mut out[4..6], time.month);
-    write_digits(&mut out[6..8], time.day);
-    write_digits(&mut out[9..11], time.hour);
-    write_digits(&mut out[11..13], time.minute);
-    write_digits(&mut out[13..15], time.second);
+    write_digits(&mut out[..4], time.year());
+    write_digits(&mut out[4..6], time.month());
+    write_digits(&mut out[6..8], time.day());
+    write_digits(&mut out[9..11], time.hour());
+    write_digits(&mut out[11..13], time.minute());
+    write_digits(&mut out[13..15], time.second());
     out
 }
 
@@ -293,6 +265,7 @@ mod tests {
         assert_eq!(&iso8601_ms(unix_s * 1000 + 7), b"1994-11-06T08:49:37.007Z");
         assert_eq!(&amz_date(1_369_353_600), b"20130524T000000Z");
         assert_eq!(&http_date(951_782_400), b"Tue, 29 Feb 2000 00:00:00 GMT");
+        assert_eq!(&http_date(0), b"Thu, 01 Jan 1970 00:00:00 GMT");
         assert_eq!(&http_date(u64::MAX), b"Fri, 31 Dec 9999 23:59:59 GMT");
     }
 
@@ -335,8 +308,10 @@ mod tests {
         for day in 0..60_000 {
             let start = civil(day * 86_400);
             for years in [1, 4, 7, 100] {
-                let on = |month, day| unix(start.year + years, month, day, (0, 0, 0));
-                let end_s = on(start.month, start.day).or(on(3, 1)).unwrap();
+                let on = |month, day| unix(start.year() as u32 + years, month, day, (0, 0, 0));
+                let end_s = on(start.month() as u32, start.day() as u32)
+                    .or(on(3, 1))
+                    .unwrap();
                 let retention = raft::state::record::DefaultRetention {
                     years,
                     ..Default::default()
