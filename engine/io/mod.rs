@@ -23,6 +23,7 @@ mod wait_queue;
 
 pub use executor_kind::ExecutorKind;
 pub use fallback::Fallback;
+pub use futures_lite::future::yield_now;
 #[cfg(fuzzing)]
 pub use host::tls;
 pub use machine::{
@@ -40,9 +41,7 @@ use native as machine;
 pub use pacer::{Pacer, Writer, Writers};
 #[cfg(sim)]
 use sim as machine;
-pub use sync::{
-    Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot, yield_now,
-};
+pub use sync::{Canceled, Event, OneshotReceiver, OneshotSender, Permit, Semaphore, oneshot};
 pub use time::{Elapsed, Instant, timeout};
 pub use wait_queue::WaitQueue;
 

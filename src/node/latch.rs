@@ -1,7 +1,8 @@
 //! A one-shot latch: tasks on any core or thread can wait until it is opened, after which it stays open.
 
-use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use tokio::sync::SetOnce;
 
 /// Opens its latch when dropped.
 pub struct Opener(Latch);
@@ -14,10 +15,7 @@ impl Drop for Opener {
 
 /// Usable on any core; cheap to clone.
 #[derive(Clone)]
-pub struct Latch {
-    sender: Arc<Mutex<Option<flume::Sender<Infallible>>>>,
-    receiver: flume::Receiver<Infallible>,
-}
+pub struct Latch(Arc<SetOnce<()>>);
 
 /// Creates a closed latch and its opener.
 pub fn latch() -> (Opener, Latch) {
@@ -28,27 +26,22 @@ pub fn latch() -> (Opener, Latch) {
 impl Latch {
     /// Creates a latch that stays closed until [`Latch::open`] is called.
     pub fn closed() -> Latch {
-        let (sender, receiver) = flume::bounded(1);
-        Latch {
-            sender: Arc::new(Mutex::new(Some(sender))),
-            receiver,
-        }
+        Latch(Arc::default())
     }
 
     /// Opens the latch, unless it is open already.
     pub fn open(&self) {
-        *self.sender.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.0.set(()).ok();
     }
 
     /// Whether the latch is open.
     pub fn is_open(&self) -> bool {
-        self.receiver.is_disconnected()
+        self.0.initialized()
     }
 
     /// Waits until the latch is open.
     pub async fn wait(&self) {
-        // Nothing is ever sent. Closing the channel wakes all receivers.
-        let _ = self.receiver.recv_async().await;
+        self.0.wait().await;
     }
 }
 
