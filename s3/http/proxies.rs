@@ -7,25 +7,23 @@
 //! untrusted peer are never read.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use smallvec::SmallVec;
 
 use crate::limits::PROXY_HOPS_MAX;
 
 /// A network in CIDR notation: an address and a prefix length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cidr {
-    network: IpAddr,
-    prefix: u8,
-}
+pub struct Cidr(IpNet);
 
 impl Cidr {
     /// Whether the network contains an address. An IPv4 address counts as IPv4 also in its
     /// IPv6-mapped form, in which a dual-stack listener sees it.
     pub fn contains(&self, address: IpAddr) -> bool {
-        masked(address.to_canonical(), self.prefix) == Some(self.network)
+        self.0.contains(&address.to_canonical())
     }
 
     /// Parses a network of a policy, which may have host bits or the prefix length 0.
@@ -39,31 +37,13 @@ impl Cidr {
             Some(bits) => bits.parse().ok()?,
             None => address_bits(address),
         };
-        let network = masked(address, prefix)?;
-        Some(Cidr { network, prefix })
+        Some(Cidr(IpNet::new(address, prefix).ok()?.trunc()))
     }
 
     /// Whether AWS would regard a policy for this network as not public.
     pub(crate) fn is_narrow(&self) -> bool {
-        self.prefix >= if self.network.is_ipv4() { 8 } else { 32 }
+        self.0.prefix_len() >= if self.0.addr().is_ipv4() { 8 } else { 32 }
     }
-}
-
-/// Clears all but the first `prefix` bits of an address; `None` if `prefix` is longer than the
-/// address.
-fn masked(address: IpAddr, prefix: u8) -> Option<IpAddr> {
-    let host_bits = u32::from(address_bits(address).checked_sub(prefix)?);
-    // With the prefix length 0 the shift overflows, and the mask is empty.
-    Some(match address {
-        IpAddr::V4(ip) => {
-            let mask = u32::MAX.checked_shl(host_bits).unwrap_or(0);
-            IpAddr::V4((ip.to_bits() & mask).into())
-        }
-        IpAddr::V6(ip) => {
-            let mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
-            IpAddr::V6(Ipv6Addr::from_bits(ip.to_bits() & mask))
-        }
-    })
 }
 
 /// Why a string is not a valid network of trusted proxies.
@@ -94,7 +74,7 @@ impl fmt::Display for CidrError {
             CidrError::HostBits { address, network } => write!(
                 f,
                 "{address} has host bits set for /{}: use {network}",
-                network.prefix
+                network.0.prefix_len()
             ),
         }
     }
@@ -134,30 +114,26 @@ impl FromStr for Cidr {
             Some(bits) => parse_prefix(bits).ok_or(CidrError::Malformed)?,
             None => address_bits(address),
         };
-        let mut network = masked(address, prefix).ok_or(CidrError::Malformed)?;
         // `contains` compares an IPv4-mapped address as IPv4, so store such a network as IPv4 too.
         if address.is_ipv6() && address.to_canonical().is_ipv4() && prefix >= 96 {
             address = address.to_canonical();
-            network = network.to_canonical();
             prefix -= 96;
         }
         if prefix == 0 {
             return Err(CidrError::MatchesEveryone);
         }
-        let cidr = Cidr { network, prefix };
-        if network != address {
-            return Err(CidrError::HostBits {
-                address,
-                network: cidr,
-            });
+        let given = IpNet::new(address, prefix).map_err(|_| CidrError::Malformed)?;
+        let network = Cidr(given.trunc());
+        if network.0 != given {
+            return Err(CidrError::HostBits { address, network });
         }
-        Ok(cidr)
+        Ok(network)
     }
 }
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.network, self.prefix)
+        self.0.fmt(f)
     }
 }
 
