@@ -9,11 +9,13 @@ use std::sync::Arc;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation of the shard store failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// An invalid argument, such as a length over its limit or an empty list.
+    #[error("invalid call: {0}")]
     Invalid(&'static str),
     /// A blob is larger than a node can store.
+    #[error("blob size {size} exceeds the limit of {max} bytes")]
     TooLarge {
         /// The size of the blob with its block trailers, bytes.
         size: u64,
@@ -21,22 +23,31 @@ pub enum Error {
         max: u64,
     },
     /// The requested shard is not stored here.
+    #[error("shard not found")]
     NotFound,
     /// There is no disk space for new data. Deletes still work, and free space.
+    #[error("out of disk space: delete objects or add disk space")]
     Full,
     /// Temporarily unavailable; the same call may succeed later.
+    #[error("temporarily unavailable: {0}")]
     Busy(&'static str),
     /// A disk of this node does not respond. Like [`Error::Busy`], this may be temporary.
+    #[error("temporarily unavailable: a disk of this node does not respond")]
     DiskStalled,
     /// The store is shutting down.
+    #[error("the store is shutting down")]
     Closed,
     /// The peer node is unreachable.
+    #[error("a peer node is unreachable")]
     Unreachable,
     /// Stored data is corrupt.
-    Corrupt(Corrupt),
+    #[error("stored data is corrupt: {0}")]
+    Corrupt(#[from] Corrupt),
     /// Stored bytes or a peer's message come from a newer version, or use a feature that this version lacks.
+    #[error("this version of Hamster does not support {0}; upgrade this node")]
     Unsupported(&'static str),
     /// An I/O error from the operating system.
+    #[error("cannot {during}: {message}")]
     Io {
         /// The operation that failed.
         during: IoOperation,
@@ -74,21 +85,28 @@ pub enum IoOperation {
 }
 
 /// How stored bytes fail their checks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Corrupt {
     /// There are fewer bytes than the structure needs.
+    #[error("truncated")]
     Short,
     /// The magic bytes are wrong.
+    #[error("wrong magic bytes")]
     Magic,
     /// A header's checksum does not match.
+    #[error("header checksum mismatch")]
     Header,
     /// A body's checksum does not match.
+    #[error("body checksum mismatch")]
     Body,
     /// A block's checksum does not match, or its trailer is impossible.
+    #[error("bad checksum or trailer in block {0}")]
     Block(u32),
     /// A field holds an impossible value, though the checksum matches.
+    #[error("invalid {0}")]
     Field(&'static str),
     /// The disk cannot read the bytes back.
+    #[error("the disk returned a read error")]
     Unreadable,
 }
 
@@ -112,41 +130,6 @@ impl Error {
     }
 }
 
-impl From<Corrupt> for Error {
-    fn from(corrupt: Corrupt) -> Error {
-        Error::Corrupt(corrupt)
-    }
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Error::Invalid(what) => write!(f, "invalid call: {what}"),
-            Error::NotFound => f.write_str("shard not found"),
-            Error::Full => f.write_str("out of disk space: delete objects or add disk space"),
-            Error::Busy(why) => write!(f, "temporarily unavailable: {why}"),
-            Error::DiskStalled => {
-                f.write_str("temporarily unavailable: a disk of this node does not respond")
-            }
-            Error::Closed => f.write_str("the store is shutting down"),
-            Error::Unreachable => f.write_str("a peer node is unreachable"),
-            Error::Corrupt(corrupt) => write!(f, "stored data is corrupt: {corrupt}"),
-            Error::Unsupported(what) => {
-                write!(
-                    f,
-                    "this version of Hamster does not support {what}; upgrade this node"
-                )
-            }
-            Error::TooLarge { size, max } => {
-                write!(f, "blob size {size} exceeds the limit of {max} bytes")
-            }
-            Error::Io {
-                during, message, ..
-            } => write!(f, "cannot {during}: {message}"),
-        }
-    }
-}
-
 impl fmt::Display for IoOperation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -155,20 +138,3 @@ impl fmt::Display for IoOperation {
         })
     }
 }
-
-impl fmt::Display for Corrupt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Corrupt::Short => f.write_str("truncated"),
-            Corrupt::Magic => f.write_str("wrong magic bytes"),
-            Corrupt::Header => f.write_str("header checksum mismatch"),
-            Corrupt::Body => f.write_str("body checksum mismatch"),
-            Corrupt::Block(index) => write!(f, "bad checksum or trailer in block {index}"),
-            Corrupt::Field(name) => write!(f, "invalid {name}"),
-            Corrupt::Unreadable => f.write_str("the disk returned a read error"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
-impl std::error::Error for Corrupt {}

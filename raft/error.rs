@@ -6,11 +6,13 @@
 use std::fmt;
 
 /// Why a call into the metadata layer failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// A bucket name or object key can't be part of a row key: it is empty, too long, or contains a NUL.
+    #[error("invalid name: {0}")]
     InvalidName(&'static str),
     /// A command is longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
+    #[error("command size {bytes} exceeds the limit of {limit} bytes: split the request")]
     TooLarge {
         /// The command's encoded length.
         bytes: usize,
@@ -18,16 +20,28 @@ pub enum Error {
         limit: usize,
     },
     /// The metadata is temporarily unavailable. The call had no effect and can be retried.
+    #[error("metadata is temporarily unavailable ({0}): try again")]
     Unavailable(&'static str),
     /// The outcome of the command is unknown. It takes effect before every later command and read, or never.
+    #[error("the command's outcome is not known yet: try again")]
     OutcomeUnknown,
     /// The command was applied or cancelled, but this node caught up from a snapshot and so missed its outcome.
+    #[error(
+        "the command's outcome was lost while this node caught up: check whether the command \
+         took effect"
+    )]
     OutcomeLost,
     /// The shard store failed to store the blob that belongs to a command.
+    #[error(transparent)]
     Bytes(engine::shard::Error),
     /// The metadata store failed and accepts no more writes; the process must restart.
+    #[error("the metadata store failed ({0}): check the disk, then restart")]
     Store(String),
     /// A thread of the metadata layer cannot be started.
+    #[error(
+        "cannot start the thread {name} ({cause}): free memory or raise the limit on threads \
+         (`ulimit -u`, or TasksMax in systemd), then restart"
+    )]
     Thread {
         /// The thread's name.
         name: String,
@@ -35,10 +49,16 @@ pub enum Error {
         cause: String,
     },
     /// openraft failed or has stopped. The cause may be an I/O error of the log or the store.
+    #[error("Raft failed ({0}): restart the node; after an I/O error, check its disk first")]
     Raft(String),
     /// The node can't run on this data directory. The message gives the operator's next step.
+    #[error("{0}")]
     Refused(String),
     /// The cluster uses a [generation](crate::state::generation) that this binary does not support.
+    #[error(
+        "{NEWER_GENERATION} {needed}, but this binary supports only up to generation \
+         {supported}: start a later version of Hamster"
+    )]
     TooOld {
         /// The generation of the data.
         needed: u32,
@@ -46,16 +66,25 @@ pub enum Error {
         supported: u32,
     },
     /// The command needs this generation, which some member does not support yet. It had no effect.
+    #[error(
+        "this operation needs generation {0}, which some members do not support: finish the \
+         upgrade (see `hamster status`)"
+    )]
     UpgradeIncomplete(u32),
     /// The files of the metadata store cannot be read or written. A rebuild cures that.
+    #[error("the metadata store is damaged ({0})")]
     StoreDamaged(String),
     /// The disk of the metadata store has no room for more files.
+    #[error("the disk of the data directory is full: free some space")]
     StoreFull,
     /// The rows can be read, but contradict each other or those of the other members.
+    #[error("the metadata is inconsistent ({0})")]
     Inconsistent(String),
     /// The log and the checkpoints of this data directory do not suffice to rebuild the store.
+    #[error("{0}: {RESTORE_ADVICE}")]
     Lost(String),
     /// Stored or received bytes are corrupt, or were written by a later version.
+    #[error("corrupt {what}: {why}")]
     Corrupt {
         /// The item that was being read.
         what: &'static str,
@@ -63,65 +92,6 @@ pub enum Error {
         why: &'static str,
     },
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::InvalidName(why) => write!(f, "invalid name: {why}"),
-            Self::TooLarge { bytes, limit } => {
-                write!(
-                    f,
-                    "command size {bytes} exceeds the limit of {limit} bytes: split the request"
-                )
-            }
-            Self::Unavailable(why) => {
-                write!(f, "metadata is temporarily unavailable ({why}): try again")
-            }
-            Self::OutcomeLost => {
-                write!(
-                    f,
-                    "the command's outcome was lost while this node caught up: check whether the \
-                     command took effect"
-                )
-            }
-            Self::OutcomeUnknown => write!(f, "the command's outcome is not known yet: try again"),
-            Self::Bytes(error) => error.fmt(f),
-            Self::Store(why) => write!(
-                f,
-                "the metadata store failed ({why}): check the disk, then restart"
-            ),
-            Self::Thread { name, cause } => write!(
-                f,
-                "cannot start the thread {name} ({cause}): free memory or raise the limit on \
-                 threads (`ulimit -u`, or TasksMax in systemd), then restart"
-            ),
-            Self::Raft(why) => write!(
-                f,
-                "Raft failed ({why}): restart the node; after an I/O error, check its disk first"
-            ),
-            Self::Refused(why) => f.write_str(why),
-            Self::TooOld { needed, supported } => write!(
-                f,
-                "{NEWER_GENERATION} {needed}, but this binary supports only up to \
-                 generation {supported}: start a later version of Hamster"
-            ),
-            Self::UpgradeIncomplete(needed) => write!(
-                f,
-                "this operation needs generation {needed}, which some members do not support: \
-                 finish the upgrade (see `hamster status`)"
-            ),
-            Self::StoreDamaged(why) => write!(f, "the metadata store is damaged ({why})"),
-            Self::StoreFull => {
-                f.write_str("the disk of the data directory is full: free some space")
-            }
-            Self::Inconsistent(why) => write!(f, "the metadata is inconsistent ({why})"),
-            Self::Lost(why) => write!(f, "{why}: {RESTORE_ADVICE}"),
-            Self::Corrupt { what, why } => write!(f, "corrupt {what}: {why}"),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// The reason for [`Error::Unavailable`] during a shutdown.
 pub const STOPPING: &str = "the node is stopping";

@@ -62,14 +62,9 @@ impl Sub<Instant> for Instant {
 }
 
 /// A deadline passed before the future was ready.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("deadline elapsed")]
 pub struct Elapsed;
-
-impl std::fmt::Display for Elapsed {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("deadline elapsed")
-    }
-}
 
 /// Waits for `future`, for at most `duration` after its first poll. The future is dropped when the time is up.
 pub async fn timeout<F: Future>(duration: Duration, future: F) -> Result<F::Output, Elapsed> {

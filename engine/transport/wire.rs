@@ -11,7 +11,7 @@
 //!
 //! The header is validated before memory is allocated for the body. Higher layers define the kinds and their bodies.
 
-use std::{fmt, io};
+use std::io;
 
 use crate::hash::Crc32c;
 use crate::io::Stream;
@@ -23,44 +23,27 @@ pub const VERSION: u16 = 3;
 pub const HEAD_BYTES: usize = 16;
 
 /// Why a received message is invalid.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// The magic is wrong: the peer speaks another protocol.
+    #[error("the peer does not speak Hamster's cluster protocol")]
     Magic,
     /// The version is unknown: the peer is newer or broken.
+    #[error("the peer speaks protocol version {0}, not {VERSION}")]
     Version(u16),
     /// A kind that is not known, or not expected here.
+    #[error("the peer sent a message of unknown kind {0}")]
     Kind(u16),
     /// The body exceeds the length limit.
+    #[error("the peer's {0}-byte message exceeds the size limit")]
     TooLong(u32),
     /// The checksum does not match.
+    #[error("checksum mismatch in a received message")]
     Checksum,
     /// The body does not decode as the type for its kind.
+    #[error("cannot decode the body of a received message")]
     Body,
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Magic => out.write_str("the peer does not speak Hamster's cluster protocol"),
-            Self::Version(version) => {
-                write!(
-                    out,
-                    "the peer speaks protocol version {version}, not {VERSION}"
-                )
-            }
-            Self::Kind(kind) => write!(out, "the peer sent a message of unknown kind {kind}"),
-            Self::TooLong(length) => write!(
-                out,
-                "the peer's {length}-byte message exceeds the size limit"
-            ),
-            Self::Checksum => out.write_str("checksum mismatch in a received message"),
-            Self::Body => out.write_str("cannot decode the body of a received message"),
-        }
-    }
-}
-
-impl std::error::Error for Fault {}
 
 impl From<Fault> for io::Error {
     fn from(fault: Fault) -> io::Error {

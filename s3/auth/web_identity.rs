@@ -104,27 +104,15 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
 }
 
 /// Why a JSON Web Key Set cannot be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum KeySetError {
     /// The text is not a key set.
+    #[error("it is not a JSON Web Key Set: {0}")]
     Malformed(serde_json::Error),
     /// The set has no public signature key, or too many. Holds their number.
+    #[error("it has {0} public signature keys, but must have 1 to {KEYS_MAX}")]
     KeyCount(usize),
 }
-
-impl fmt::Display for KeySetError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            KeySetError::Malformed(error) => write!(f, "it is not a JSON Web Key Set: {error}"),
-            KeySetError::KeyCount(count) => write!(
-                f,
-                "it has {count} public signature keys, but must have 1 to {KEYS_MAX}"
-            ),
-        }
-    }
-}
-
-impl std::error::Error for KeySetError {}
 
 /// The claims of a verified token.
 #[derive(Deserialize)]

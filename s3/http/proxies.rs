@@ -47,13 +47,16 @@ impl Cidr {
 }
 
 /// Why a string is not a valid network of trusted proxies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CidrError {
     /// The text is not in CIDR notation.
+    #[error("expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32")]
     Malformed,
     /// The prefix length is 0, so the network contains every address.
+    #[error("/0 would let every client spoof its address: give the network of the proxies")]
     MatchesEveryone,
     /// The address has bits set beyond the prefix.
+    #[error("{address} has host bits set for /{}: use {network}", .network.0.prefix_len())]
     HostBits {
         /// The address as given.
         address: IpAddr,
@@ -61,26 +64,6 @@ pub enum CidrError {
         network: Cidr,
     },
 }
-
-impl fmt::Display for CidrError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CidrError::Malformed => f.write_str(
-                "expected a network in CIDR notation, such as 10.0.0.0/8 or 2001:db8::/32",
-            ),
-            CidrError::MatchesEveryone => f.write_str(
-                "/0 would let every client spoof its address: give the network of the proxies",
-            ),
-            CidrError::HostBits { address, network } => write!(
-                f,
-                "{address} has host bits set for /{}: use {network}",
-                network.0.prefix_len()
-            ),
-        }
-    }
-}
-
-impl std::error::Error for CidrError {}
 
 /// Splits `address/bits`. The prefix length is optional.
 fn split_prefix(text: &str) -> (&str, Option<&str>) {

@@ -5,8 +5,6 @@
 //! bucket. Everything else under these paths is S3, so signed requests can still reach a bucket of
 //! that name.
 
-use std::fmt;
-
 use crate::http::head::{Method, RequestHead};
 use crate::name::BucketName;
 use crate::route::bucket_of_host;
@@ -19,19 +17,12 @@ const PATH_BYTES_MAX: usize = 128;
 pub struct HealthPath(String);
 
 /// The error for a path that cannot be a [`HealthPath`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the path must start with '/' and have only letters, digits and -._~ between slashes, \
+     e.g. /-/health"
+)]
 pub struct InvalidHealthPath;
-
-impl fmt::Display for InvalidHealthPath {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(
-            "the path must start with '/' and have only letters, digits and -._~ between \
-             slashes, e.g. /-/health",
-        )
-    }
-}
-
-impl std::error::Error for InvalidHealthPath {}
 
 /// The type of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,18 +5,23 @@
 use std::fmt;
 
 /// An error, classified by exit code.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The command line or an environment variable is invalid: exit code 2.
+    #[error("{0}")]
     Usage(String),
     /// The machine, a file or another process prevents the start, or a node cannot be asked: exit code 3.
+    #[error("{0}")]
     Refused(String),
     /// A stored file is lost, corrupt or unreadable: exit code 3. The message has no next step yet,
     /// because that depends on the file and on the cluster.
+    #[error("{0}")]
     Damaged(String),
     /// An operation failed at run time: exit code 1.
+    #[error("{0}")]
     Failed(String),
     /// The command ran and has printed a negative result, as `can-stop` may: exit code 1.
+    #[error("")]
     No,
 }
 
@@ -53,20 +58,6 @@ impl Error {
         }
     }
 }
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Usage(message)
-            | Self::Refused(message)
-            | Self::Damaged(message)
-            | Self::Failed(message) => out.write_str(message),
-            Self::No => Ok(()),
-        }
-    }
-}
-
-impl std::error::Error for Error {}
 
 /// Prints a non-fatal message for the operator to standard error, on one line.
 pub fn note(text: fmt::Arguments<'_>) {

@@ -18,7 +18,7 @@
 //!
 //! Integers are little-endian. The bulk is a message's data payload: blocks, which have their own checksums.
 
-use std::{fmt, io};
+use std::io;
 
 use crate::hash::Crc32c;
 use crate::limits::{LINK_BODY_BYTES, LINK_WINDOW_BYTES, LINK_WINDOW_MAX_BYTES};
@@ -71,41 +71,30 @@ pub struct Head {
 }
 
 /// A violation of the link protocol by the peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Fault {
     /// A frame of an unknown type.
+    #[error("the peer sent a frame of unknown type {0}")]
     Type(u8),
     /// A body above the length limit.
+    #[error("the peer sent a message above the size limit")]
     TooLong,
     /// The checksum does not match.
+    #[error("checksum mismatch in a received frame")]
     Checksum,
     /// A frame that is invalid in the channel's current state.
+    #[error("the peer sent a frame out of sequence")]
     Order,
     /// More open channels than allowed.
+    #[error("the peer opened more channels than allowed")]
     Channels,
     /// More bytes than the flow-control window of the channel or link allows.
+    #[error("the peer exceeded the flow-control window")]
     Window,
     /// The peer keeps sending but does not read.
+    #[error("the peer keeps sending but does not read")]
     Unread,
 }
-
-impl fmt::Display for Fault {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            Fault::Type(number) => {
-                return write!(out, "the peer sent a frame of unknown type {number}");
-            }
-            Fault::TooLong => "the peer sent a message above the size limit",
-            Fault::Checksum => "checksum mismatch in a received frame",
-            Fault::Order => "the peer sent a frame out of sequence",
-            Fault::Channels => "the peer opened more channels than allowed",
-            Fault::Window => "the peer exceeded the flow-control window",
-            Fault::Unread => "the peer keeps sending but does not read",
-        })
-    }
-}
-
-impl std::error::Error for Fault {}
 
 impl From<Fault> for io::Error {
     fn from(fault: Fault) -> io::Error {

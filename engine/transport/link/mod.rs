@@ -23,11 +23,11 @@ mod task;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::future::poll_fn;
+use std::io;
 use std::ops::{AddAssign, Deref};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 pub use frame::Fault;
 use table::{Outgoing, Table};
@@ -94,30 +94,21 @@ impl Deref for Bulk {
 }
 
 /// Why nothing more can be sent to a channel, or received from it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum End {
     /// The other end has sent its last message.
+    #[error("the other node has finished sending")]
     Finished,
     /// The other end has dropped the channel.
+    #[error("the other node has closed the channel")]
     Dropped,
     /// The link is broken.
+    #[error("the connection to the other node is broken")]
     Broken,
     /// The link has no free slot. Nothing was sent.
+    #[error("all channels to the other node are in use")]
     Busy,
 }
-
-impl fmt::Display for End {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            End::Finished => "the other node has finished sending",
-            End::Dropped => "the other node has closed the channel",
-            End::Broken => "the connection to the other node is broken",
-            End::Busy => "all channels to the other node are in use",
-        })
-    }
-}
-
-impl std::error::Error for End {}
 
 /// Bytes transferred over a connection, excluding TLS overhead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

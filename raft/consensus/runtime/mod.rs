@@ -4,7 +4,6 @@
 //! channels are tokio's, which need no tokio runtime. The watch channel is our own, because tokio's wakes its receivers
 //! in a non-deterministic order.
 
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -21,14 +20,9 @@ mod watch;
 pub struct Runtime(());
 
 /// A task ended without a result.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("task ended without a result")]
 pub struct JoinError;
-
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("task ended without a result")
-    }
-}
 
 /// A handle to a task's result.
 pub struct JoinHandle<T>(io::JoinHandle<T>);

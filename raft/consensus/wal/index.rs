@@ -39,28 +39,15 @@ pub enum Lookup {
 }
 
 /// The indexes of the log's entries are not consecutive.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum IndexGap {
     /// An entry does not follow the one before it.
+    #[error("found entry {index} where entry {expected} belongs")]
     Misplaced { index: u64, expected: u64 },
     /// The entries between the last purged one and `first` are missing.
+    #[error("the log starts at entry {first}, not at {expected}")]
     LateStart { first: u64, expected: u64 },
 }
-
-impl std::fmt::Display for IndexGap {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            IndexGap::Misplaced { index, expected } => {
-                write!(f, "found entry {index} where entry {expected} belongs")
-            }
-            IndexGap::LateStart { first, expected } => {
-                write!(f, "the log starts at entry {first}, not at {expected}")
-            }
-        }
-    }
-}
-
-impl std::error::Error for IndexGap {}
 
 fn bytes_of(entry: &Entry) -> usize {
     ENTRY_OVERHEAD_BYTES

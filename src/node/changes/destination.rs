@@ -3,7 +3,6 @@
 //! The binary implements it with threads and established clients, and the simulator with models. Every call ends within
 //! a time limit, and is given up if its future is dropped. A call that has failed may still have taken effect.
 
-use std::fmt;
 use std::sync::Arc;
 
 use futures_lite::future::BoxedLocal;
@@ -175,18 +174,13 @@ pub trait Site {
 }
 
 /// Why a call to a [`Site`] has failed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{text}")]
 pub struct SiteError {
     /// Whether the same call may succeed soon. Otherwise someone has to change something.
     pub is_transient: bool,
     /// The cause, for the operator.
     pub text: String,
-}
-
-impl fmt::Display for SiteError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.text)
-    }
 }
 
 /// What a replica can keep.

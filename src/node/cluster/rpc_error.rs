@@ -1,6 +1,6 @@
 //! The error response of the cluster port.
 
-use std::{fmt, io};
+use std::io;
 
 /// The class of a failed call. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
@@ -37,7 +37,8 @@ impl ErrorCode {
 }
 
 /// A failed call. Field numbers are frozen.
-#[derive(Clone, PartialEq, Eq, prost::Message)]
+#[derive(Clone, PartialEq, Eq, prost::Message, thiserror::Error)]
+#[error("{message}")]
 pub struct RpcError {
     /// One line for the operator, with the cause and the next step.
     #[prost(string, tag = "1")]
@@ -56,14 +57,6 @@ impl RpcError {
         error.get_ref()?.downcast_ref()
     }
 }
-
-impl fmt::Display for RpcError {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(&self.message)
-    }
-}
-
-impl std::error::Error for RpcError {}
 
 impl From<prost::DecodeError> for RpcError {
     fn from(error: prost::DecodeError) -> Self {

@@ -44,16 +44,9 @@ const OTHER_KEY: &str = "the certificate's key is not the key that this member j
 const UNKNOWN: &str = "the cluster has no member with this id";
 
 /// The error of a dial whose peer is connected to another process of this node.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("another process of this node is running")]
 struct DuplicateProcess;
-
-impl std::fmt::Display for DuplicateProcess {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("another process of this node is running")
-    }
-}
-
-impl std::error::Error for DuplicateProcess {}
 
 /// The failure of the latest dials of a member.
 struct DialFailure {
