@@ -51,7 +51,7 @@ pub fn report_contained(panic: &str) {
 }
 
 /// Runs work in which a panic does not end the process. That includes the tasks of a tokio runtime on this thread, each of which
-/// fails alone. The work must change no stored state, and the locks that it shares must ignore poisoning.
+/// fails alone. The work must change no stored state.
 ///
 /// # Errors
 /// The work itself has panicked.
