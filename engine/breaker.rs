@@ -27,6 +27,15 @@ pub enum BreakerState {
     HalfOpen,
 }
 
+/// The result of a probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Probe {
+    /// The part may work again.
+    Passed,
+    /// The part is still faulty.
+    Failed,
+}
+
 /// The health of one part, from the results of its work.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CircuitBreaker {
@@ -75,14 +84,13 @@ impl CircuitBreaker {
     }
 
     /// Records the result of a probe.
-    pub fn end_probe(&mut self, has_passed: bool, now: Instant) {
+    pub fn end_probe(&mut self, probe: Probe, now: Instant) {
         if !std::mem::take(&mut self.is_probing) {
             return;
         }
-        if has_passed {
-            self.state = BreakerState::HalfOpen;
-        } else {
-            self.open(now);
+        match probe {
+            Probe::Passed => self.state = BreakerState::HalfOpen,
+            Probe::Failed => self.open(now),
         }
     }
 
@@ -138,7 +146,7 @@ mod tests {
             breaker.record_failure(now);
             let end = now + BREAKER_BACKOFF.1;
             wait_for_probe(&mut breaker, &mut now);
-            breaker.end_probe(true, now);
+            breaker.end_probe(Probe::Passed, now);
             breaker.record_success();
             assert_eq!(breaker.probation_end(), is_repeated.then_some(end));
             assert_eq!(
@@ -161,7 +169,7 @@ mod tests {
         );
         wait_for_probe(&mut breaker, &mut now);
         assert!(!breaker.begin_probe(now), "one probe at a time");
-        breaker.end_probe(true, now);
+        breaker.end_probe(Probe::Passed, now);
         assert_eq!(breaker.state(), BreakerState::HalfOpen);
         assert!(breaker.record_success());
         assert_eq!(breaker.state(), BreakerState::Closed);
@@ -179,7 +187,7 @@ mod tests {
                 "the other work in flight fails too"
             );
             waits.push(wait_for_probe(&mut breaker, &mut now).as_secs());
-            breaker.end_probe(true, now);
+            breaker.end_probe(Probe::Passed, now);
             breaker.record_success();
         }
         assert_eq!(waits, [1, 2, 4, 8, 16, 30, 30]);
@@ -198,7 +206,7 @@ mod tests {
         let mut now = Instant(0);
         breaker.record_failure(now);
         wait_for_probe(&mut breaker, &mut now);
-        breaker.end_probe(false, now);
+        breaker.end_probe(Probe::Failed, now);
         assert_eq!(breaker.state(), BreakerState::Open);
         assert!(breaker.keeps_failing(now + BREAKER_MEMORY));
         assert_eq!(

@@ -15,6 +15,7 @@ use futures_lite::future::BoxedLocal;
 
 use super::link::{Channel, End, Link, Message, Traffic};
 use super::peer_health::{LinkFault, PeerHealth, PeerHealthTable};
+use crate::breaker::Probe;
 use crate::drives::{DiskFault, NodeDrives};
 use crate::io::{Event, Instant, Stream, now, sleep, spawn_urgent, timeout};
 use crate::limits::{LINK_EXERCISE_BYTES, LINK_EXERCISE_INTERVAL, LINK_PROBE_BYTES};
@@ -399,9 +400,12 @@ fn call_error(end: End) -> io::Error {
 /// Tests a link with a large request.
 async fn probe(link: Link, request: Message, health: Arc<PeerHealth>) {
     let limit = PROBE_TIMEOUT + PROBE_ROUND_TRIPS * link.min_round_trip();
-    let has_passed = matches!(timeout(limit, link.call(request)).await, Ok(Ok(_)));
-    crate::reach!("link-probe-failed", !has_passed);
-    health.end_probe(has_passed);
+    let probe = match timeout(limit, link.call(request)).await {
+        Ok(Ok(_)) => Probe::Passed,
+        _ => Probe::Failed,
+    };
+    crate::reach!("link-probe-failed", probe == Probe::Failed);
+    health.end_probe(probe);
 }
 
 /// Dials a node whenever no link to it works, for as long as it is not forgotten.
@@ -458,7 +462,7 @@ mod tests {
         while !health.begin_probe() {
             sleep(Duration::from_millis(50)).await;
         }
-        health.end_probe(false);
+        health.end_probe(Probe::Failed);
     }
 
     #[test]

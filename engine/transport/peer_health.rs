@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::breaker::{BreakerState, CircuitBreaker, Probe};
 use crate::io::{Instant, now};
 use crate::limits::LINK_EXERCISE_INTERVAL;
 
@@ -138,12 +138,12 @@ impl PeerHealth {
         })
     }
 
-    pub(super) fn end_probe(&self, has_passed: bool) {
+    pub(super) fn end_probe(&self, probe: Probe) {
         self.update(|record| {
-            if !has_passed {
+            if probe == Probe::Failed {
                 record.failed_at = now();
             }
-            record.breaker.end_probe(has_passed, now());
+            record.breaker.end_probe(probe, now());
         });
     }
 }

@@ -135,6 +135,13 @@ struct Turn {
     wait: Duration,
 }
 
+/// Whether a client has presented the right credentials.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempt {
+    Right,
+    Wrong,
+}
+
 impl Throttle {
     /// Creates the throttle of a port.
     pub fn new(port: Port, limits: ThrottleLimits) -> Throttle {
@@ -157,8 +164,7 @@ impl Throttle {
     /// A `SlowDown` that must be sent [`THROTTLED_DELAY`] after `began`, if the client's address has failed too often.
     pub fn count_failure(&self, client: Client<'_>, began: Instant) -> S3Result<()> {
         let id = ((network(client.address), None), client.fingerprint);
-        let has_failed = true;
-        match self.enqueue(id, None, has_failed, io::now()) {
+        match self.enqueue(id, None, Attempt::Wrong, io::now()) {
             Some(_) => Ok(()),
             None => Err(self.refuse(client, began)),
         }
@@ -191,8 +197,12 @@ impl Throttle {
         if is_recorded && began.as_nanos() >= self.waits_until.load(Ordering::Relaxed) {
             return Ok(());
         }
+        let attempt = match proof {
+            Some(_) => Attempt::Right,
+            None => Attempt::Wrong,
+        };
         let turn = self
-            .enqueue(id, standing, proof.is_none(), io::now())
+            .enqueue(id, standing, attempt, io::now())
             .ok_or_else(|| self.refuse(client, began))?;
         if !turn.wait.is_zero() {
             self.warn(client);
@@ -217,7 +227,7 @@ impl Throttle {
         &self,
         id: ClientId,
         standing: Option<Standing>,
-        has_failed: bool,
+        attempt: Attempt,
         now: Instant,
     ) -> Option<Turn> {
         let limits = self.limits;
@@ -242,7 +252,7 @@ impl Throttle {
         if wait > wait_max {
             return None;
         }
-        if has_failed || !wait.is_zero() {
+        if attempt == Attempt::Wrong || !wait.is_zero() {
             let debt = debt + limits.interval;
             tables.debts.insert((target, standing), now + debt);
             let next_turn = now + debt.saturating_sub(allowance);
@@ -301,12 +311,14 @@ mod tests {
     /// Sends wrong guesses at once, and returns how many get a turn.
     fn flood(throttle: &Throttle, fingerprint: impl Fn(u64) -> u64, now: Instant) -> usize {
         (0..1000)
-            .filter_map(|number| throttle.enqueue((TARGET, fingerprint(number)), None, true, now))
+            .filter_map(|number| {
+                throttle.enqueue((TARGET, fingerprint(number)), None, Attempt::Wrong, now)
+            })
             .count()
     }
 
     fn wait_of(throttle: &Throttle, id: ClientId) -> Option<Duration> {
-        let turn = throttle.enqueue(id, None, false, START)?;
+        let turn = throttle.enqueue(id, None, Attempt::Right, START)?;
         throttle.succeed(id, Proof::Secret, &turn, START);
         Some(turn.wait)
     }
@@ -328,7 +340,7 @@ mod tests {
         wait_of(&throttle, known);
         flood(&throttle, |number| number, START);
         for other in 2..3 * ENTRIES_MAX as u64 {
-            throttle.enqueue(((other, None), 0), None, true, START);
+            throttle.enqueue(((other, None), 0), None, Attempt::Wrong, START);
         }
         assert!(throttle.tables().debts.0.len() <= ENTRIES_MAX);
         assert_eq!(wait_of(&throttle, (TARGET, 5000)), None);
@@ -336,7 +348,7 @@ mod tests {
             assert_eq!(wait_of(&throttle, id), Some(Duration::ZERO));
         }
         flood(&throttle, |_| u64::MAX, START);
-        let connected = throttle.enqueue(known, Some(Standing::Connected), false, START);
+        let connected = throttle.enqueue(known, Some(Standing::Connected), Attempt::Right, START);
         assert!(connected.is_some_and(|turn| turn.wait.is_zero()));
     }
 
@@ -346,7 +358,7 @@ mod tests {
         wait_of(&throttle, (TARGET, u64::MAX));
         for number in 0..1000 {
             let turn = throttle
-                .enqueue((TARGET, number), None, false, START)
+                .enqueue((TARGET, number), None, Attempt::Right, START)
                 .unwrap();
             throttle.succeed((TARGET, number), Proof::Delegated, &turn, START);
         }

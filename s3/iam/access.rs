@@ -262,14 +262,17 @@ impl Request<'_> {
     /// Returns the ACL that allows the request, if there is one.
     fn granting_acl(&self, context: &FullContext<'_>) -> Option<Reason> {
         let bucket = self.bucket.filter(|bucket| bucket.honours_acls())?;
-        let is_signed = self.principal.name().is_some();
-        if acl::has(bucket.record.grants, is_signed, acl::on_bucket(self.action)) {
+        let caller = match self.principal.name() {
+            Some(_) => acl::Caller::Authenticated,
+            None => acl::Caller::Anonymous,
+        };
+        if acl::has(bucket.record.grants, caller, acl::on_bucket(self.action)) {
             return Some(Reason::BucketAcl);
         }
         let permission = acl::on_object(self.action);
         // Consult the object only if its ACL can matter, because that makes the decision depend on
         // it.
-        if permission != 0 && acl::has(context.object()?.grants, is_signed, permission) {
+        if permission != 0 && acl::has(context.object()?.grants, caller, permission) {
             return Some(Reason::ObjectAcl);
         }
         None
@@ -297,8 +300,8 @@ impl Request<'_> {
             || policies.any(|policy| policy.may_allow(self.principal, self.action))
             || self.bucket.is_some_and(|bucket| {
                 // Count the grants to authenticated users too: an overestimate is safe here.
-                let is_signed = true;
-                acl::has(bucket.record.grants, is_signed, acl::on_bucket(self.action))
+                let caller = acl::Caller::Authenticated;
+                acl::has(bucket.record.grants, caller, acl::on_bucket(self.action))
             })
     }
 }

@@ -111,10 +111,17 @@ impl Acl {
     }
 }
 
+/// The kind of a caller, which decides the grants that apply to it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    Anonymous,
+    Authenticated,
+}
+
 /// Whether the grants give a caller one of these permissions.
-pub(super) fn has(grants: u32, is_signed: bool, permission: u32) -> bool {
+pub(super) fn has(grants: u32, caller: Caller, permission: u32) -> bool {
     let mut caller_permissions = grants;
-    if is_signed {
+    if caller == Caller::Authenticated {
         caller_permissions |= grants >> AUTHENTICATED_SHIFT;
     }
     caller_permissions & permission != 0

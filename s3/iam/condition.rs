@@ -10,7 +10,7 @@ use hashbrown::HashMap;
 use super::PolicyError;
 use super::context::{CallerKey, Context, Key, VALUE_BYTES_MAX, Value};
 use super::json::Json;
-use super::pattern::{Caseless, Pattern};
+use super::pattern::{Caseless, Pattern, Variables};
 use crate::http::proxies::Cidr;
 use crate::http::time::parse_iso8601_ms;
 
@@ -53,7 +53,7 @@ enum Test {
 }
 
 /// Parses the `Condition` of a statement.
-pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>, PolicyError> {
+pub(super) fn parse(block: &Json, variables: Variables) -> Result<Vec<Condition>, PolicyError> {
     let mut conditions = Vec::new();
     for (operator, keys) in block.entries("Condition")? {
         let keys = keys.entries(operator)?;
@@ -65,12 +65,7 @@ pub(super) fn parse(block: &Json, has_variables: bool) -> Result<Vec<Condition>,
         for (key, values) in keys {
             let parsed_key = Key::parse(key)?;
             let values = values.texts(key)?;
-            conditions.push(Condition::parse(
-                operator,
-                parsed_key,
-                &values,
-                has_variables,
-            )?);
+            conditions.push(Condition::parse(operator, parsed_key, &values, variables)?);
         }
     }
     Ok(conditions)
@@ -143,7 +138,7 @@ impl Condition {
         operator: &str,
         key: Key,
         values: &[&str],
-        has_variables: bool,
+        variables: Variables,
     ) -> Result<Condition, PolicyError> {
         let (quantifier, name) = match operator.split_once(':') {
             None => (None, operator),
@@ -166,7 +161,7 @@ impl Condition {
         if name == "Null" && (if_exists || quantifier.is_some()) {
             return Err(unknown_operator(operator));
         }
-        let Some(test) = Test::parse(&name, values, has_variables)? else {
+        let Some(test) = Test::parse(&name, values, variables)? else {
             return Err(unknown_operator(operator));
         };
         Ok(Condition {
@@ -278,7 +273,7 @@ impl Test {
     fn parse(
         name: &str,
         values: &[&str],
-        has_variables: bool,
+        variables: Variables,
     ) -> Result<Option<Test>, PolicyError> {
         if let Some(orders) = name.strip_prefix("Numeric").and_then(orders) {
             let bounds = parse_all(values, "a number", number)?;
@@ -290,14 +285,13 @@ impl Test {
         }
         let test = match name {
             "StringEquals" => Test::Like(parse_each(values, |value| {
-                Pattern::literal(value, has_variables)
+                Pattern::literal(value, variables)
             })?),
             "StringLike" | "ArnEquals" | "ArnLike" => Test::Like(parse_each(values, |value| {
-                Pattern::with_wildcards(value, has_variables)
+                Pattern::with_wildcards(value, variables)
             })?),
             "StringEqualsIgnoreCase" => {
-                let mut patterns =
-                    parse_each(values, |value| Pattern::literal(value, has_variables))?;
+                let mut patterns = parse_each(values, |value| Pattern::literal(value, variables))?;
                 for pattern in &mut patterns {
                     pattern.prepare_ignoring_case();
                 }
@@ -305,9 +299,8 @@ impl Test {
             }
             "Bool" => {
                 let mut patterns = Vec::with_capacity(values.len());
-                let expands_variables = false;
                 for value in parse_booleans(values)? {
-                    patterns.push(Pattern::literal(&value.to_string(), expands_variables)?);
+                    patterns.push(Pattern::literal(&value.to_string(), Variables::Literal)?);
                 }
                 Test::Like(patterns)
             }

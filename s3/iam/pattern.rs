@@ -103,24 +103,35 @@ impl Example {
     }
 }
 
+/// The meaning of `${...}` in a pattern, which depends on the policy's version.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Variables {
+    Expanded,
+    Literal,
+}
+
+/// The meaning of `*` and `?` in a pattern.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wildcards {
+    Expanded,
+    Literal,
+}
+
 /// Whether `text` matches a pattern in which `*` stands for any text and `?` for one character.
 pub fn matches_wildcard(pattern: &str, text: &str) -> bool {
-    let has_variables = false;
-    Pattern::with_wildcards(pattern, has_variables)
+    Pattern::with_wildcards(pattern, Variables::Literal)
         .is_ok_and(|pattern| pattern.matches(text, &Vec::new()))
 }
 
 impl Pattern {
     /// Parses text in which `*` and `?` stand for themselves.
-    pub(super) fn literal(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
-        let has_wildcards = false;
-        Pattern::parse(text, has_wildcards, has_variables)
+    pub(super) fn literal(text: &str, variables: Variables) -> Result<Pattern, PolicyError> {
+        Pattern::parse(text, Wildcards::Literal, variables)
     }
 
     /// Parses text in which `*` stands for any text and `?` for one character.
-    pub(super) fn with_wildcards(text: &str, has_variables: bool) -> Result<Pattern, PolicyError> {
-        let has_wildcards = true;
-        Pattern::parse(text, has_wildcards, has_variables)
+    pub(super) fn with_wildcards(text: &str, variables: Variables) -> Result<Pattern, PolicyError> {
+        Pattern::parse(text, Wildcards::Expanded, variables)
     }
 
     /// Returns the text before the first wildcard or variable.
@@ -133,15 +144,17 @@ impl Pattern {
 
     fn parse(
         mut text: &str,
-        has_wildcards: bool,
-        has_variables: bool,
+        wildcards: Wildcards,
+        variables: Variables,
     ) -> Result<Pattern, PolicyError> {
         // Most patterns have one token, and a policy can have thousands.
         let mut pattern = Pattern {
             tokens: Vec::with_capacity(1),
         };
         while let Some(first) = text.chars().next() {
-            if has_variables && let Some(rest) = text.strip_prefix("${") {
+            if variables == Variables::Expanded
+                && let Some(rest) = text.strip_prefix("${")
+            {
                 let (name, rest) = rest.split_once('}').ok_or_else(|| {
                     PolicyError::new(format!("the variable in \"{text}\" has no closing brace"))
                 })?;
@@ -154,8 +167,8 @@ impl Pattern {
             }
             let (character, rest) = text.split_at(first.len_utf8());
             match first {
-                '*' if has_wildcards => pattern.tokens.push(Token::Any),
-                '?' if has_wildcards => pattern.tokens.push(Token::One),
+                '*' if wildcards == Wildcards::Expanded => pattern.tokens.push(Token::Any),
+                '?' if wildcards == Wildcards::Expanded => pattern.tokens.push(Token::One),
                 _ => pattern.push_text(character),
             }
             text = rest;

@@ -11,7 +11,7 @@ use super::action::{Action, ActionSet};
 use super::condition::{self, Condition};
 use super::context::{Context, Key};
 use super::json::{Json, Members};
-use super::pattern::{Pattern, matches_wildcard};
+use super::pattern::{Pattern, Variables, matches_wildcard};
 use super::principal::{Principal, ROOT_NAME};
 use super::{ACCOUNT_ID, OWNER_ID, PolicyError};
 
@@ -132,9 +132,9 @@ impl Policy {
     /// accepted, because earlier versions have stored them.
     fn read(text: &str, json: &Json, holder: Holder<'_>) -> Result<Policy, PolicyError> {
         let mut members = json.object("the policy")?;
-        let has_variables = match take_text(&mut members, "Version")? {
-            Some("2012-10-17") => true,
-            None | Some("2008-10-17") if !text.contains("${") => false,
+        let variables = match take_text(&mut members, "Version")? {
+            Some("2012-10-17") => Variables::Expanded,
+            None | Some("2008-10-17") if !text.contains("${") => Variables::Literal,
             None | Some("2008-10-17") => {
                 return Err(PolicyError::new(
                     "variables need \"Version\": \"2012-10-17\"",
@@ -155,7 +155,7 @@ impl Policy {
         refuse_unknown_members(&members)?;
         let mut parsed = Vec::new();
         for (number, json) in (1..).zip(statements) {
-            let statement = Statement::parse(number, json, holder, has_variables);
+            let statement = Statement::parse(number, json, holder, variables);
             parsed.push(statement.map_err(|error| error.in_statement(number))?);
         }
         if parsed.iter().map(Statement::cost).sum::<usize>() > COST_MAX {
@@ -314,7 +314,7 @@ impl Statement {
         number: u32,
         json: &Json,
         holder: Holder<'_>,
-        has_variables: bool,
+        variables: Variables,
     ) -> Result<Statement, PolicyError> {
         let mut members = json.object("a statement")?;
         let label = match take_text(&mut members, "Sid")? {
@@ -367,10 +367,10 @@ impl Statement {
         }
         let items = condition::parse_each(&resources, |text| {
             check_resource(text, holder)?;
-            Pattern::with_wildcards(text, has_variables)
+            Pattern::with_wildcards(text, variables)
         })?;
         let conditions = match members.remove("Condition") {
-            Some(block) => condition::parse(block, has_variables)?,
+            Some(block) => condition::parse(block, variables)?,
             None => Vec::new(),
         };
         let tests_existing_tags = conditions

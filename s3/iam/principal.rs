@@ -137,15 +137,17 @@ fn covers(list: &[String], bucket: &str) -> bool {
     list.iter().any(|listed| listed == bucket || listed == "*")
 }
 
+/// Returns the ARN of a key as a role.
+pub fn role_arn(name: &str) -> String {
+    format!("arn:aws:iam::{ACCOUNT_ID}:role/{name}")
+}
+
 /// Returns the ARN of a key as a user or as a role, or of the root credential.
 pub fn key_arn(name: &str, is_role: bool) -> String {
-    let kind = if is_role {
-        "role/"
-    } else if name == ROOT_NAME {
-        ""
-    } else {
-        "user/"
-    };
+    if is_role {
+        return role_arn(name);
+    }
+    let kind = if name == ROOT_NAME { "" } else { "user/" };
     format!("arn:aws:iam::{ACCOUNT_ID}:{kind}{name}")
 }
 

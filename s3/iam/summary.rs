@@ -65,9 +65,9 @@ impl Bucket<'_> {
             .record
             .public_access_block
             .is_some_and(|block| block.restrict_policy);
-        let is_signed = false;
+        let caller = acl::Caller::Anonymous;
         (self.policy.is_some_and(Policy::is_public) && !is_restricted)
-            || (self.honours_acls() && acl::has(self.record.grants, is_signed, acl::FULL_CONTROL))
+            || (self.honours_acls() && acl::has(self.record.grants, caller, acl::FULL_CONTROL))
     }
 }
 

@@ -17,7 +17,7 @@ use crate::iam::access::Reason;
 use crate::iam::action::Action;
 use crate::iam::context::{CallerKey, Value};
 use crate::iam::policy::{Holder, Policy, key_of_arn};
-use crate::iam::principal::key_arn;
+use crate::iam::principal::role_arn;
 use crate::pipeline::{Exchange, xml_body};
 use crate::request::checksum::DeclaredDigests;
 use crate::service::access::Barrier;
@@ -226,11 +226,7 @@ async fn session_for_signed_request(
         }
     };
     let role = role_name(parameters)?.filter(|name| Some(name.as_str()) != principal.name());
-    let is_role = true;
-    let arn = key_arn(
-        role.as_deref().or(principal.name()).unwrap_or_default(),
-        is_role,
-    );
+    let arn = role_arn(role.as_deref().or(principal.name()).unwrap_or_default());
     let decision = ex.decide_on(&ex.check(Action::ASSUME_ROLE), &arn);
     // A key needs no Allow to assume itself, but a Deny still applies.
     let is_implied = role.is_none() && decision.reason == Reason::NoAllow;

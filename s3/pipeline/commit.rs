@@ -183,7 +183,8 @@ impl Exchange<'_, '_> {
         if needs_barrier {
             self.service.metadata.read_barrier().await?;
         }
-        self.authorise_again(needs_barrier).await
+        self.access.is_fresh.set(needs_barrier);
+        self.authorise_again().await
     }
 
     /// Authorises the request's operation again, after apply has handed back its command.
@@ -191,24 +192,22 @@ impl Exchange<'_, '_> {
         // The change precedes the command in the log, so this node has applied it, but this core
         // may not have seen it yet.
         self.service.metadata.wait_for_cores().await?;
-        let is_fresh = true;
-        self.authorise_again(is_fresh).await
+        self.access.is_fresh.set(true);
+        self.authorise_again().await
     }
 
     /// Authorises the operation of a request that succeeds without a command, because it would
     /// change nothing.
     pub(crate) async fn authorise_without_commit(&mut self) -> S3Result<()> {
         self.service.metadata.read_barrier().await?;
-        let is_fresh = true;
-        self.authorise_again(is_fresh).await
+        self.access.is_fresh.set(true);
+        self.authorise_again().await
     }
 
-    /// Looks up the caller again, and authorises the request's operation. `is_fresh` says whether
-    /// this core has seen every change that was acknowledged before the request began.
-    async fn authorise_again(&mut self, is_fresh: bool) -> S3Result<()> {
+    /// Looks up the caller again, and authorises the request's operation.
+    async fn authorise_again(&mut self) -> S3Result<()> {
         let now_ms = io::unix_ms();
-        self.access.is_fresh.set(is_fresh);
-        if is_fresh {
+        if self.access.is_fresh.get() {
             self.confirm_identity()?;
         }
         self.access.reauthorised_ms = Some(now_ms);

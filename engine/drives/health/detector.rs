@@ -10,7 +10,7 @@
 //! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or after a while without writes |
 
 use super::{DiskFault, IoSource, SOURCES, TICK};
-use crate::breaker::{BreakerState, CircuitBreaker};
+use crate::breaker::{BreakerState, CircuitBreaker, Probe};
 use crate::io::Instant;
 
 /// A disk is hung after this many ticks without progress. With the probe's interval and a ping, peers know within 9 s.
@@ -82,9 +82,8 @@ pub(super) struct Detector {
 }
 
 impl Detector {
-    /// Processes the samples of one tick. If a trial ended during the tick, `trial` says whether it
-    /// passed.
-    pub(super) fn tick(&mut self, samples: [Sample; SOURCES], trial: Option<bool>) -> Verdict {
+    /// Processes the samples of one tick. If a trial ended during the tick, `trial` is its result.
+    pub(super) fn tick(&mut self, samples: [Sample; SOURCES], trial: Option<Probe>) -> Verdict {
         self.now += TICK;
         self.update_histories(&samples);
         let is_hung = self.is_hung();
@@ -93,12 +92,11 @@ impl Detector {
         } else if self.hangs.begin_probe(self.now) {
             // The stalled operation has completed. It was real work, so it counts as both a passed
             // probe and a success.
-            let has_passed = true;
-            self.hangs.end_probe(has_passed, self.now);
+            self.hangs.end_probe(Probe::Passed, self.now);
             self.hangs.record_success();
         }
-        if let Some(has_passed) = trial {
-            self.end_trial(has_passed);
+        if let Some(probe) = trial {
+            self.end_trial(probe);
         }
 
         let has_proven_fault =
@@ -133,15 +131,15 @@ impl Detector {
         self.is_confirming || self.errors.begin_probe(self.now)
     }
 
-    fn end_trial(&mut self, has_passed: bool) {
+    fn end_trial(&mut self, probe: Probe) {
         if self.is_confirming {
             self.is_confirming = false;
-            if !has_passed {
+            if probe == Probe::Failed {
                 self.errors.record_failure(self.now);
             }
             return;
         }
-        self.errors.end_probe(has_passed, self.now);
+        self.errors.end_probe(probe, self.now);
         self.errors.record_success();
         self.sources[IoSource::Segments as usize].failed_ticks = 0;
     }
@@ -222,7 +220,7 @@ mod tests {
 
     /// Runs the detector on one letter per tick for each source, in the order of [`IoSource`]: `w`aits, `o`k, `e`rror, `m`ixed,
     /// `s`low, or idle. A trial takes one tick.
-    fn run(sources: &[&str], ticks: usize, trials_pass: bool) -> String {
+    fn run(sources: &[&str], ticks: usize, trial_result: Probe) -> String {
         let sources: [&str; SOURCES] = std::array::from_fn(|at| *sources.get(at).unwrap_or(&"."));
         let mut detector = Detector::default();
         let mut trial = None;
@@ -240,7 +238,7 @@ mod tests {
                 }
             });
             let verdict = detector.tick(samples, trial);
-            trial = verdict.begins_trial.then_some(trials_pass);
+            trial = verdict.begins_trial.then_some(trial_result);
             match verdict.fault {
                 Some(fault) => &fault.name()[..1],
                 None if verdict.is_unstable => "u",
@@ -252,7 +250,7 @@ mod tests {
     }
 
     fn verdicts<const N: usize>(sources: [&str; N]) -> String {
-        run(&sources, 14, true)
+        run(&sources, 14, Probe::Passed)
     }
 
     #[test]
@@ -307,24 +305,27 @@ mod tests {
     fn segments_that_fail_while_the_probe_works_are_a_fault_until_a_trial_passes() {
         let failed_once = format!("mmm{}", ".".repeat(297));
         assert_eq!(
-            run(&[&failed_once, "o", ".o"], 300, false),
+            run(&[&failed_once, "o", ".o"], 300, Probe::Failed),
             format!(".{}", "f".repeat(299))
         );
-        assert_eq!(run(&[&failed_once, "o", ".o"], 8, true), "..ff....");
+        assert_eq!(
+            run(&[&failed_once, "o", ".o"], 8, Probe::Passed),
+            "..ff...."
+        );
     }
 
     /// Regression: a drive that got a write every 20 s failed each of them, and still counted as healthy.
     #[test]
     fn a_single_error_is_a_fault_if_a_trial_confirms_it() {
         let sources = [".e......", "o", ".o"];
-        assert_eq!(run(&sources, 8, false), "..ffffff");
-        assert_eq!(run(&sources, 8, true), "........");
+        assert_eq!(run(&sources, 8, Probe::Failed), "..ffffff");
+        assert_eq!(run(&sources, 8, Probe::Passed), "........");
     }
 
     #[test]
     fn rare_errors_add_up_if_nothing_but_trials_succeeds() {
-        assert!(run(&["mo..................", "o", ".o"], 60, true).contains('f'));
-        assert!(!run(&["eo.o................", "o", ".o"], 60, true).contains('f'));
+        assert!(run(&["mo..................", "o", ".o"], 60, Probe::Passed).contains('f'));
+        assert!(!run(&["eo.o................", "o", ".o"], 60, Probe::Passed).contains('f'));
     }
 
     #[test]
@@ -332,7 +333,7 @@ mod tests {
         assert_eq!(verdicts(["eee..eee......", "o", ".o"]), "..ff...fffuuuu");
         let hangs_twice = format!("wwwwwwo.wwwwwwo{}", ".".repeat(45));
         let expected = format!(".....h.......h{}{}", "u".repeat(29), ".".repeat(17));
-        assert_eq!(run(&[".", ".", &hangs_twice], 60, true), expected);
+        assert_eq!(run(&[".", ".", &hangs_twice], 60, Probe::Passed), expected);
     }
 
     #[test]

@@ -20,6 +20,7 @@ use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
 
 use super::Disk;
+use crate::breaker::Probe;
 use crate::buf::Buf;
 use crate::io::{ALIGNMENT, File, Instant, now, sleep, spawn_urgent, sync_dir};
 
@@ -129,9 +130,7 @@ enum Trial {
     #[default]
     None,
     Due,
-    Ended {
-        has_passed: bool,
-    },
+    Ended(Probe),
 }
 
 /// The shared state of one disk.
@@ -297,18 +296,18 @@ impl Disk {
     }
 
     /// Records the result of a trial.
-    pub(crate) fn end_trial(&self, has_passed: bool) {
-        *lock(&self.health.trial) = Trial::Ended { has_passed };
+    pub(crate) fn end_trial(&self, probe: Probe) {
+        *lock(&self.health.trial) = Trial::Ended(probe);
     }
 
     /// Takes the result of a trial that has ended.
-    fn take_trial_result(&self) -> Option<bool> {
+    fn take_trial_result(&self) -> Option<Probe> {
         let mut trial = lock(&self.health.trial);
-        let Trial::Ended { has_passed } = *trial else {
+        let Trial::Ended(probe) = *trial else {
             return None;
         };
         *trial = Trial::None;
-        Some(has_passed)
+        Some(probe)
     }
 
     /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.

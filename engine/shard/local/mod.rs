@@ -17,6 +17,7 @@ use super::request::{
 };
 use super::slots::DriveResources;
 use super::{Hold, Home, Lane, LocatedShard, ReservedSpace, ShardStore, SmallShard};
+use crate::breaker::Probe;
 use crate::drives::{Disk, NodeDrive, NodeDrives};
 use crate::error::{Error, Result};
 use crate::ids::DataId;
@@ -338,10 +339,14 @@ impl LocalDrive {
                 result = self.try_writes().await;
             }
             crate::reach!("drive-passed-its-trial", result.is_ok());
-            if let Err(error) = &result {
-                tracing::warn!(drive = %self.id(), %error, "the drive failed a test write and will be tested again");
-            }
-            self.disk().end_trial(result.is_ok());
+            let probe = match result {
+                Ok(()) => Probe::Passed,
+                Err(error) => {
+                    tracing::warn!(drive = %self.id(), %error, "the drive failed a test write and will be tested again");
+                    Probe::Failed
+                }
+            };
+            self.disk().end_trial(probe);
         }
     }
 
