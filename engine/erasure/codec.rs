@@ -260,7 +260,12 @@ fn decode(profile: Profile, sources: &[(u8, &[u8])], lost_shard: u8) -> Result<V
             .find(|(index, _)| usize::from(*index) == shard)
         {
             Some((_, bytes)) => data.push(bytes),
-            None => data.push(restored.restored_original(shard).unwrap_or_default()),
+            None => {
+                let block = restored.restored_original(shard);
+                data.push(block.ok_or(Error::Invalid(
+                    "the Reed-Solomon codec restored too few blocks",
+                ))?);
+            }
         }
     }
     let Some(parity) = usize::from(lost_shard).checked_sub(k) else {

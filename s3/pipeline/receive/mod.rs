@@ -284,6 +284,10 @@ impl Received {
 
     /// The MD5 of the bytes.
     pub(crate) fn md5(&self) -> Bytes16 {
+        debug_assert!(
+            self.blob.md5.is_some(),
+            "the MD5 was neither computed nor set"
+        );
         self.blob.md5.unwrap_or_default()
     }
 
