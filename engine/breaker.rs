@@ -196,7 +196,7 @@ mod tests {
         now += BREAKER_MEMORY;
         assert!(!breaker.keeps_failing(now));
         breaker.record_failure(now);
-        assert!(!breaker.keeps_failing(now), "one failure is no pattern");
+        assert!(!breaker.keeps_failing(now), "one failure is not a pattern");
         assert_eq!(wait_for_probe(&mut breaker, &mut now), BREAKER_BACKOFF.0);
     }
 

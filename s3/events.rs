@@ -122,10 +122,10 @@ impl Affix {
 
 /// Where an event has happened.
 #[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Origin<'a> {
     /// The cluster's region.
     pub region: &'a str,
-    /// The bucket.
     pub bucket: &'a str,
     /// The event's place in the bucket's history.
     pub sequencer: Sequencer,

@@ -88,14 +88,13 @@ impl Class {
 
 /// A row of the table.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Row {
-    /// The operation.
     pub operation: Operation,
     /// AWS's name for the operation.
     pub name: &'static str,
     /// The kind of resource that the path must name.
     pub target: Target,
-    /// The method.
     pub method: Method,
     /// Further conditions on the request, the subresource first: a query parameter (`uploads`), a
     /// parameter with a value (`list-type=2`), or a header (`x-amz-…`). The first row that matches

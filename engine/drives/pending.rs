@@ -18,8 +18,8 @@ const TABLES: usize = 16;
 
 /// A blob's shard on one drive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct UnconfirmedShard {
-    /// The drive.
     pub drive: DriveId,
     /// The blob's partition.
     pub partition: Partition,

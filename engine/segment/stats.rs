@@ -7,6 +7,7 @@ pub const BATCH_BUCKETS: usize = 12;
 
 /// A snapshot of the statistics of one core's store.
 #[derive(Debug, Clone, Default)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Stats {
     /// Group commits that became durable.
     pub batches: u64,
@@ -32,13 +33,11 @@ pub struct Stats {
     pub log_used_bytes: u64,
     /// The part of these bytes that is still needed.
     pub log_live_bytes: u64,
-    /// Extent segments.
     pub extent_segments: usize,
     /// Bytes of extents in use or reserved.
     pub extent_live_bytes: u64,
     /// Bytes free inside extent segments.
     pub extent_free_bytes: u64,
-    /// Index entries.
     pub index_entries: usize,
     /// Memory of the index, bytes.
     pub index_bytes: usize,

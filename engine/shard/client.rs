@@ -30,8 +30,8 @@ use crate::transport::link_pool::Links;
 
 /// A client for the shards on a drive of another node.
 #[derive(Clone)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct RemoteDrive {
-    /// The drive.
     pub id: DriveId,
     links: Links,
     /// The node was skipped already when this client was created, so the caller has no better choice.

@@ -29,8 +29,8 @@ pub enum Drive {
 
 /// One shard of a stored blob, on its drive; see [`super::ShardAddress`].
 #[derive(Clone)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Holder {
-    /// The drive.
     pub drive: Drive,
     /// The id under which the drive stores the shard; `None` for the blob's data id.
     pub stored_as: Option<DataId>,

@@ -25,6 +25,7 @@ pub struct WrittenExtent {
 
 /// An operation at a home core.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub enum StoreRequest {
     /// Stores a small shard, durably.
     Store(SmallShard),
@@ -41,7 +42,6 @@ pub enum StoreRequest {
     Locate {
         /// The blob.
         data_id: DataId,
-        /// The shard.
         shard: u8,
         /// What to pin.
         hold: Hold,

@@ -20,8 +20,8 @@ use super::{ACCOUNT_ID, acl};
 
 /// A bucket with its parsed policy.
 #[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Bucket<'a> {
-    /// The bucket.
     pub record: &'a BucketRecord,
     /// The bucket's policy.
     pub policy: Option<&'a Policy>,
@@ -39,16 +39,15 @@ pub enum Object<'a> {
 }
 
 /// One action on one resource.
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Request<'a> {
     /// The caller.
     pub principal: &'a Principal,
-    /// The action.
     pub action: Action,
     /// The ARN of the resource; see [`arn`].
     pub resource: &'a str,
     /// The bucket of the resource, if it exists.
     pub bucket: Option<Bucket<'a>>,
-    /// The object.
     pub object: Object<'a>,
     /// The condition keys, except the keys that describe the caller or the existing object.
     pub context: &'a dyn Context,

@@ -152,7 +152,7 @@ pub fn key_arn(name: &str, is_role: bool) -> String {
 }
 
 impl Identity {
-    /// Returns the identity of a key's pair with this access key id.
+    /// Returns the identity of a key's credentials with this access key id.
     pub fn of_key(key: &KeyRecord, access_key: Arc<str>) -> Identity {
         let mut policies = Vec::new();
         if !key.policy.is_empty() {

@@ -58,7 +58,7 @@ pub(crate) async fn find(
     accept(ex, version, resolved).await
 }
 
-/// Authorises the request for the version that was resolved after a read barrier. Fails if that is no object.
+/// Authorises the request for the version that was resolved after a read barrier. Fails if that is not an object.
 pub(crate) async fn accept(
     ex: &Exchange<'_, '_>,
     version: &Option<Selector>,

@@ -12,12 +12,12 @@ use crate::operation::{self, Operation, ROWS, Row, Target, rows_for};
 
 /// The operation and the resource of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Route {
     /// The bucket; `None` for operations on the service.
     pub bucket: Option<BucketName>,
     /// The key; `None` for operations on the service or a bucket.
     pub key: Option<ObjectKey>,
-    /// The operation.
     pub operation: Operation,
     /// Whether the host named the bucket.
     pub virtual_host: bool,

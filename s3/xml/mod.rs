@@ -43,8 +43,8 @@ impl Owner<'_> {
 
 /// A checksum as responses show it.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Checksum {
-    /// The algorithm.
     pub algorithm: ChecksumAlgorithm,
     /// Base64, followed by `-N` if the value is composite.
     pub text: String,

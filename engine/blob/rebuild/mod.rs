@@ -32,10 +32,10 @@ use crate::shard::{
 };
 
 /// The shard to write, and where.
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Target {
     /// The shard's index in the blob.
     pub index: u8,
-    /// The drive.
     pub drive: Drive,
     /// A new data id, under which the drive stores the shard.
     pub stored_as: DataId,

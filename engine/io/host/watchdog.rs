@@ -59,7 +59,7 @@ impl Drop for Watchdog {
     }
 }
 
-/// The watchdog's record of one core. It counts checks rather than time, so a pause of the process is no stall.
+/// The watchdog's record of one core. It counts checks rather than time, so a pause of the process is not a stall.
 #[derive(Default)]
 struct Progress {
     rounds: u64,

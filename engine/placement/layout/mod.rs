@@ -44,8 +44,8 @@ pub enum Role {
 
 /// A drive that can hold shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct LayoutDrive {
-    /// The drive.
     pub id: DriveId,
     /// The drive's capacity in bytes, which determines its share of the shards.
     pub weight: u64,

@@ -50,8 +50,8 @@ impl Condition {
 
 /// A layout, and what one node observes of its drives at one moment.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Topology {
-    /// The layout.
     pub layout: Rc<Layout>,
     /// The condition of each drive of the layout, in its order.
     pub conditions: Vec<Condition>,
@@ -139,12 +139,12 @@ impl Action {
 
 /// The next step for a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Step {
     /// Why the step is needed.
     pub reason: Reason,
     /// The group's available shards minus k.
     pub margin: i32,
-    /// The step.
     pub action: Action,
 }
 

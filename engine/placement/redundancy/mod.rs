@@ -54,14 +54,12 @@ impl State {
 
 /// How many further failures of each kind leave every blob readable, whichever they hit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Tolerance {
     /// Drives. Drives that share a disk count as one.
     pub drives: u32,
-    /// Nodes.
     pub nodes: u32,
-    /// Hosts.
     pub hosts: u32,
-    /// Zones.
     pub zones: u32,
 }
 

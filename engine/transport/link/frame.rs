@@ -53,6 +53,7 @@ pub enum FrameType {
 
 /// A frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Head {
     /// The frame type.
     pub frame: FrameType,
@@ -62,7 +63,6 @@ pub struct Head {
     pub last: bool,
     /// Kind of the message.
     pub kind: u16,
-    /// The channel.
     pub channel: u64,
     /// Length of the message's bulk, or the bytes that the receiver has consumed.
     pub bulk: usize,

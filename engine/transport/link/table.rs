@@ -53,7 +53,6 @@ pub fn cost(body: usize, bulk: usize) -> usize {
 pub struct Outgoing {
     /// The message's channel.
     pub channel: u64,
-    /// The message.
     pub message: Message<Bulk>,
     /// Whether the message opens the channel.
     pub opens: bool,

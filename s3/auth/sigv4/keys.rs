@@ -76,9 +76,9 @@ struct VersionedTable {
 
 /// A table and its version.
 #[derive(Debug)]
+#[allow(missing_docs, reason = "some fields need no more than their names")]
 pub struct Snapshot {
     version: u64,
-    /// The table.
     pub table: Arc<CredentialTable>,
 }
 
