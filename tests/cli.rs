@@ -117,12 +117,12 @@ fn init(data: &Path) -> Output {
 }
 
 #[test]
-fn help_lists_the_verbs_in_every_spelling_and_version_prints_one_line() {
+fn help_lists_the_commands_in_every_spelling_and_version_prints_one_line() {
     for spelling in [&["help"][..], &["--help"], &["-help"], &["-h"], &[]] {
         let output = run(spelling);
         assert!(output.status.success());
         let text = text(&output.stdout);
-        for verb in [
+        for command in [
             "init",
             "token",
             "join",
@@ -134,8 +134,8 @@ fn help_lists_the_verbs_in_every_spelling_and_version_prints_one_line() {
             "help",
         ] {
             assert!(
-                text.contains(&format!("  {verb} ")),
-                "{verb} is not in {text}"
+                text.contains(&format!("  {command} ")),
+                "{command} is not in {text}"
             );
         }
     }
@@ -335,11 +335,11 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
 }
 
 #[test]
-fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
+fn the_commands_of_a_single_node_report_refuse_and_keep_their_settings() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
     init(&data);
-    let verb = |arguments: &[&str]| {
+    let command = |arguments: &[&str]| {
         // These are meant for `serve`.
         let meant_for_serve = [
             ("HAMSTER_NODE", "1"),
@@ -353,11 +353,11 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
             .unwrap()
     };
     let said = |arguments: &[&str]| {
-        let output = verb(arguments);
+        let output = command(arguments);
         assert!(output.status.success(), "{output:?}");
         text(&output.stdout)
     };
-    refused(&verb(&["can-stop"]), 3, &["cannot connect"]);
+    refused(&command(&["can-stop"]), 3, &["cannot connect"]);
     let mut node = Node::start(serve(&data, &[]), "ready:");
     assert!(said(&["scrub"]).contains("no damage"));
     let status = said(&["status"]);
@@ -377,30 +377,34 @@ fn the_verbs_of_a_single_node_report_refuse_and_keep_their_settings() {
     );
     assert!(said(&["damaged", "--json"]).contains("\"truncated\": false"));
 
-    let no = verb(&["can-stop"]);
+    let no = command(&["can-stop"]);
     assert!(
         no.status.code() == Some(1) && text(&no.stdout).contains("the only node"),
         "{no:?}"
     );
-    refused(&verb(&["can-stop", "--node", "9"]), 2, &["no member"]);
-    refused(&verb(&["drain"]), 2, &["--node"]);
+    refused(&command(&["can-stop", "--node", "9"]), 2, &["no member"]);
+    refused(&command(&["drain"]), 2, &["--node"]);
     refused(
-        &verb(&["drain", "--node", "1", "--drive", "7"]),
+        &command(&["drain", "--node", "1", "--drive", "7"]),
         1,
         &["no drive with the number"],
     );
     refused(
-        &verb(&["drain", "--node", "1", "--yes"]),
+        &command(&["drain", "--node", "1", "--yes"]),
         1,
         &["no drive would be left"],
     );
     refused(
-        &verb(&["remove", "--node", "1", "--force", "--yes"]),
+        &command(&["remove", "--node", "1", "--force", "--yes"]),
         1,
         &["no drive would be left"],
     );
-    refused(&verb(&["profile", "4+2"]), 1, &["4+2 does not fit"]);
-    refused(&verb(&["tune", "--out-delay", "0s"]), 2, &["at least 1s"]);
+    refused(&command(&["profile", "4+2"]), 1, &["4+2 does not fit"]);
+    refused(
+        &command(&["tune", "--out-delay", "0s"]),
+        2,
+        &["at least 1s"],
+    );
 
     said(&[
         "tune",

@@ -4,9 +4,9 @@
 use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction, Command};
 
-/// The verbs that take all their flags from the environment. The others take only `--data-dir`:
+/// The commands that take all their flags from the environment. The others take only `--data-dir`:
 /// their `--node` means another node.
-const NODE_VERBS: [&str; 4] = ["init", "join", "serve", "quickstart"];
+const NODE_COMMANDS: [&str; 4] = ["init", "join", "serve", "quickstart"];
 /// Flags that hold secrets. Their variables are read like those of the root credential, not by
 /// clap.
 const SECRET_FLAGS: [&str; 2] = ["token", "token-file"];
@@ -18,11 +18,11 @@ pub fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Binds the flags of a verb to environment variables. Commas separate the values of a repeatable
+/// Binds the flags of a command to environment variables. Commas separate the values of a repeatable
 /// flag.
-pub fn with_variables(verb: Command) -> Command {
-    let binds_all_flags = NODE_VERBS.contains(&verb.get_name());
-    verb.mut_args(|flag| {
+pub fn with_variables(command: Command) -> Command {
+    let binds_all_flags = NODE_COMMANDS.contains(&command.get_name());
+    command.mut_args(|flag| {
         let Some(long) = flag.get_long() else {
             return flag;
         };

@@ -1,5 +1,5 @@
 //! `hamster completions` and `hamster help --man`: shell completions and manual pages, generated
-//! from the table of verbs.
+//! from the table of commands.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use clap_complete::Shell;
 use hamster_node::data_dir::files::cannot;
 use hamster_node::error::Result;
 
-use super::{Out, print_line, verbs};
+use super::{Out, commands, print_line};
 
 /// The flags of `completions`.
 #[derive(clap::Args)]
@@ -17,33 +17,34 @@ pub struct Flags {
     shell: Shell,
 }
 
-/// Returns the command line for completions and manual pages, which list each verb by its summary
+/// Returns the command line for completions and manual pages, which list each command by its summary
 /// alone.
-fn command() -> Command {
-    let verbs = verbs::all().map(|verb| {
-        verb.command()
-            .about(verb.summary)
-            .long_about(format!("{}.\n\n{}", verb.summary, verb.description))
+fn parser() -> Command {
+    let commands = commands::all().map(|command| {
+        command
+            .parser()
+            .about(command.summary)
+            .long_about(format!("{}.\n\n{}", command.summary, command.description))
     });
     Command::new("hamster")
         .about("An S3-compatible object store")
         .disable_help_subcommand(true)
-        .subcommands(verbs)
+        .subcommands(commands)
 }
 
 /// Prints the completion script.
 pub fn completions(flags: &Flags, out: Out<'_>) -> Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(flags.shell, &mut command(), "hamster", &mut script);
+    clap_complete::generate(flags.shell, &mut parser(), "hamster", &mut script);
     print_line(
         out,
         format_args!("{}", String::from_utf8_lossy(&script).trim_end()),
     )
 }
 
-/// Writes `hamster.1`, and `hamster-VERB.1` for each verb, to a directory.
+/// Writes `hamster.1`, and `hamster-COMMAND.1` for each command, to a directory.
 pub fn write_pages(directory: &Path) -> Result<()> {
     std::fs::create_dir_all(directory)
-        .and_then(|()| clap_mangen::generate_to(command(), directory))
+        .and_then(|()| clap_mangen::generate_to(parser(), directory))
         .map_err(|error| cannot("write the manual pages to", directory, &error))
 }

@@ -1,4 +1,4 @@
-//! The command line. One table of verbs (subcommands) drives both dispatch and help.
+//! The command line. One table of commands drives both dispatch and help.
 //!
 //! A flag may be spelled `--data-dir` or `-data-dir`. Exit codes: 0 success, 1 failed while
 //! running, 2 wrong command line, 3 refused to start or could not ask the node
@@ -7,6 +7,7 @@
 mod access;
 mod admin_client;
 mod cluster;
+mod commands;
 mod data;
 mod environment;
 mod manual;
@@ -14,41 +15,40 @@ mod node;
 #[cfg(test)]
 mod reference_tests;
 mod remote;
-mod verbs;
 
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
-use clap::{ArgMatches, Command, FromArgMatches};
+use clap::{ArgMatches, FromArgMatches};
+use commands::GROUPS;
 use hamster_node::error::{Error, Result};
-use verbs::GROUPS;
 
-/// Where a verb writes its output.
+/// Where a command writes its output.
 pub type Out<'a> = &'a mut dyn Write;
 
-/// A verb of the command line.
-struct Verb {
+/// A command of the command line.
+struct Command {
     name: &'static str,
     group: &'static str,
-    /// One line for the list of verbs.
+    /// One line for the list of commands.
     summary: &'static str,
-    /// The text of `hamster help VERB` above the flags, wrapped at 100 columns.
+    /// The text of `hamster help COMMAND` above the flags, wrapped at 100 columns.
     description: &'static str,
     /// Command lines shown below the flags.
     examples: &'static [&'static str],
-    flags: fn(Command) -> Command,
+    flags: fn(clap::Command) -> clap::Command,
     run: fn(&ArgMatches, Out<'_>) -> Result<()>,
 }
 
-impl Verb {
-    fn command(&self) -> Command {
+impl Command {
+    fn parser(&self) -> clap::Command {
         let examples: String = self
             .examples
             .iter()
             .map(|example| format!("\n  {example}"))
             .collect();
-        environment::with_variables((self.flags)(Command::new(self.name)))
+        environment::with_variables((self.flags)(clap::Command::new(self.name)))
             .about(format!("{}.\n\n{}", self.summary, self.description))
             .long_about(None)
             .after_help(format!("Examples:{examples}"))
@@ -56,11 +56,11 @@ impl Verb {
     }
 }
 
-/// Parses the arguments (without the program's name) and runs the verb that they name.
+/// Parses the arguments (without the program's name) and runs the command that they name.
 pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
     let arguments =
         std::iter::once(OsString::from("hamster")).chain(arguments.into_iter().map(two_dashes));
-    let matches = match command().try_get_matches_from(arguments) {
+    let matches = match parser().try_get_matches_from(arguments) {
         Ok(matches) => matches,
         Err(error) => return handle_clap_error(&error, out),
     };
@@ -68,7 +68,7 @@ pub fn run(arguments: Vec<OsString>, out: Out<'_>) -> Result<()> {
         return version(&matches, out);
     }
     match matches.subcommand() {
-        Some((name, matches)) => (verb(name)?.run)(matches, out),
+        Some((name, matches)) => (find_command(name)?.run)(matches, out),
         None => help(&matches, out),
     }
 }
@@ -93,7 +93,7 @@ pub fn print_line(out: Out<'_>, text: std::fmt::Arguments<'_>) -> Result<()> {
     }
 }
 
-/// Writes and flushes the output of a verb that runs until it is stopped. Returns false once the
+/// Writes and flushes the output of a command that runs until it is stopped. Returns false once the
 /// reader has closed the pipe.
 fn write_unless_closed(out: Out<'_>, text: &str) -> Result<bool> {
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -105,17 +105,17 @@ fn write_unless_closed(out: Out<'_>, text: &str) -> Result<bool> {
     }
 }
 
-fn command() -> Command {
+fn parser() -> clap::Command {
     let version = clap::Arg::new("version")
         .long("version")
         .short('V')
         .action(clap::ArgAction::SetTrue);
-    Command::new("hamster")
+    clap::Command::new("hamster")
         .override_help(overview())
         .disable_help_subcommand(true)
         .disable_version_flag(true)
         .arg(version)
-        .subcommands(verbs::all().map(Verb::command))
+        .subcommands(commands::all().map(Command::parser))
 }
 
 fn overview() -> String {
@@ -123,8 +123,8 @@ fn overview() -> String {
         String::from("Hamster: an S3-compatible object store\n\nhamster COMMAND [FLAGS]\n");
     for group in GROUPS {
         text.push_str(&format!("\n{group}\n"));
-        for verb in verbs::all().filter(|verb| verb.group == group) {
-            text.push_str(&format!("  {:<12}{}\n", verb.name, verb.summary));
+        for command in commands::all().filter(|command| command.group == group) {
+            text.push_str(&format!("  {:<12}{}\n", command.name, command.summary));
         }
     }
     text.push_str(
@@ -134,13 +134,13 @@ fn overview() -> String {
     text
 }
 
-fn verb(name: &str) -> Result<&'static Verb> {
-    verbs::all()
-        .find(|verb| verb.name == name)
-        .ok_or_else(|| unknown_verb(name))
+fn find_command(name: &str) -> Result<&'static Command> {
+    commands::all()
+        .find(|command| command.name == name)
+        .ok_or_else(|| unknown_command(name))
 }
 
-fn unknown_verb(name: &str) -> Error {
+fn unknown_command(name: &str) -> Error {
     Error::usage(format!(
         "unknown command '{name}': `hamster help` lists the commands"
     ))
@@ -159,30 +159,35 @@ fn help(matches: &ArgMatches, out: Out<'_>) -> Result<()> {
     if let Ok(Some(directory)) = matches.try_get_one::<std::path::PathBuf>("man") {
         return manual::write_pages(directory);
     }
-    match matches.try_get_one::<String>("verb").ok().flatten() {
+    match matches.try_get_one::<String>("command").ok().flatten() {
         None => print_line(out, format_args!("{}", overview().trim_end())),
         Some(name) => {
-            let verb = verb(name)?;
+            let command = find_command(name)?;
             if let Some(action) = matches.get_one::<String>("action") {
-                return help_for_action(verb, action, out);
+                return help_for_action(command, action, out);
             }
-            let mut command = verb.command().bin_name(format!("hamster {}", verb.name));
+            let mut parser = command
+                .parser()
+                .bin_name(format!("hamster {}", command.name));
             print_line(
                 out,
-                format_args!("{}", command.render_help().to_string().trim_end()),
+                format_args!("{}", parser.render_help().to_string().trim_end()),
             )
         }
     }
 }
 
-fn help_for_action(verb: &Verb, action: &str, out: Out<'_>) -> Result<()> {
-    if verb.command().find_subcommand(action).is_none() {
-        let name = verb.name;
+fn help_for_action(command: &Command, action: &str, out: Out<'_>) -> Result<()> {
+    if command.parser().find_subcommand(action).is_none() {
+        let name = command.name;
         return Err(Error::usage(format!(
             "{name} has no action '{action}': see `hamster help {name}`"
         )));
     }
-    run(vec![verb.name.into(), action.into(), "--help".into()], out)
+    run(
+        vec![command.name.into(), action.into(), "--help".into()],
+        out,
+    )
 }
 
 /// Prints the help for `--help`, and turns any other clap error into a one-line error.
@@ -198,7 +203,7 @@ fn handle_clap_error(error: &clap::Error, out: Out<'_>) -> Result<()> {
             first_paragraph(error)
         ))),
         ErrorKind::InvalidSubcommand => match error.get(ContextKind::InvalidSubcommand) {
-            Some(name) => Err(unknown_verb(&name.to_string())),
+            Some(name) => Err(unknown_command(&name.to_string())),
             None => Err(Error::usage(first_paragraph(error))),
         },
         _ => Err(Error::usage(format!(
@@ -234,47 +239,47 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_makes_a_valid_command_and_every_verb_has_a_known_group() {
-        command().debug_assert();
-        assert!(verbs::all().all(|verb| GROUPS.contains(&verb.group)));
+    fn the_table_makes_a_valid_command_and_every_command_has_a_known_group() {
+        parser().debug_assert();
+        assert!(commands::all().all(|command| GROUPS.contains(&command.group)));
     }
 
     #[test]
-    fn every_verb_has_a_description_and_examples_that_parse() {
-        for verb in verbs::all() {
+    fn every_command_has_a_description_and_examples_that_parse() {
+        for command in commands::all() {
             let mut out = Vec::new();
-            run(vec!["help".into(), verb.name.into()], &mut out).unwrap();
+            run(vec!["help".into(), command.name.into()], &mut out).unwrap();
             let text = String::from_utf8(out).unwrap();
             assert!(
-                text.starts_with(verb.summary) && text.contains(verb.description),
+                text.starts_with(command.summary) && text.contains(command.description),
                 "{text}"
             );
             assert!(
-                !verb.description.is_empty() && !verb.examples.is_empty(),
+                !command.description.is_empty() && !command.examples.is_empty(),
                 "{}",
-                verb.name
+                command.name
             );
-            for example in verb.examples {
-                let matches = command()
+            for example in command.examples {
+                let matches = parser()
                     .try_get_matches_from(example.split(' '))
                     .expect(example);
-                assert_eq!(matches.subcommand_name(), Some(verb.name));
+                assert_eq!(matches.subcommand_name(), Some(command.name));
             }
         }
     }
 
     #[test]
-    fn only_the_verbs_that_run_a_node_take_more_than_the_data_directory_from_the_environment() {
-        for verb in verbs::all().filter(|verb| verb.group != "run") {
-            let command = verb.command();
-            let mut bound = command.get_arguments().filter_map(clap::Arg::get_env);
+    fn only_the_commands_that_run_a_node_take_more_than_the_data_directory_from_the_environment() {
+        for command in commands::all().filter(|command| command.group != "run") {
+            let parser = command.parser();
+            let mut bound = parser.get_arguments().filter_map(clap::Arg::get_env);
             assert!(
                 bound.all(|name| name == "HAMSTER_DATA_DIR"),
                 "{}",
-                verb.name
+                command.name
             );
         }
-        let serve = verb("serve").unwrap().command();
+        let serve = find_command("serve").unwrap().parser();
         let drive = serve
             .get_arguments()
             .find(|flag| flag.get_long() == Some("drive"))
@@ -320,10 +325,13 @@ mod tests {
     }
 
     #[test]
-    fn help_names_every_verb() {
+    fn help_names_every_command() {
         let mut out = Vec::new();
         run(vec![], &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
-        assert!(verbs::all().all(|verb| text.contains(verb.name)), "{text}");
+        assert!(
+            commands::all().all(|command| text.contains(command.name)),
+            "{text}"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Generates the book's reference of the commands from the table that also drives `hamster help`.
 
-use clap::{Arg, ArgAction, Command};
+use clap::{Arg, ArgAction};
 
-use super::{GROUPS, Verb, verbs};
+use super::{Command, GROUPS, commands};
 use hamster_node::generated_docs::{assert_current, escape};
 
 const INTRODUCTION: &str = "\
@@ -20,9 +20,9 @@ A flag can be written with two dashes or with one. Where a flag has an environme
 
 fn overview() -> String {
     let mut text = String::from("\n| Group | Command | Purpose |\n|---|---|---|\n");
-    for verb in in_order() {
-        let Verb { name, group, .. } = verb;
-        let summary = escape(verb.summary);
+    for command in in_order() {
+        let Command { name, group, .. } = command;
+        let summary = escape(command.summary);
         text.push_str(&format!(
             "| {group} | [`{name}`](#hamster-{name}) | {summary} |\n"
         ));
@@ -30,10 +30,10 @@ fn overview() -> String {
     text
 }
 
-fn in_order() -> impl Iterator<Item = &'static Verb> {
+fn in_order() -> impl Iterator<Item = &'static Command> {
     GROUPS
         .into_iter()
-        .flat_map(|group| verbs::all().filter(move |verb| verb.group == group))
+        .flat_map(|group| commands::all().filter(move |command| command.group == group))
 }
 
 /// Converts a help text, in which an indented paragraph is a table or a list.
@@ -80,7 +80,7 @@ fn flag_row(flag: &Arg) -> String {
     format!("| `{}` | {meaning} |\n", words.join(" "))
 }
 
-fn flag_table(command: &Command) -> String {
+fn flag_table(command: &clap::Command) -> String {
     let rows: String = command
         .get_arguments()
         .filter(|flag| !flag.is_hide_set())
@@ -92,18 +92,22 @@ fn flag_table(command: &Command) -> String {
     format!("\n| Argument | Meaning |\n|---|---|\n{rows}")
 }
 
-fn section(verb: &Verb) -> String {
-    let command = verb.command();
-    let mut text = format!("\n## hamster {}\n\n{}.\n", verb.name, escape(verb.summary));
-    text.push_str(&format!("\n```sh\n{}\n```\n", verb.examples.join("\n")));
-    text.push_str(&paragraphs(verb.description));
-    text.push_str(&flag_table(&command));
-    for action in command.get_subcommands() {
+fn section(command: &Command) -> String {
+    let parser = command.parser();
+    let mut text = format!(
+        "\n## hamster {}\n\n{}.\n",
+        command.name,
+        escape(command.summary)
+    );
+    text.push_str(&format!("\n```sh\n{}\n```\n", command.examples.join("\n")));
+    text.push_str(&paragraphs(command.description));
+    text.push_str(&flag_table(&parser));
+    for action in parser.get_subcommands() {
         let about = action.get_long_about().or(action.get_about());
         let about = about.expect("every action has a help text").to_string();
         text.push_str(&format!(
             "\n### hamster {} {}\n",
-            verb.name,
+            command.name,
             action.get_name()
         ));
         text.push_str(&paragraphs(&format!("{}.", about.trim_end_matches('.'))));

@@ -1,4 +1,4 @@
-//! Shared by the verbs that call a running node: connection flags, output, confirmation prompts and
+//! Shared by the commands that call a running node: connection flags, output, confirmation prompts and
 //! progress reports.
 
 use std::cell::OnceCell;
@@ -83,7 +83,7 @@ impl Connection {
     }
 }
 
-/// Reads the admin key from the environment. `needed_by` names a flag or a verb, for the error.
+/// Reads the admin key from the environment. `needed_by` names a flag or a command, for the error.
 pub fn admin_key(needed_by: &str) -> Result<Credentials> {
     credentials::from_environment(environment)?.ok_or_else(|| {
         Error::usage(format!(

@@ -149,5 +149,5 @@ def test_refusals_say_what_to_do():
 @pytest.mark.ci
 def test_the_help_names_the_first_commands():
     done = subprocess.run([binary(), "help"], capture_output=True, text=True)
-    for verb in ("init", "serve", "quickstart", "status", "metrics", "version"):
-        assert re.search(rf"\b{verb}\b", done.stdout), f"help does not name {verb}"
+    for command in ("init", "serve", "quickstart", "status", "metrics", "version"):
+        assert re.search(rf"\b{command}\b", done.stdout), f"help does not name {command}"

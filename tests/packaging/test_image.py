@@ -55,8 +55,8 @@ def test_the_profile_denies_namespaces_but_allows_a_key_command_and_a_backup(net
     env = {**CREDENTIAL, "HAMSTER_MASTER_KEY_COMMAND": "echo " + "5a" * 32}
     node = network.container("node", env=env).start().wait_healthy()
     assert "Function not implemented" in node.execute("unshare", "--user", "sh", "-c", ":").stderr
-    for verb in (["encrypt"], ["backup", "/var/lib/hamster/metadata.backup"], ["rotate-ca"]):
-        done = node.execute("hamster", *verb)
+    for words in (["encrypt"], ["backup", "/var/lib/hamster/metadata.backup"], ["rotate-ca"]):
+        done = node.execute("hamster", *words)
         assert done.returncode == 0, done.stdout + done.stderr
     check(node.s3(), "first-bucket", fill(node.s3(), "first-bucket"))
 

@@ -35,7 +35,7 @@ def insist(node, *words):
     said = []
 
     def succeeds():
-        code, text = node.verb(*words)
+        code, text = node.run_command(*words)
         said.append(text)
         return code == 0
 

@@ -53,7 +53,7 @@ def damaged_metadata(cluster, node):
         disk.flip_bit(path)
     yield
     node.start()
-    code, said = node.verb("scrub")
+    code, said = node.run_command("scrub")
     assert code in (0, 1) and "inconsistent" not in said, said
 
 
@@ -212,7 +212,7 @@ def rotting_drive(cluster, node):
             size = path.stat().st_size
             disk.rot(path, [random.randrange(size - 4) for _ in range(size // (256 << 10))])
     yield
-    code, said = node.verb("scrub")
+    code, said = node.run_command("scrub")
     assert code in (0, 1), said
     if node.drive(victim.point)["corrupting"] or random.random() < 0.3:
         victim.pull()

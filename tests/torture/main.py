@@ -303,7 +303,7 @@ def save_statuses(cluster):
     for node in cluster.running():
         with contextlib.suppress(Exception):
             (cluster.evidence / f"{node.name}.status").write_text(
-                node.verb("status")[1] + node.verb("jobs", "--all")[1]
+                node.run_command("status")[1] + node.run_command("jobs", "--all")[1]
             )
 
 

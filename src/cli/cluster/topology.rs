@@ -63,7 +63,7 @@ pub struct RemoveFlags {
     yes: bool,
 }
 
-/// The JSON result of a verb that has waited.
+/// The JSON result of a command that has waited.
 #[derive(Serialize)]
 struct Watched<'a> {
     #[serde(flatten)]

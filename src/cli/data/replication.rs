@@ -219,13 +219,13 @@ fn describe(rule: &Rule, verification: &Verification) -> String {
         surplus,
         ..
     } = *verification;
-    let verb = if verification.is_done {
+    let opening = if verification.is_done {
         "the last verification compared"
     } else {
         "the verification has so far compared"
     };
     let mut text = format!(
-        "{}: {verb} {}, repaired {repaired}, and failed on {failed}.",
+        "{}: {opening} {}, repaired {repaired}, and failed on {failed}.",
         name_of(rule),
         counted(compared, "version")
     );

@@ -363,13 +363,13 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     }
     // The error tells the operator to check the result, so no command may take effect after it.
     admin.metadata.abandon_commands().await;
-    let verb = match O::KIND {
+    let command = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(
-        "{problem}, and may have taken effect: check `hamster {verb}` and try again"
+        "{problem}, and may have taken effect: check `hamster {command}` and try again"
     ))
 }
 

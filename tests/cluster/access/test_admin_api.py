@@ -11,7 +11,7 @@ import urllib.parse
 
 import pytest
 
-from support.clients.access import at, caller, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import at, caller, fetch, key_command, new_key, outcome, policy, session, statement
 from support.clients.admin import bearer, call, remote, remote_command, send, sign_in, signature, url
 from support.nodes.lab import BUCKET, MIB, Lab, until
 from support.nodes.server import free_port
@@ -61,7 +61,7 @@ def test_every_route_refuses_a_caller_without_the_right(node):
 
     revoked = new_key(node, "--admin")
     ended = bearer(revoked)
-    key_verb(node, "revoke", revoked.key_name)
+    key_command(node, "revoke", revoked.key_name)
     signed_out = bearer(node)
     assert send(node, "POST", "/api/console/sign-out", headers=signed_out)[0] == 204
     for method, path in sorted(routes, key=lambda route: "sign-out" in route[1]):
@@ -232,9 +232,9 @@ def test_a_read_only_administrator_sees_everything_and_changes_nothing(node):
     for more in ({"is_admin": True}, {"policy": policy(statement("*", "*", effect="Deny"))}):
         assert call(node, "update-key", name=name, permissions={"is_read_only_admin": True, **more})[0] == 400
     token = bearer(observer)
-    key_verb(node, "update", name, "--no-permissions")
+    key_command(node, "update", name, "--no-permissions")
     assert send(node, "POST", "/api/v1/get-status", {}, token)[0] == 403
-    assert key_verb(node, "update", name, "--read-only-admin")["read_only_admin"]
+    assert key_command(node, "update", name, "--read-only-admin")["read_only_admin"]
 
 
 def test_a_signature_covers_the_operation_the_body_and_the_service(node):
@@ -310,12 +310,12 @@ def test_links_end_with_their_key(node):
         and send(node, "GET", first)[0] == 401
         and fetch(shared) == 200
     )
-    key_verb(node, "revoke", key.key_name)
+    key_command(node, "revoke", key.key_name)
     assert send(node, "GET", second)[0] == 401 and fetch(shared) == 403
 
 
 @pytest.mark.ci
-def test_verbs_work_without_a_data_directory(node, tmp_path):
+def test_commands_work_without_a_data_directory(node, tmp_path):
     admin = new_key(node, "--admin")
     for words in [
         "status",
@@ -445,7 +445,7 @@ def test_the_metrics_port_serves_metrics_and_health_and_nothing_else(lab):
     assert {monitor.admin(path)[0] for path in ("/", "/assets/app.js", "/api/openapi.json")} == {404}
     assert call(monitor, "get-status")[0] == sign_in(monitor)[0] == 404
     assert call(node, "get-status")[0] == 200 and node.is_ready()
-    code, said = node.verb("serve", "--admin", f"127.0.0.1:{port}")
+    code, said = node.run_command("serve", "--admin", f"127.0.0.1:{port}")
     assert code == 2 and "--admin and --metrics both use" in said, said
 
 

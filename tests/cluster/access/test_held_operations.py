@@ -47,7 +47,7 @@ def test_an_operation_takes_effect_only_if_its_key_still_has_the_level(cluster, 
     """Regression: a revoked administrator created a role after the operator had seen a clean list of keys."""
     leader, node = cluster.leader(), cluster.follower()
     admin = new_key(leader, "--admin")
-    name, (verb, *flags) = f"by-{admin.key_name}", change.split()
+    name, (action, *flags) = f"by-{admin.key_name}", change.split()
 
     def create(issuer):
         if has_session:
@@ -55,7 +55,7 @@ def test_an_operation_takes_effect_only_if_its_key_still_has_the_level(cluster, 
         return call(at(node, admin), "create-key", **role(name, issuer))
 
     with held_issuer(create) as result:
-        leader.does("key", verb, admin.key_name, *flags)
+        leader.does("key", action, admin.key_name, *flags)
     assert result.result()[0] == expected and has_key(leader, name) == (expected == 200)
 
 

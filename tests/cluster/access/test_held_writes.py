@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, at, key_command, new_key, outcome, policy, session, statement
 from support.clients.wire import RawClient, head_bytes
 from support.nodes.lab import Lab, until
 
@@ -247,7 +247,7 @@ def test_a_session_ends_with_its_role_and_with_the_key_that_assumed_it(nodes, ro
     for caller, revoked in [(first, first), (second, user)]:
         assumed = session(nodes[0], caller.boto3("sts").assume_role(RoleArn=role, RoleSessionName="test"))
         with held(assumed, "PUT", f"/{bucket}/k") as finish:
-            key_verb(nodes[1], "revoke", revoked.key_name)
+            key_command(nodes[1], "revoke", revoked.key_name)
             assert finish().code == UNKNOWN
     assert versions(root, bucket) == []
 
@@ -262,7 +262,7 @@ def test_an_upload_ends_when_its_session_or_its_permission_expires(nodes, root, 
         # A session lasts at least 15 minutes, but no longer than its key.
         temporary = session(nodes[0], user.boto3("sts").get_session_token())
         with held(temporary, "PUT", f"/{bucket}/k") as finish:
-            key_verb(nodes[1], "update", user.key_name, "--expires", "2s")
+            key_command(nodes[1], "update", user.key_name, "--expires", "2s")
             until(
                 lambda: (
                     outcome(temporary.boto3().list_objects_v2, Bucket=bucket) == "ExpiredToken"

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from support.clients.access import at, caller, fetch, key_verb, new_key, outcome, statement
+from support.clients.access import at, caller, fetch, key_command, new_key, outcome, statement
 from support.clients.wire import RawClient
 from support.faults import disk
 from support.nodes.lab import BUCKET, until
@@ -59,8 +59,8 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         )
         assert "app" in node.refuses("key", "revoke", "OLDKEY")
         # The reply to this rotation is lost.
-        key_verb(node, "rotate", "app", "--grace", "1h")
-        old, rotated = caller(down, "OLDKEY", "an-old-secret"), key_verb(node, "rotate", "app", "--grace", "1h")
+        key_command(node, "rotate", "app", "--grace", "1h")
+        old, rotated = caller(down, "OLDKEY", "an-old-secret"), key_command(node, "rotate", "app", "--grace", "1h")
         new = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
     assert lists(old) == lists(new) == "ok"
     assert new.secret_key not in node.does("key", "show", "app") + node.does("key", "list", "--json")
@@ -70,12 +70,12 @@ def test_keys_are_imported_rotated_and_expire_with_a_node_down(lab, tmp_path):
         if path.is_file() and not path.match("*.seg"):
             content = path.read_bytes()
             assert new.secret_key.encode() not in content and b"an-old-secret" not in content, path
-    rotated = key_verb(node, "rotate", "app")
+    rotated = key_command(node, "rotate", "app")
     newest = caller(down, rotated["access_key_id"], rotated["secret_access_key"])
     assert [lists(user) for user in (old, new, newest)] == [UNKNOWN, UNKNOWN, "ok"]
     node.does("key", "update", "app", "--expires", "2s")
     time.sleep(3)
-    assert lists(newest) == UNKNOWN and key_verb(node, "show", "app")["state"] == "expired"
+    assert lists(newest) == UNKNOWN and key_command(node, "show", "app")["state"] == "expired"
 
 
 def test_keys_survive_a_change_of_the_root_credential(lab):
@@ -118,9 +118,9 @@ def test_a_key_whose_creation_timed_out_is_not_reported_missing_before_it_appear
     point = disk.mounted(2048)
     node = lab.add(data_dir=point / "data", drives=0)
     with disk.frozen(point):
-        code, said = node.verb("key", "create", "late", "--admin")
+        code, said = node.run_command("key", "create", "late", "--admin")
         assert code == 3 and "may have taken effect" in said, said
-        code, said = node.verb("key", "show", "late")
+        code, said = node.run_command("key", "show", "late")
         assert code == 3 and "no key has the name" not in said, said
     until(lambda: "late" in node.does("key", "list"))
 
@@ -132,7 +132,7 @@ def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab)
     used, unused = new_key(node, "--read", BUCKET), new_key(node, "--read", BUCKET)
 
     def last_use(key):
-        return key_verb(other, "show", key.key_name)["last_used"]
+        return key_command(other, "show", key.key_name)["last_used"]
 
     assert (
         outcome(caller(node, unused.access_key, "wrong").boto3().list_objects_v2, Bucket=BUCKET)
@@ -144,6 +144,6 @@ def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab)
     node.restart()
     assert (last_use(used), last_use(unused)) == (recorded, None)
     assert recorded[:10] in node.cli("key", "list", "--data-dir", node.data_dir)
-    key_verb(node, "revoke", used.key_name)
-    key_verb(node, "create", used.key_name)
+    key_command(node, "revoke", used.key_name)
+    key_command(node, "create", used.key_name)
     assert last_use(used) is None

@@ -12,7 +12,7 @@ import urllib.parse
 
 import pytest
 
-from support.clients.access import ACCOUNT, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, fetch, key_command, new_key, outcome, policy, session, statement
 from support.clients.admin import bearer, call, send
 from support.nodes.lab import BUCKET, Lab, until
 from support.services.provider import TOOLS, Provider, add_node, role_flags
@@ -47,9 +47,9 @@ def cluster():
     lab.provider, node = provider, lab.follower()
     homes = statement("GetObject PutObject", *(f"{BUCKET}/{home}/*" for home in HOMES))
     lab.staff = new_key(node, *role_flags(provider, "groups=staff"), homes).key_name
-    key_verb(node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
-    key_verb(node, "create", "auditors", "--read-only-admin", *role_flags(provider, "groups=auditors"))
-    key_verb(node, "create", "other-application", "--admin", *role_flags(provider, "groups=*", client_id="wiki"))
+    key_command(node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
+    key_command(node, "create", "auditors", "--read-only-admin", *role_flags(provider, "groups=auditors"))
+    key_command(node, "create", "other-application", "--admin", *role_flags(provider, "groups=*", client_id="wiki"))
     yield lab
     provider.kill()
     lab.close()
@@ -203,17 +203,17 @@ def test_a_session_ends_with_its_role(cluster, visit):
         200,
         403,
     ]
-    key_verb(cluster.leader(), "disable", "auditors")
+    key_command(cluster.leader(), "disable", "auditors")
     assert person.post("v1/get-status", {})[0] == 401 and visit().sign_in("u-max")[0] == 403
 
 
 def test_a_role_that_excludes_people_ends_their_sessions(cluster, visit):
     """Regression: they kept their sessions, and got the rights that the same update gave the role."""
     eve, leader = visit(), cluster.leader()
-    key_verb(leader, "create", "changing", "--read-only-admin", *role_flags(cluster.provider, "groups=guests"))
+    key_command(leader, "create", "changing", "--read-only-admin", *role_flags(cluster.provider, "groups=guests"))
     try:
         assert eve.sign_in("u-eve")[0] == 200
-        key_verb(
+        key_command(
             leader,
             "update",
             "changing",
@@ -222,11 +222,11 @@ def test_a_role_that_excludes_people_ends_their_sessions(cluster, visit):
             "groups=others",
         )
         assert eve.post("v1/get-status", {})[0] == 200
-        report = key_verb(leader, "update", "changing", "--admin", *role_flags(cluster.provider, "groups=others"))
+        report = key_command(leader, "update", "changing", "--admin", *role_flags(cluster.provider, "groups=others"))
         assert "sessions of the role have ended" in report["warnings"][0]
         assert eve.post("v1/create-key", {"name": "made-by-eve"})[0] == 401
     finally:
-        key_verb(leader, "revoke", "changing")
+        key_command(leader, "revoke", "changing")
 
 
 @pytest.mark.parametrize(
@@ -332,7 +332,7 @@ def test_a_flood_of_codes_gets_one_call_for_each_flow_and_one_at_a_time(lab):
 
 def test_an_operation_of_a_person_does_not_outlast_their_session(cluster, visit):
     eve, leader = visit(), cluster.leader()
-    key_verb(leader, "create", "fleeting", "--admin", *role_flags(cluster.provider, "groups=guests"))
+    key_command(leader, "create", "fleeting", "--admin", *role_flags(cluster.provider, "groups=guests"))
 
     def create_role(issuer):
         trust = {"issuer": issuer, "audience": "a", "subjects": ["*"]}
@@ -341,10 +341,10 @@ def test_an_operation_of_a_person_does_not_outlast_their_session(cluster, visit)
     try:
         assert eve.sign_in("u-eve")[0] == 200
         with held_issuer(create_role) as result:
-            key_verb(leader, "rotate", "fleeting")
+            key_command(leader, "rotate", "fleeting")
         assert result.result()[0] == 403 and call(leader, "show-key", name="backdoor")[0] == 404
     finally:
-        key_verb(leader, "revoke", "fleeting")
+        key_command(leader, "revoke", "fleeting")
 
 
 def test_a_provider_that_hangs_harms_only_sign_on(cluster, visit):
@@ -367,7 +367,7 @@ def test_a_public_client_needs_no_secret_and_a_new_signing_key_works_at_once(lab
     node = add_node(lab, provider, secret=None)
     assert Visitor(node, provider).post("console/sso/start", {})[0] == 503
     provider.start()
-    key_verb(node, "create", "staff", *role_flags(provider, "email=*@example.com"))
+    key_command(node, "create", "staff", *role_flags(provider, "email=*@example.com"))
     provider.kill()
     provider.start()
     until(lambda: Visitor(node, provider).post("console/sso/start", {})[0] == 200)

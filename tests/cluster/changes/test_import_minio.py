@@ -262,7 +262,7 @@ def test_keys_keep_their_state_and_a_second_run_changes_only_what_it_is_told_to(
     def import_keys(*flags):
         (tmp_path / "store-iam-info.zip").unlink(missing_ok=True)
         admin("cluster iam export store")
-        code, said = node.verb("key", "import-minio", tmp_path / "store-iam-info.zip", *flags)
+        code, said = node.run_command("key", "import-minio", tmp_path / "store-iam-info.zip", *flags)
         assert "ann-secret" not in said
         return code, said
 

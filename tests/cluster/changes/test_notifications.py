@@ -282,7 +282,7 @@ def test_refused_events_can_be_discarded_after_their_rule_is_gone(lab, receiver)
     until(lambda: "notification_refused" in node.checks())
     assert "never hear of 2 changes" in node.refuses("target", "discard", "hook")
     node.does("target", "discard", "hook", "--yes")
-    until(lambda: node.verb("target", "remove", "hook")[0] == 0)
+    until(lambda: node.run_command("target", "remove", "hook")[0] == 0)
     assert len(receiver.records) == 1
 
 
@@ -408,7 +408,7 @@ def test_a_gap_beyond_the_logs_bound_is_counted_until_it_is_acknowledged(lab, re
     notify(root(node), "box")
     assert "never hear of 2 changes" in node.refuses("target", "discard", "hook")
     node.does("target", "discard", "hook", "--yes")
-    until(lambda: node.verb("target", "remove", "hook")[0] == 0)
+    until(lambda: node.run_command("target", "remove", "hook")[0] == 0)
 
 
 def test_a_recovery_from_a_backup_is_reported_and_sequencers_still_increase(lab, receiver):

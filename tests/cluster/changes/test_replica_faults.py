@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from support.clients.access import caller, key_verb
+from support.clients.access import caller, key_command
 from support.clients.changes import caught_up, history, root, versioned
 from support.clients.replication import (
     BOX,
@@ -299,7 +299,7 @@ def test_a_failback_compares_locked_versions_by_listings_and_an_older_key_still_
         policy["Statement"][0]["Action"].remove("s3:ListBucketVersions")
         path = temp_dir("policy") / "older.json"
         path.write_text(json.dumps(policy))
-        key = key_verb(node, "create", "older", "--policy", path)
+        key = key_command(node, "create", "older", "--policy", path)
         site.does("target", "update", "b", *key_flags(caller(node, key["access_key_id"], key["secret_access_key"])))
         source.put_object_legal_hold(Bucket=BOX, Key="key 9", LegalHold={"Status": "OFF"})
         until(lambda: verify(site)["compared"] == 50 and "s3:ListBucketVersions" in site.log())

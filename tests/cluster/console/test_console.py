@@ -13,7 +13,7 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from support.clients.access import caller, fetch, key_verb, new_key, outcome, policy, statement
+from support.clients.access import caller, fetch, key_command, new_key, outcome, policy, statement
 from support.clients.changes import root
 from support.clients.console import Console, chromium, tab, three_nodes
 from support.nodes.lab import BUCKET, MIB, until
@@ -123,7 +123,7 @@ def test_single_sign_on(fresh, cluster, bucket):
         statement("PutObject", f"{bucket}/{home}"),
         statement("ListBucket", bucket, Condition={"StringLike": {"s3:prefix": home}}),
     )
-    key_verb(fresh.node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
+    key_command(fresh.node, "create", "operators", "--admin", *role_flags(provider, "groups=ops"))
     # The provider's pages ask for a font.
     fresh.origins += (provider.issuer, "https://fonts.")
     page.route("https://fonts.*/**", lambda route: route.abort())
@@ -418,7 +418,7 @@ def test_download_and_share_end_with_the_key(fresh, s3, bucket):
     link = console.dialog.get_by_label("Link", exact=True).input_value()
     assert fetch(link) == 200 and key.secret_key not in link
     console.close_dialog()
-    key_verb(fresh.node, "revoke", key.key_name)
+    key_command(fresh.node, "revoke", key.key_name)
     console.follow("Buckets")
     console.sees("Your session has ended")
     assert fetch(link) == 403
@@ -481,7 +481,7 @@ def test_keys(console, bucket, tmp_path):
         assert ran.returncode == 0 and bucket in ran.stdout, ran
     console.close_dialog()
     assert outcome(key.boto3().put_object, Bucket=bucket, Key="k") == "ok"
-    until(lambda: key_verb(console.node, "show", "gallery")["last_used"], 60)
+    until(lambda: key_command(console.node, "show", "gallery")["last_used"], 60)
     console.submit("Rotate gallery", "Rotate")
     old, key = key, shown_pair(console)
     console.close_dialog()
@@ -504,12 +504,12 @@ def test_a_form_undoes_no_change_that_was_made_meanwhile(console, s3, bucket):
     console.go("keys")
     console.button(f"Edit {name}").click()
     expect(console.dialog.get_by_label("Admin: can use")).to_be_checked()
-    key_verb(console.node, "update", name, "--read", bucket)
+    key_command(console.node, "update", name, "--read", bucket)
     console.button("Save").click()
     console.sees("Somebody has changed this", console.dialog)
     console.close_dialog()
     console.submit(f"Edit {name}", "Save", {"Expires": "2099-01-01T00:00"})
-    assert not key_verb(console.node, "show", name)["admin"]
+    assert not key_command(console.node, "show", name)["admin"]
 
     console.go(f"bucket?bucket={bucket}")
     console.button("Edit policy").click()
@@ -557,7 +557,7 @@ def test_a_stalled_upload_ends_and_a_task_outlives_its_session_on_the_screen(fre
     until(lambda: console.page.wait_for_timeout(50) or held)
     console.page.clock.fast_forward(61_000)
     until(lambda: console.page.wait_for_timeout(50) or len(held) == 2)
-    key_verb(console.node, "revoke", key.key_name)
+    key_command(console.node, "revoke", key.key_name)
     held[1].continue_()
     console.sees("Your session has ended")
     console.sees("Uploaded 0 of 1 file.", console.card("Uploads"))

@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from support.clients.access import key_verb, new_key, outcome, statement
+from support.clients.access import key_command, new_key, outcome, statement
 from support.clients.changes import caught_up, history, root, versioned
 from support.clients.console import chromium, tab
 from support.nodes.lab import KIB, Lab
@@ -197,7 +197,7 @@ def test_failed_versions_and_a_failing_target_are_explained(fresh, node, site, b
     fresh.sees("<b>refused", fresh.dialog)
     fresh.look("replication-failures")
     fresh.close_dialog()
-    key_verb(site, "revoke", limited.key_name)
+    key_command(site, "revoke", limited.key_name)
     fresh.sees("failing", card)
     expect(card.locator(".problem")).to_be_visible()
     fresh.look("replication-failing")

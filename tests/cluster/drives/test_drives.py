@@ -392,7 +392,7 @@ def test_a_drive_that_keeps_corrupting_is_named_and_drained_also_after_a_restart
     objects.update(mixed(node, "later"))
     lab.healed()
     assert node.drive(rotten)["shards"] == 0
-    assert node.verb("damaged")[1].startswith("no object")
+    assert node.run_command("damaged")[1].startswith("no object")
     node.check(objects)
     assert "hamster scrub" in node.refuses("drive", "add", rotten, "--yes")
     node.does("scrub")
@@ -412,10 +412,10 @@ def test_damaged_gives_no_all_clear_while_shards_are_not_verified(lab):
     disk.rot_extents(holder.drives[0])
     holder.refuses("scrub")
     lab.healed()
-    until(lambda: asked.verb("damaged")[1].startswith("no object"), what="the drives to be verified")
+    until(lambda: asked.run_command("damaged")[1].startswith("no object"), what="the drives to be verified")
     holder.corrupt_again(holder.drives[0])
     until(lambda: asked.report("damaged")["unverified_drives"] == 1, what="the drive to count as corrupting")
-    listing = asked.verb("damaged")[1]
+    listing = asked.run_command("damaged")[1]
     assert "may be incomplete" in listing
     assert "no object" not in listing
 
@@ -462,7 +462,7 @@ def test_a_forced_removal_counts_the_damaged_shards_that_are_still_sources(lab):
         disk.rot(next(drive.glob("*/extent-*.seg")), [(5 * shard + stripe) * block + 9000 for shard in range(5)])
     node.refuses("scrub")
     node.check(objects)
-    assert not [line for line in node.verb("damaged")[1].splitlines() if line.startswith("lost")]
+    assert not [line for line in node.run_command("damaged")[1].splitlines() if line.startswith("lost")]
     warning = node.refuses("remove", "--node", node.name, "--drive", "1", "--force")
     assert "and lose " in warning and "Only its own shards" in warning, warning
 
@@ -543,7 +543,7 @@ def test_a_missing_drive_is_taken_back_at_another_path(lab):
     new = old.rename(old.with_name(f"{old.name}-moved"))
     wait_named(node, old, "missing")
     objects.update(mixed(node, "during"))
-    until(lambda: "drive 3 is back" in node.verb("drive", "add", new, "--yes")[1])
+    until(lambda: "drive 3 is back" in node.run_command("drive", "add", new, "--yes")[1])
     assert lab.healed() and node.drive(new)["number"] == 3
     check_without(node, node.drives[0], objects)
 
@@ -569,11 +569,11 @@ def test_a_replaced_drive_is_taken_back_at_the_path_of_its_dead_replacement(lab)
     shelf = path.rename(path.with_name(f"{path.name}-shelf"))
     path.mkdir()
     wait_named(node, path, "missing")
-    until(lambda: node.verb("drive", "replace", "1", path, "--yes")[0] == 0)
+    until(lambda: node.run_command("drive", "replace", "1", path, "--yes")[0] == 0)
     path.rename(path.with_name(f"{path.name}-dead"))
     node.shows(lambda status: [drive["fault"] for drive in node.member(node)["drives"]] == ["missing"] * 2)
     shelf.rename(path)
-    until(lambda: "drive 1 is back" in node.verb("drive", "add", path, "--yes")[1])
+    until(lambda: "drive 1 is back" in node.run_command("drive", "add", path, "--yes")[1])
     assert node.member(node)["drives"][0]["state"] == "active"
     node.check(objects)
 

@@ -40,7 +40,7 @@ def test_no_node_may_stop_while_another_has_just_lost_a_file(lab):
     for path in third.stored("*/extent-*"):
         path.unlink()
     third.shows(lambda _: "was removed or replaced" in third.log())
-    third.shows(lambda _: third.verb("can-stop", "--node", second.name)[0] == 0, seconds=120)
+    third.shows(lambda _: third.run_command("can-stop", "--node", second.name)[0] == 0, seconds=120)
     second.kill()
     first.check(objects)
 

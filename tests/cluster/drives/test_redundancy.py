@@ -39,9 +39,9 @@ def test_can_stop_waits_for_repair_after_growth(lab):
     (first, second, third), objects = grown(lab)
     said = second.refuses("can-stop", "--node", first.name)
     assert "2 objects or parts" in said and "lab/open" in said and "lab/k0" in said, said
-    until(lambda: third.verb("can-stop")[0] == 0, what="a yes for a node without shards")
+    until(lambda: third.run_command("can-stop")[0] == 0, what="a yes for a node without shards")
     third.does("tune", "--repair-rate", "400MiB")
-    until(lambda: first.verb("can-stop")[0] == 0, 180, "repair")
+    until(lambda: first.run_command("can-stop")[0] == 0, 180, "repair")
     with lab.without(first):
         second.check(objects)
 
@@ -88,7 +88,7 @@ def test_a_node_whose_replacement_was_refused_brings_its_objects_back(lab):
 def test_every_member_of_an_idle_cluster_sees_a_killed_node(lab, victim):
     nodes = lab.cluster(3)
     nodes[0].fill("k", 10, 200_000)
-    until(lambda: all(node.verb("can-stop")[0] == 0 for node in nodes), what="a yes everywhere")
+    until(lambda: all(node.run_command("can-stop")[0] == 0 for node in nodes), what="a yes everywhere")
     dead = getattr(lab, victim)()
     dead.kill()
     for node in lab.running():
@@ -97,9 +97,9 @@ def test_every_member_of_an_idle_cluster_sees_a_killed_node(lab, victim):
     for node in lab.running():
         assert dead.name in node.refuses("can-stop")
         assert set(node.status()["data"]["tolerates"].values()) == {0}
-    assert dead.verb("can-stop")[0] == 3
+    assert dead.run_command("can-stop")[0] == 3
     dead.start()
-    until(lambda: all(node.verb("can-stop")[0] == 0 for node in nodes), what="a yes everywhere")
+    until(lambda: all(node.run_command("can-stop")[0] == 0 for node in nodes), what="a yes everywhere")
 
 
 def test_a_dead_node_is_rebuilt_on_the_others_under_load(lab):
@@ -128,7 +128,7 @@ def test_lost_files_are_rebuilt_and_no_other_node_can_stop_meanwhile(lab, lost):
     third.shows(lambda status: status["data"]["critical"]["blobs"])
     assert "be read without node3" in third.refuses("can-stop")
     first.does("tune", "--repair-rate", "400MiB")
-    until(lambda: third.verb("can-stop")[0] == 0, 60, "repair")
+    until(lambda: third.run_command("can-stop")[0] == 0, 60, "repair")
     third.kill()
     first.check(objects)
 
@@ -158,7 +158,7 @@ def test_a_shard_is_rebuilt_while_every_stripe_has_k_good_blocks(lab, is_known):
         until(lambda: nodes[0].job("repair")["done_blobs"] == 2, 60, "repair")
     new = lab.replace(nodes[4])
     until(lambda: new.metric("hamster_index_entries"), 60, "the rebuild")
-    until(lambda: nodes[0].verb("scrub")[0] == 0, 60, "a scrub that finds no damage")
+    until(lambda: nodes[0].run_command("scrub")[0] == 0, 60, "a scrub that finds no damage")
     lab.settle()
     lab.healed()
     with lab.without(nodes[0], nodes[3]):

@@ -31,7 +31,7 @@ def test_small_shards_are_read_scrubbed_repaired_and_reclaimed_across_nodes(lab)
     for path in third.stored("*/log-*"):
         # The first and the last page hold the header.
         disk.rot(path, range(5000, path.stat().st_size - 8 * KIB, 32 * KIB))
-    third.verb("scrub")
+    third.run_command("scrub")
     until(lambda: third.drive(third.drives[0])["counts"]["corrupt_shards"] == len(objects), what="the damage")
     lab.healed()
     with lab.without(first) as survivor:

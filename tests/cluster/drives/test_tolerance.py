@@ -109,7 +109,7 @@ def test_no_node_can_stop_if_the_only_other_one_with_room_would_be_alone(lab):
     first.does("can-stop")
     disk.fill(full.drives[0], 200 * MIB)
     until(lambda: "drive_full" in first.checks())
-    until(lambda: "drives with room" in first.verb("can-stop")[1])
+    until(lambda: "drives with room" in first.run_command("can-stop")[1])
     # It is not forgotten without writes.
     time.sleep(12)
     first.refuses("can-stop")

@@ -45,7 +45,7 @@ def test_commits_are_durable_writes_on_the_ring(lab, kind, io):
     # One for the shard, and one for the Raft log.
     assert kernel_counts([node], node.user, "put", requests=50, connections=1)["syncs"] >= 2
     assert write_threads(node) == 0
-    assert write_paths(node) == ["io_uring"] and "through io_uring on 1 drive\n" in node.verb("status")[1]
+    assert write_paths(node) == ["io_uring"] and "through io_uring on 1 drive\n" in node.run_command("status")[1]
 
 
 @pytest.mark.serial
@@ -64,7 +64,7 @@ def test_epoll_writes_on_threads(lab):
     node = lab.add(data_dir=disk.mounted(1400) / "data", drives=0, serve_args=["--io", "epoll"])
     node.check(fill(node))
     assert write_threads(node) > 0
-    assert write_paths(node) == ["threads"] and "through threads on 1 drive\n" in node.verb("status")[1]
+    assert write_paths(node) == ["threads"] and "through threads on 1 drive\n" in node.run_command("status")[1]
 
 
 def test_only_the_drive_with_another_file_system_writes_on_threads(lab):
@@ -78,7 +78,7 @@ def test_only_the_drive_with_another_file_system_writes_on_threads(lab):
     node.check(fill(node))
     assert write_threads(node) > 0
     assert write_paths(node) == ["io_uring", "threads"]
-    assert "through io_uring on 1 drive, through threads on drive 2 of" in node.verb("status")[1]
+    assert "through io_uring on 1 drive, through threads on drive 2 of" in node.run_command("status")[1]
 
 
 def test_a_restart_does_not_use_a_drive_on_which_a_killed_process_has_writes_in_flight(lab):

@@ -41,6 +41,6 @@ def test_a_forced_removal_asks_before_it_gives_up_shards(lab):
     first, _, third = lab.cluster(3)
     first.fill("k", 20, 200 << 10)
     lab.healed()
-    code, said = first.verb("remove", "--node", third.name, "--drive", "1", "--force")
+    code, said = first.run_command("remove", "--node", third.name, "--drive", "1", "--force")
     assert code != 0 and "lose a shard" in said and "--yes" in said, said
     assert first.status()["data"]["tolerates"]["nodes"] == 1

@@ -75,7 +75,7 @@ def test_a_start_on_a_bare_mount_point_evicts_nobody(lab):
         )
         assert first.member(third)["node_id"] == member and not has_identity(third)
 
-    code, said = third.verb("serve", *third.joining, "--replaces", third.name)
+    code, said = third.run_command("serve", *third.joining, "--replaces", third.name)
     assert code == 2 and "give the member's id" in said, said
 
     # The identity comes last and at once, as with a mount.

@@ -94,7 +94,7 @@ def test_idle_unauthenticated_connections_do_not_block_the_cluster_and_admin_por
     with contextlib.ExitStack() as stack:
         for port in [node.cluster_port, node.admin_port] * 100:
             stack.enter_context(socket.create_connection((node.host, port)))
-        assert node.verb("status")[0] == 0 and node.is_ready()
+        assert node.run_command("status")[0] == 0 and node.is_ready()
     node.wait_logged("too many connections")
 
 

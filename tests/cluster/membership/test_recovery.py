@@ -32,7 +32,7 @@ def refusal(node, through):
 
 def recover(node, *flags):
     """Recovers on a stopped node, and starts it. Returns the explanation."""
-    code, explained = node.verb("recover", *flags)
+    code, explained = node.run_command("recover", *flags)
     assert code == 2 and "nothing was changed" in explained, explained
     node.does("recover", "--force", *flags)
     node.founded, node.joining = True, []
@@ -54,7 +54,7 @@ def test_one_of_two_nodes_goes_on_alone_and_the_other_returns_only_when_it_is_re
     first, second = lab.cluster(2)
     objects = mixed(first)
     second.stop()
-    code, said = second.verb("recover", "--force")
+    code, said = second.run_command("recover", "--force")
     assert code == 3 and f"other members are running ({first.name})" in said, said
     first.kill()
     assert first.name in recover(second)
@@ -125,7 +125,7 @@ def test_can_stop_and_drain_say_that_a_recovery_has_paused_repair(lab):
     for node in others[:2]:
         node.readmit(first, "--force")
     until(
-        lambda: "first readmit or remove the nodes" in first.verb("can-stop")[1],
+        lambda: "first readmit or remove the nodes" in first.run_command("can-stop")[1],
         what="can-stop to name the left-out nodes",
     )
     assert "no shard moves until" in first.does("drain", "--node", others[0].name, "--no-wait", "--yes")
@@ -140,7 +140,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
     lab.healed()
     lost.kill()
     lost.delete()
-    code, said = lost.verb("recover", "--from", file, "--node", lost.name, "--force")
+    code, said = lost.run_command("recover", "--from", file, "--node", lost.name, "--force")
     assert code == 3 and "other members are running" in said, said
     for node in (first, second):
         node.kill()
@@ -163,7 +163,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
         shutil.rmtree(first.data_dir / name)
         (first.data_dir / "replaced.1" / name).rename(first.data_dir / name)
     # The drives may offer their copy of that history too, which trails it.
-    history = re.search(rf"and {len(objects)} objects;.*\n.*--history (\d+)", first.verb("recover")[1])[1]
+    history = re.search(rf"and {len(objects)} objects;.*\n.*--history (\d+)", first.run_command("recover")[1])[1]
     recover(first, "--history", history)
     second.readmit(first, "--force")
     lab.settle()
@@ -172,7 +172,7 @@ def test_a_recovery_from_an_old_backup_can_be_taken_back_until_it_is_confirmed(l
 
 def advertised_entry(node, *flags):
     """Returns the term and the index by which `recover` tells the operator to choose a survivor."""
-    index, term = re.search(r"up to log entry (\d+) of term (\d+)", node.verb("recover", *flags)[1]).groups()
+    index, term = re.search(r"up to log entry (\d+) of term (\d+)", node.run_command("recover", *flags)[1]).groups()
     return int(term), int(index)
 
 
@@ -192,11 +192,11 @@ def test_after_a_recovery_on_the_worse_survivor_all_advice_leads_to_the_better_o
     assert "run `hamster recover` on this node" in refusal(better, worse)
     worse.stop()
     assert advertised_entry(worse) < advertised_entry(better)
-    assert "own metadata is newer" not in worse.verb("recover", "--from", file)[1]
+    assert "own metadata is newer" not in worse.run_command("recover", "--from", file)[1]
     recover(better)
     said = refusal(worse, better)
     assert "Keep the cluster" in said and "hamster recover" not in said, said
-    assert "`hamster join --readmit` here" in worse.verb("recover", "--force")[1]
+    assert "`hamster join --readmit` here" in worse.run_command("recover", "--force")[1]
 
     better.stop()
     worse.start()
@@ -256,7 +256,7 @@ def test_a_backup_restores_a_node_whose_data_directory_is_lost_and_keeps_newer_s
     whole = file.read_bytes()
     for broken in (whole[:-1], whole[:500] + bytes([whole[500] ^ 1]) + whole[501:]):
         file.write_bytes(broken)
-        assert "cannot use the backup" in node.verb("recover", "--force", "--from", file, *drives)[1]
+        assert "cannot use the backup" in node.run_command("recover", "--force", "--from", file, *drives)[1]
     file.write_bytes(whole)
     assert "10 objects" in recover(node, "--from", file, "--discard-log", *drives)
     objects |= mixed(node, "new")
@@ -289,7 +289,7 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
     before, scratch = contents(real.drives), lab.node(drives=0)
     assert (
         f"takes over these drives: {real.drives[0]}."
-        in scratch.verb("recover", "--from", file, "--drive", real.drives[0])[1]
+        in scratch.run_command("recover", "--from", file, "--drive", real.drives[0])[1]
     )
     assert f"left untouched, and count as missing: {real.drives[0]}, {real.drives[1]}." in recover(
         scratch, "--from", file
@@ -300,7 +300,7 @@ def test_a_backup_restored_in_a_scratch_directory_leaves_the_real_drives_alone(l
     scratch.stop()
     assert contents(real.drives) == before
     # A copy of the data directory knows the drives as its own, so the plan must say what becomes of them.
-    assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}." in real.verb("recover")[1]
+    assert f"takes over these drives: {real.drives[0]}, {real.drives[1]}." in real.run_command("recover")[1]
     real.start()
     real.check(objects)
 
@@ -489,7 +489,8 @@ def test_a_restored_directory_takes_no_drive_from_the_environment_of_the_service
 def ranking(node):
     """Returns the entries by which `recover` tells the operator to compare survivors, the most significant first."""
     return [
-        (int(term), int(index)) for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.verb("recover")[1])
+        (int(term), int(index))
+        for index, term in re.findall(r"log entry (\d+) of term (\d+)", node.run_command("recover")[1])
     ]
 
 

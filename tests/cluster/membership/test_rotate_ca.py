@@ -86,7 +86,7 @@ def test_data_survives_the_rotation_of_the_master_key_and_of_the_ca(lab):
         node.stop()
         (node.data_dir / "identity/ca.key").unlink()
     start_together(lab.nodes)
-    assert "rotate-ca" in nodes[1].verb("token")[1]
+    assert "rotate-ca" in nodes[1].run_command("token")[1]
     rotate(lab, nodes[1])
     kept.finish(lab.add(name="new", serve_args=["--master-key-file", new]))
 

@@ -55,7 +55,7 @@ def drive_flags(node):
 
 
 def recover_other_history(node):
-    history = re.search(r"--history (\d+)", node.verb("recover", *drive_flags(node))[1])[1]
+    history = re.search(r"--history (\d+)", node.run_command("recover", *drive_flags(node))[1])[1]
     node.does("recover", "--force", "--history", history, *drive_flags(node))
     serve(node)
 
@@ -116,12 +116,12 @@ def test_the_drives_of_a_running_node_are_not_taken_over(lab):
     other = lab.node(drives=0)
     other.drives = node.drives
     assert "another process uses the drive" in refusal(other)
-    assert other.verb("recover", "--force", *drive_flags(other))[0] == 3
+    assert other.run_command("recover", "--force", *drive_flags(other))[0] == 3
     assert not (other.data_dir / "identity").exists()
     node.stop()
     shutil.copytree(node.data_dir, other.data_dir, dirs_exist_ok=True)
     serve(node)
-    assert "another process uses the drive" in other.verb("recover", "--force")[1]
+    assert "another process uses the drive" in other.run_command("recover", "--force")[1]
 
 
 def test_half_of_the_drives_prove_nothing(lab):
@@ -137,7 +137,7 @@ def test_a_history_that_a_restoration_overlooked_is_not_dropped(lab):
     node.stop()
     with unmounted(*node.drives):
         node.spawn()
-        until(lambda: node.verb("tune", "--backup-interval=7h")[0] == 0, what="a write without drives")
+        until(lambda: node.run_command("tune", "--backup-interval=7h")[0] == 0, what="a write without drives")
         node.stop()
     with unmounted(node.data_dir):
         serve(node)
@@ -178,7 +178,7 @@ def test_an_unconfirmed_recovery_does_not_hide_a_better_copy_that_returns(lab):
         assert "WARNING: writes may be lost" in node.does("recover", "--force", *drive_flags(node))
         serve(node)
         node.stop()
-    assert "every acknowledged write" not in node.verb("recover", *drive_flags(node))[1]
+    assert "every acknowledged write" not in node.run_command("recover", *drive_flags(node))[1]
     recover_other_history(node)
     node.check(objects)
 

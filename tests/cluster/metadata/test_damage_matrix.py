@@ -242,10 +242,10 @@ class Site:
         victim = self.victim
         self.lab.settle()
         victim.does("recover", "--confirm", "--yes")
-        if victim.verb("token")[0] != 0:
+        if victim.run_command("token")[0] != 0:
             victim.does("rotate-ca")
         # This scrub may be the first to read the damage, and the node may exit to mend it.
-        if victim.verb("scrub")[0] != 0:
+        if victim.run_command("scrub")[0] != 0:
             if not victim.alive():
                 error = self.serve()
                 assert not error, f"after a scrub: {error}"

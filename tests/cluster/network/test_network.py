@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.clients.access import key_verb, new_key, statement
+from support.clients.access import key_command, new_key, statement
 from support.clients.admin import call
 from support.clients.session import FAULTS, Session
 from support.clients.sigv4 import UNSIGNED
@@ -118,7 +118,7 @@ def test_the_failed_deletes_of_a_key_do_not_run_after_it_is_revoked(network):
         network.drop(cut_off, [leader, other])
         session.wire.send(body)
         assert b"<Deleted>" not in session.wire.final(False).body
-    key_verb(leader, "revoke", deleter.key_name)
+    key_command(leader, "revoke", deleter.key_name)
     newer = leader.fill("k", count, 100)
     network.reconnect()
     network.settle()

@@ -105,22 +105,22 @@ def test_a_master_key_without_encryption_is_a_warning(lab):
     key = temp_dir("keys") / "key"
     key.write_bytes(os.urandom(32))
     node = lab.add(serve_args=["--master-key-file", key])
-    until(lambda: "encryption is off" in node.verb("status")[1])
-    assert node.verb("encrypt")[0] == 0
-    until(lambda: "encryption is off" not in node.verb("status")[1])
+    until(lambda: "encryption is off" in node.run_command("status")[1])
+    assert node.run_command("encrypt")[0] == 0
+    until(lambda: "encryption is off" not in node.run_command("status")[1])
 
 
 def test_io_can_be_forced_and_flags_override_variables(lab):
     assert "io_uring is forbidden" in sandboxed(lab.node(serve_args=["--io", "uring"]), "io_uring").refusal()
     node = lab.node(serve_args=["--io", "epoll"], extra_env={"HAMSTER_IO": "uring", "HAMSTER_NODE": "node2"})
     node.start()
-    assert "--io epoll was given" in node.verb("status")[1]
+    assert "--io epoll was given" in node.run_command("status")[1]
 
 
 @pytest.mark.ci
 def test_glommio_is_chosen_at_run_time_and_needs_io_uring(lab):
     node = lab.add(serve_args=["--io", "glommio"])
-    assert "on glommio" in node.verb("status")[1] and node.status()["io"] == "glommio"
+    assert "on glommio" in node.run_command("status")[1] and node.status()["io"] == "glommio"
     objects = {**node.fill("small", 5, 1000), **node.fill("large", 2, 3 << 20)}
     node.check(objects)
     assert node.stop() == 0

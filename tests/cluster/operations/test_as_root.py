@@ -82,7 +82,7 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
         node.kill()
 
     for flags, code in (([], 2), (["--force"], 0)):
-        assert first.verb("recover", *flags)[0] == code and not first.foreign_files()
+        assert first.run_command("recover", *flags)[0] == code and not first.foreign_files()
     first.start()
     second.does("join", "--readmit", "--force", "--token-file", write_token(first, place))
     assert not second.foreign_files()
@@ -104,7 +104,7 @@ def test_init_join_and_recover_leave_only_files_of_the_service_user(place, lab):
         f"127.0.0.1:{second.cluster_port}",
     ]
     second.data_dir.mkdir()
-    assert f"run `chown {SERVICE} {second.data_dir}`" in second.verb("join", *readmit)[1]
+    assert f"run `chown {SERVICE} {second.data_dir}`" in second.run_command("join", *readmit)[1]
     second.data_dir.rmdir()
     second.does("join", *readmit)
     assert not second.foreign_files()
@@ -156,7 +156,11 @@ def test_files_that_root_has_left_are_taken_neither_for_a_bad_disk_nor_for_lost_
     files = [path for path in (node.data_dir / "meta").rglob("*") if path.is_file()]
     for path in (node.data_dir / "raft", max(files, key=lambda path: len(path.parts))):
         os.chown(path, 0, 0)
-        said = [node.verb("recover")[1], node.verb("join", "--readmit", "--token-file", token)[1], node.refusal()]
+        said = [
+            node.run_command("recover")[1],
+            node.run_command("join", "--readmit", "--token-file", token)[1],
+            node.refusal(),
+        ]
         assert all(f"run `chown -R {SERVICE} {node.data_dir}`" in each for each in said), said
         os.chown(path, SERVICE, SERVICE)
     os.chown(node.data_dir / "identity", 0, 0)

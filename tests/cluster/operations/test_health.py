@@ -39,7 +39,7 @@ def test_a_node_that_waits_for_a_quorum_is_live_and_exits_on_sigterm(lab):
     )
     with pytest.raises(ClientError, match="ServiceUnavailable"):
         b.s3().list_buckets()
-    assert "quorum" in b.verb("status")[1]
+    assert "quorum" in b.run_command("status")[1]
     assert b.stop(20) == 0
 
 
@@ -59,7 +59,10 @@ def test_a_node_with_another_secret_region_or_master_key_is_not_ready(lab, tmp_p
         setattr(c, setting, wrong)
         c.spawn()
         setattr(c, setting, right)
-        until(lambda: f"node3 is NOT READY: it waits for the cluster's {reason}" in a.verb("status")[1], what=reason)
+        until(
+            lambda: f"node3 is NOT READY: it waits for the cluster's {reason}" in a.run_command("status")[1],
+            what=reason,
+        )
         assert a.is_ready() and not c.is_ready()
 
 
@@ -82,7 +85,7 @@ def test_the_root_credential_changes_without_downtime(lab):
         for client in old_clients:
             client.list_buckets()
         is_last = node is nodes[-1]
-        until(lambda: ("root credential differs" in nodes[0].verb("status")[1]) != is_last, what="the warning")
+        until(lambda: ("root credential differs" in nodes[0].run_command("status")[1]) != is_last, what="the warning")
     for node, old_client in zip(nodes, old_clients):
         node.stop()
         node.extra_env = {}

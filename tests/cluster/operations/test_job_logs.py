@@ -38,9 +38,9 @@ def test_key_rotation_is_logged(lab):
     for path in (old, new):
         path.write_bytes(os.urandom(32))
     node = lab.add(serve_args=["--master-key-file", old, "--new-master-key-file", new])
-    assert node.verb("encrypt")[0] == 0
+    assert node.run_command("encrypt")[0] == 0
     node.fill("k", 3, 1000)
-    assert node.verb("rotate-key")[0] == 0
+    assert node.run_command("rotate-key")[0] == 0
     logged_once(node, "key rotation")
     assert "repair started" not in node.log() and "orphan collection" not in node.log()
 

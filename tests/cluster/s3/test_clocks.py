@@ -71,7 +71,7 @@ def test_the_leaders_clock_alone_ends_no_retention(lab, tmp_path, count, down):
     followers[-1].fill("meanwhile", 1, 1)
     assert not delete_long()
     until(delete_short, what="the short retention to end")
-    assert "clock is over 15 minutes" in followers[0].verb("status")[1]
+    assert "clock is over 15 minutes" in followers[0].run_command("status")[1]
     if count > 2:
         until(lambda: lab.leader() is not leader, what="another leader")
         leader.wait_unready("clock")

@@ -24,7 +24,7 @@ def node():
     lab = Lab()
     try:
         nodes = lab.cluster(3, serve_args=["--master-key-file", key, "--sse-c-without-tls"])
-        assert nodes[0].verb("encrypt")[0] == 0
+        assert nodes[0].run_command("encrypt")[0] == 0
         leader = lab.leader()
         follower, down = (node for node in nodes if node is not leader)
         down.kill()

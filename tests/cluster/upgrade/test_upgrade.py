@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from support.clients.access import caller, key_verb
+from support.clients.access import caller, key_command
 from support.clients.traffic import DataSet, Load
 from support.nodes import next_release
 from support.nodes.lab import BUCKET, until
@@ -23,7 +23,7 @@ def test_the_stand_in_for_the_next_release_can_be_made_from_these_sources():
 def switch(lab, node, program):
     """Restarts a node with another binary, as the operator's guide says."""
     other = next(other for other in lab.nodes if other is not node)
-    until(lambda: other.verb("can-stop", "--node", node.name)[0] == 0, 120, "can-stop")
+    until(lambda: other.run_command("can-stop", "--node", node.name)[0] == 0, 120, "can-stop")
     assert node.stop() == 0
     node.binary = program
     node.start()
@@ -120,7 +120,7 @@ def test_the_data_of_each_release_is_read(lab, fixture, source):
     for pair in expected.get("keys", []):
         assert caller(node, *pair).boto3().list_objects_v2(Bucket=BUCKET)["Contents"]
     for name in expected.get("disabled_keys", []):
-        assert key_verb(node, "show", name)["state"] == "disabled"
+        assert key_command(node, "show", name)["state"] == "disabled"
     if "notification" in expected:
         check_notification(node, **expected["notification"])
     # The first change converts the bucket's record to the current form, which must keep the other settings.

@@ -10,7 +10,7 @@ import time
 import pytest
 import urllib3
 
-from support.clients.access import ACCOUNT, at, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, at, fetch, key_command, new_key, outcome, policy, session, statement
 from support.clients.admin import call
 from support.clients.changes import Writers, caught_up, history, root, versioned
 from support.clients.replication import BOX, connect, contents, replicate, verify
@@ -143,7 +143,7 @@ class Features:
         self.reader = new_key(node, "--read", "settings", "--expires", "30d")
         self.administrator = new_key(node, "--admin")
         self.revoked = new_key(node, "--read", "settings")
-        key_verb(node, "revoke", self.revoked.key_name)
+        key_command(node, "revoke", self.revoked.key_name)
         assumed = self.reader.boto3("sts").assume_role(
             RoleArn=f"{ACCOUNT}:role/{self.reader.key_name}", RoleSessionName="old", DurationSeconds=7200
         )
@@ -250,7 +250,7 @@ class Features:
 def restart_with(node, program, serve_args=None):
     """Does what the guide says: installs a binary, asks it `can-stop`, and restarts the node."""
     node.cli_binary = program
-    until(lambda: node.verb("can-stop")[0] == 0, 180, f"can-stop at {node.name}")
+    until(lambda: node.run_command("can-stop")[0] == 0, 180, f"can-stop at {node.name}")
     assert node.stop() == 0
     node.binary = program
     node.serve_args = serve_args or node.serve_args
@@ -349,7 +349,7 @@ def test_a_cluster_of_the_previous_release_is_upgraded_under_load_with_a_rollbac
     def elect(program):
         """Makes a node of this release the leader. A leader that is restarted quickly could be elected again."""
         if (former := lab.leader()).binary != program:
-            until(lambda: former.verb("can-stop")[0] == 0, 180, f"can-stop at {former.name}")
+            until(lambda: former.run_command("can-stop")[0] == 0, 180, f"can-stop at {former.name}")
             assert former.stop() == 0
             assert lab.leader().binary == program
             former.start()
@@ -455,7 +455,7 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     lab.shape = {"drives": 0, "serve_args": ["--master-key-file", key]}
     old = lab.node()
     recover = ["recover", "--force", "--from", backup, "--node", old.name]
-    assert advice in old.verb(*recover)[1]
+    assert advice in old.run_command(*recover)[1]
     assert [path.name for path in old.data_dir.iterdir()] == ["lock"]
 
     old.binary = old.cli_binary = previous_release.build()
@@ -469,7 +469,7 @@ def test_a_cluster_that_has_not_completed_the_upgrade_to_0_3_is_refused_untouche
     assert old.stop() == 0
     before = old.contents()
     old.binary = old.cli_binary = binary()
-    assert advice in old.refusal() and advice in old.verb("token")[1]
+    assert advice in old.refusal() and advice in old.run_command("token")[1]
     assert old.contents() == before
     (old.data_dir / "generation").unlink()
     assert advice in old.refusal()

@@ -9,14 +9,14 @@ import urllib3
 from botocore.exceptions import ClientError
 
 from compat.security.test_signing import streamed
-from support.clients.access import ACCOUNT, caller, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, caller, fetch, key_command, new_key, outcome, policy, session, statement
 from support.clients.wire import RawClient
 from support.nodes.server import binary
 
 DENIED = "AccessDenied"
 
 
-def key_command(server, *words, stdin=""):
+def run_key_command(server, *words, stdin=""):
     return subprocess.run(
         [binary(), "key", *words, "--data-dir", server.data_dir],
         input=stdin,
@@ -134,7 +134,7 @@ def test_a_restricted_key_lists_the_buckets_that_it_may_use(server, s3, bucket):
 
 def test_an_address_as_key_id_and_a_secret_with_spaces(server, s3, bucket):
     access_key, secret = f"ann+{bucket}/x@example.com", " correct horse battery "
-    done = key_command(
+    done = run_key_command(
         server, "import", f"ann-{bucket}", "--access-key-id", access_key, "--read", bucket, stdin=secret + "\n"
     )
     assert done.returncode == 0, done.stderr
@@ -156,10 +156,10 @@ def test_a_disabled_key_and_its_sessions_are_refused_until_it_is_enabled(servers
     def outcomes():
         return [outcome(someone.boto3().list_objects_v2, Bucket=bucket) for someone in (user, *sessions)]
 
-    assert key_verb(servers[0], "disable", user.key_name)["state"] == "disabled"
+    assert key_command(servers[0], "disable", user.key_name)["state"] == "disabled"
     assert outcomes() == ["InvalidAccessKeyId", "ExpiredToken", "ExpiredToken"]
-    assert key_verb(servers[0], "update", user.key_name, "--expires", "9d")["state"] == "disabled"
-    assert key_verb(servers[0], "enable", user.key_name)["state"] == "active"
+    assert key_command(servers[0], "update", user.key_name, "--expires", "9d")["state"] == "disabled"
+    assert key_command(servers[0], "enable", user.key_name)["state"] == "active"
     assert outcomes() == ["ok"] * 3
 
 
@@ -233,7 +233,7 @@ def test_assume_role_takes_what_catalogs_send(server, s3, bucket):
     ],
 )
 def test_a_policy_is_stored_with_a_warning_unless_it_could_allow_too_much(server, bucket, more, code, words):
-    done = key_command(
+    done = run_key_command(
         server, "create", bucket, "--policy", "-", stdin=policy(statement("PutObject", f"{bucket}/*"), more)
     )
     assert done.returncode == code and words in done.stderr, done.stderr

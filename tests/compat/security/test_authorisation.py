@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from support.clients.access import ACCOUNT, at, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, at, key_command, new_key, outcome, policy, session, statement
 from support.clients.wire import RawClient
 from support.nodes.server import ROOT
 
@@ -211,7 +211,7 @@ def test_a_change_of_a_policy_holds_at_every_node_at_once(servers, server, s3, b
         assert {outcome(client.list_objects_v2, Bucket=bucket) for client in clients} == {"ok"}
         s3.delete_bucket_policy(Bucket=bucket)
         assert {outcome(client.list_objects_v2, Bucket=bucket) for client in clients} == {DENIED}
-    key_verb(server, "update", user.key_name, "--read", bucket)
+    key_command(server, "update", user.key_name, "--read", bucket)
     assert {outcome(client.list_objects_v2, Bucket=bucket) for client in clients} == {"ok"}
 
 
@@ -276,7 +276,7 @@ def test_a_withheld_body_keeps_no_permission(server, s3, bucket):
         for wire, request in zip((first, second), requests):
             wire.send(request[:-1])
         time.sleep(2)
-        key_verb(server, "update", user.key_name, "--read", bucket)
+        key_command(server, "update", user.key_name, "--read", bucket)
         assert [client.exchange(request[-1:], wire=wire).code for wire, request in zip((first, second), requests)] == [
             DENIED
         ] * 2

@@ -5,7 +5,7 @@ import urllib.parse
 
 import pytest
 
-from support.clients.access import fetch, key_verb, new_key, outcome, policy, statement
+from support.clients.access import fetch, key_command, new_key, outcome, policy, statement
 
 ORIGIN = "https://app.example"
 
@@ -146,7 +146,7 @@ def test_a_form_uploads_only_what_its_policy_and_its_key_allow(server, s3, raw, 
     assert post(raw, form, content).status == 204
     stored = s3.get_object(Bucket=bucket, Key="in/a.bin")
     assert (stored["ContentType"], stored["Body"].read()) == ("image/png", content)
-    key_verb(server, "revoke", user.key_name)
+    key_command(server, "revoke", user.key_name)
     assert post(raw, form, b"1").code == "InvalidAccessKeyId"
 
 

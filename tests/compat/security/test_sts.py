@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from support.clients.access import ACCOUNT, at, caller, fetch, key_verb, new_key, outcome, policy, session, statement
+from support.clients.access import ACCOUNT, at, caller, fetch, key_command, new_key, outcome, policy, session, statement
 from support.services.tokens import encode, public_key, token
 
 DENIED = "AccessDenied"
@@ -39,7 +39,7 @@ def test_a_session_has_what_its_key_and_its_policy_allow_and_ends_with_the_key(s
             )
             != "ok"
         )
-    key_verb(server, "revoke", user.key_name)
+    key_command(server, "revoke", user.key_name)
     assert outcome(client.get_object, Bucket=bucket, Key="a") == "InvalidAccessKeyId" and fetch(url) == 403
 
 
@@ -53,7 +53,7 @@ def test_another_key_is_assumed_only_with_the_permission(server, bucket):
     assert outcome(assume, user=user, DurationSeconds=43201) == "ValidationError"
     client = assume(user, role.key_name).boto3()
     client.list_objects_v2(Bucket=bucket)
-    key_verb(server, "revoke", user.key_name)
+    key_command(server, "revoke", user.key_name)
     assert outcome(client.list_objects_v2, Bucket=bucket) == "InvalidAccessKeyId"
 
 
@@ -137,7 +137,7 @@ def test_a_web_identity_assumes_a_role_only_with_a_valid_token(servers, server, 
     assert [
         outcome(assume_with, text=token({**claims, "azp": party}), name=for_wiki) for party in ("wiki", "mail")
     ] == ["ok", DENIED]
-    key_verb(server, "revoke", role)
+    key_command(server, "revoke", role)
     assert outcome(client.put_object, Bucket=bucket, Key="team-a/k") == "InvalidAccessKeyId"
 
 
@@ -163,5 +163,5 @@ def test_removing_a_signing_key_of_a_role_ends_its_sessions(server, bucket, tmp_
     )
     client = session(server, assumed).boto3()
     for key_ids, expected in [(["one", "two"], "ok"), (["two"], "InvalidAccessKeyId")]:
-        key_verb(server, "update", role, *trust(*key_ids))
+        key_command(server, "update", role, *trust(*key_ids))
         assert outcome(client.put_object, Bucket=bucket, Key="k") == expected

@@ -13,7 +13,7 @@ use engine::io::sim::{Fault, FaultRates, NetworkRates, Random, control};
 use engine::io::{JoinHandle, now, sleep, spawn, timeout};
 
 use super::mistakes::LogLoss;
-use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, drives, links, mistakes, verbs};
+use super::{CORES_MAX, Cluster, FAULT_BOUNDARY, Node, commands, drives, links, mistakes};
 use crate::check::availability::{DISK_RECOVERY, RECOVERY};
 use crate::drive::{Drive, Loss, is_segment};
 use crate::machine::WAL_DIR;
@@ -202,7 +202,7 @@ pub async fn inject(cluster: Rc<Cluster>, fault: Fault) {
         }
         Fault::Drive => drives::inject(&cluster, node, any, random).await,
         Fault::Operator => {
-            let acted = verbs::act(&cluster, node, random).await;
+            let acted = commands::act(&cluster, node, random).await;
             cluster.shared.verify(acted);
         }
         // Clients cause the first two throughout a run. The others get a round of their own.

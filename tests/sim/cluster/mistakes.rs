@@ -8,7 +8,7 @@ use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep, spawn};
 
 use super::faults::{SHUTDOWN_TIMEOUT, inject, up_to};
-use super::{Cluster, NODES_MAX, Node, verbs};
+use super::{Cluster, NODES_MAX, Node, commands};
 use crate::cause::ExitCause;
 use crate::check::availability::RECOVERY;
 use crate::check::voters;
@@ -63,7 +63,7 @@ pub async fn change_members(
             0 => return Ok(()),
             1 => {
                 let fault = spawn(inject(cluster.clone(), faults[random.index(faults.len())]));
-                verbs::remove_lost(cluster, node.number, random).await?;
+                commands::remove_lost(cluster, node.number, random).await?;
                 fault.await;
                 return Ok(());
             }

@@ -1,6 +1,7 @@
 //! A multi-node run. Nodes join one by one, clients use any of them, and rounds of faults and operator mistakes follow.
 //! The cluster must always stay linearizable, and must serve whenever enough nodes are healthy.
 
+mod commands;
 mod consumers;
 mod divergence;
 mod drives;
@@ -16,7 +17,6 @@ mod rotation;
 mod scenes;
 mod settle;
 mod upgrade;
-mod verbs;
 
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;

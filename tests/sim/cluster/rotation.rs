@@ -9,7 +9,7 @@ use raft::state::kv::Kv;
 use raft::state::record::MemberState;
 
 use super::faults::up_to;
-use super::{Cluster, Node, verbs};
+use super::{Cluster, Node, commands};
 use crate::check::placement;
 use crate::operator;
 
@@ -29,7 +29,7 @@ pub fn members(cluster: &Cluster) -> Vec<Rc<Node>> {
 pub async fn rotate(cluster: Rc<Cluster>) {
     let random = &mut control::random();
     while !cluster.shared.stop.get() {
-        if operator::call::<RotateCa>(&cluster.victim(random), &verbs::job(JobAction::Start))
+        if operator::call::<RotateCa>(&cluster.victim(random), &commands::job(JobAction::Start))
             .await
             .is_ok()
         {

@@ -13,8 +13,8 @@ use hamster_node::admin::api::{
 
 use super::faults::SHUTDOWN_TIMEOUT;
 use super::{
-    CONVERGE_TIMEOUT, Cluster, Node, consumers, drives, loss, promises, recovery, rotation,
-    upgrade, verbs,
+    CONVERGE_TIMEOUT, Cluster, Node, commands, consumers, drives, loss, promises, recovery,
+    rotation, upgrade,
 };
 use crate::check::availability::DISK_RECOVERY;
 use crate::check::blobs::StopState;
@@ -51,9 +51,9 @@ pub async fn run(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
     if let Some(lost) = cluster.lost.get()
         && random.one_in(3)
     {
-        verbs::remove_lost(cluster, lost, random).await?;
+        commands::remove_lost(cluster, lost, random).await?;
     }
-    verbs::tidy_up(cluster, random).await?;
+    commands::tidy_up(cluster, random).await?;
     upgrade::finish(cluster).await?;
     let machines = cluster.machines();
     let lost = cluster.lost.get();
@@ -197,11 +197,11 @@ async fn heal(cluster: &Cluster, random: &mut Random) -> Result<(), String> {
 /// Scrubs all nodes that are up, and returns the report.
 pub(super) async fn scrub(cluster: &Cluster) -> Result<ScrubReport, String> {
     let mut report = cluster
-        .demand::<Scrub>(&verbs::job(JobAction::Start))
+        .demand::<Scrub>(&commands::job(JobAction::Start))
         .await?;
     retry(cluster, async || {
         report = cluster
-            .demand::<Scrub>(&verbs::job(JobAction::Show))
+            .demand::<Scrub>(&commands::job(JobAction::Show))
             .await?;
         let finished = report
             .nodes
@@ -247,10 +247,10 @@ async fn pin_two_copies(cluster: &Cluster) -> Result<bool, String> {
 /// Re-encodes all blobs to the cluster's profile, and checks that they have it once the cluster says so.
 async fn optimize(cluster: &Cluster) -> Result<(), String> {
     cluster
-        .demand::<Optimize>(&verbs::job(JobAction::Start))
+        .demand::<Optimize>(&commands::job(JobAction::Start))
         .await?;
     retry(cluster, async || {
-        let show = verbs::job(JobAction::Show);
+        let show = commands::job(JobAction::Show);
         let progress = cluster.demand::<Optimize>(&show).await?;
         if progress.state() != ProgressState::Done {
             return Err(format!("optimize does not end: {progress:?}"));

@@ -45,7 +45,7 @@ def session(server, response):
     )
 
 
-def key_verb(server, *words):
+def key_command(server, *words):
     return json.loads(server.cli("key", *words, "--json", "--data-dir", server.data_dir))
 
 
@@ -55,7 +55,7 @@ def new_key(server, *grants):
     with tempfile.NamedTemporaryFile("w") as file:
         print(policy(*statements), file=file, flush=True)
         flags = [grant for grant in grants if not isinstance(grant, dict)] + ["--policy", file.name] * bool(statements)
-        key = key_verb(server, "create", name, *flags)
+        key = key_command(server, "create", name, *flags)
     made = caller(server, key["access_key_id"], key.get("secret_access_key"))
     made.key_name = name
     return made

@@ -1,4 +1,4 @@
-"""Clients of the admin API: signed requests, console sessions, and verbs with `--endpoint`."""
+"""Clients of the admin API: signed requests, console sessions, and commands with `--endpoint`."""
 
 import http.client
 import json
@@ -61,7 +61,7 @@ def remote_command(caller, *words, endpoint=None):
 
 
 def remote(caller, *words, endpoint=None):
-    """Runs a verb with `--endpoint`, in a directory without a node. Returns the exit code and the output."""
+    """Runs a command with `--endpoint`, in a directory without a node. Returns the exit code and the output."""
     done = subprocess.run(
         remote_command(caller, *words, endpoint=endpoint),
         env=caller.env(),

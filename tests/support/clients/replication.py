@@ -5,7 +5,7 @@ import json
 import os
 
 from support.book import Page
-from support.clients.access import caller, key_verb
+from support.clients.access import caller, key_command
 from support.clients.changes import history, root, versioned
 from support.nodes.server import temp_dir
 
@@ -23,7 +23,7 @@ def replica_key(node, bucket=BOX, *more):
     """Returns the caller with the guide's policy, and with these further actions."""
     path = temp_dir("policy") / "replica.json"
     path.write_text(json.dumps(guide_policy(bucket, *more)))
-    key = key_verb(node, "create", f"replica-{os.urandom(4).hex()}", "--policy", path)
+    key = key_command(node, "create", f"replica-{os.urandom(4).hex()}", "--policy", path)
     return caller(node, key["access_key_id"], key["secret_access_key"])
 
 

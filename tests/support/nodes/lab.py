@@ -117,7 +117,7 @@ class Member(Server):
     def env(self):
         return {**super().env(), **self.extra_env}
 
-    def verb(self, name, *flags):
+    def run_command(self, name, *flags):
         """Runs a CLI subcommand on this node's data directory. Returns (exit code, output)."""
         command = [self.cli_binary, name, "--data-dir", self.data_dir, *flags]
         done = subprocess.run(
@@ -126,14 +126,14 @@ class Member(Server):
         return done.returncode, done.stdout + done.stderr
 
     def does(self, name, *flags):
-        """Runs a verb that must succeed. Returns its output."""
-        code, said = self.verb(name, *flags)
+        """Runs a command that must succeed. Returns its output."""
+        code, said = self.run_command(name, *flags)
         assert code == 0, f"{name} exited with {code}: {said}"
         return said
 
     def refuses(self, name, *flags):
-        """Runs a verb that must be refused. Returns its output."""
-        code, said = self.verb(name, *flags)
+        """Runs a command that must be refused. Returns its output."""
+        code, said = self.run_command(name, *flags)
         assert code == 1, f"{name} exited with {code}: {said}"
         return said
 
@@ -252,7 +252,7 @@ class Member(Server):
         The scrub itself may find none: the node reads back the repaired shards, and may find and repair the damage first."""
         before = self.drive(drive)["counts"]["corrupt_shards"]
         rot_extents(drive)
-        code, output = self.verb("scrub")
+        code, output = self.run_command("scrub")
         report = re.search(rf"^{self.name}: .* (\d+) damaged, 0 skipped", output, re.MULTILINE)
         assert report, output
         assert code == (1 if int(report[1]) else 0), output
@@ -345,7 +345,7 @@ class Lab:
         return [node.shows(lambda status: not flaws(status), seconds) for node in self.running()][-1]["data"]
 
     def retire(self, node, *flags):
-        """Drains and removes a node, by verbs at another one. If it runs, it must exit by itself."""
+        """Drains and removes a node, by commands at another one. If it runs, it must exit by itself."""
         asked = next(other for other in reversed(self.running()) if other is not node)
         asked.does("drain", "--node", node.name, *flags)
         asked.does("remove", "--node", node.name, *flags)

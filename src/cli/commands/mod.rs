@@ -1,4 +1,4 @@
-//! The table of verbs, with their help texts.
+//! The table of commands, with their help texts.
 
 mod cluster;
 mod data;
@@ -9,19 +9,22 @@ use super::access::key;
 use super::cluster::{encrypt, rotate_ca, rotate_key, token};
 use super::node::{init, join, quickstart, serve};
 use super::remote::Connection;
-use super::{Verb, flags, help, manual, version};
+use super::{Command, flags, help, manual, version};
 
-/// The groups of verbs, in the order that help lists them.
+/// The groups of commands, in the order that help lists them.
 pub const GROUPS: [&str; 6] = ["run", "observe", "operate", "security", "data", "other"];
 
-/// Returns all verbs.
-pub fn all() -> impl Iterator<Item = &'static Verb> {
-    VERBS.iter().chain(&cluster::VERBS).chain(&data::VERBS)
+/// Returns all commands.
+pub fn all() -> impl Iterator<Item = &'static Command> {
+    COMMANDS
+        .iter()
+        .chain(&cluster::COMMANDS)
+        .chain(&data::COMMANDS)
 }
 
-/// The verbs of the groups `run`, `security` and `other`.
-const VERBS: [Verb; 12] = [
-    Verb {
+/// The commands of the groups `run`, `security` and `other`.
+const COMMANDS: [Command; 12] = [
+    Command {
         name: "quickstart",
         group: "run",
         summary: "Run a one-node cluster for trying Hamster",
@@ -40,7 +43,7 @@ If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the roo
         },
         run: |matches, out| quickstart::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "init",
         group: "run",
         summary: "Create a new cluster with this node as its first member",
@@ -53,7 +56,7 @@ once per cluster, then start the node with `hamster serve`. Other nodes use `ham
         flags: init::Flags::augment_args,
         run: |matches, out| init::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "token",
         group: "run",
         summary: "Print a token that lets one node join the cluster",
@@ -67,7 +70,7 @@ running when the new node joins.",
         },
         run: |matches, out| token::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "join",
         group: "run",
         summary: "Add a new node to an existing cluster",
@@ -88,7 +91,7 @@ data directory is lost but the drives have survived.",
         flags: join::Flags::augment_args,
         run: |matches, out| join::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "serve",
         group: "run",
         summary: "Run a node",
@@ -113,7 +116,7 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         flags: serve::ServeFlags::augment_args,
         run: |matches, out| serve::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "key",
         group: "security",
         summary: "Manage the access keys of applications and people",
@@ -136,7 +139,7 @@ flags of an action.",
         },
         run: |matches, out| key::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "encrypt",
         group: "security",
         summary: "Turn on encryption at rest for new objects",
@@ -147,7 +150,7 @@ unencrypted. Encryption cannot be turned off, and encrypted objects are lost wit
         flags: Connection::augment_args,
         run: |matches, out| encrypt::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "rotate-key",
         group: "security",
         summary: "Replace the master key",
@@ -159,7 +162,7 @@ no object needs the old key. After Ctrl-C the rotation continues in the backgrou
         flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "rotate-ca",
         group: "security",
         summary: "Replace the certificate authority of the cluster port",
@@ -172,7 +175,7 @@ run the command again to watch it.",
         flags: rotate_ca::Flags::augment_args,
         run: |matches, out| rotate_ca::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "completions",
         group: "other",
         summary: "Print a completion script for a shell",
@@ -182,7 +185,7 @@ Save it where the shell looks for completions. The Debian package installs it.",
         flags: manual::Flags::augment_args,
         run: |matches, out| manual::completions(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "version",
         group: "other",
         summary: "Print the version",
@@ -192,7 +195,7 @@ Prints the version of this binary. `hamster status` shows the versions of the no
         flags: |command| command,
         run: version,
     },
-    Verb {
+    Command {
         name: "help",
         group: "other",
         summary: "List the commands, or explain one",
@@ -204,7 +207,7 @@ Prints the version of this binary. `hamster status` shows the versions of the no
                 .value_name("DIR")
                 .value_parser(clap::value_parser!(std::path::PathBuf));
             command
-                .arg(clap::Arg::new("verb").value_name("COMMAND").help("The command to explain"))
+                .arg(clap::Arg::new("command").value_name("COMMAND").help("The command to explain"))
                 .arg(clap::Arg::new("action").value_name("ACTION").help("One of that command's actions"))
                 .arg(man.help("Write manual pages to this directory"))
         },

@@ -111,7 +111,7 @@ pub fn job(action: JobAction) -> JobRequest {
     }
 }
 
-/// Uses one verb, and returns when a drain that it began has ended.
+/// Uses one command, and returns when a drain that it began has ended.
 pub async fn act(cluster: &Cluster, node: Rc<Node>, random: &mut Random) -> Result<(), String> {
     let action = job(if random.one_in(4) {
         JobAction::Cancel

@@ -1,14 +1,14 @@
-//! The verbs that save and restore the metadata, and that bring data in and out of the cluster.
+//! The commands that save and restore the metadata, and that bring data in and out of the cluster.
 
 use clap::Args;
 
 use crate::cli::data::{import, replication, target, watch};
 use crate::cli::node::{backup, recover};
-use crate::cli::{Verb, flags};
+use crate::cli::{Command, flags};
 
-/// The verbs of the group `data`.
-pub const VERBS: [Verb; 6] = [
-    Verb {
+/// The commands of the group `data`.
+pub const COMMANDS: [Command; 6] = [
+    Command {
         name: "import",
         group: "data",
         summary: "Copy buckets from another S3 server, with their history",
@@ -32,7 +32,7 @@ HAMSTER_SECRET_ACCESS_KEY.",
         flags: import::Flags::augment_args,
         run: |matches, out| import::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "target",
         group: "data",
         summary: "Manage the destinations of notifications and replication",
@@ -55,7 +55,7 @@ shows the flags of an action.",
         },
         run: |matches, out| target::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "replication",
         group: "data",
         summary: "Show how far replicas are behind, or verify and repair them",
@@ -80,7 +80,7 @@ or if a current object is not current at the replica.",
         },
         run: |matches, out| replication::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "watch",
         group: "data",
         summary: "Print the changes of a bucket as lines of JSON",
@@ -95,7 +95,7 @@ leave out a change, it fails instead. The cluster logs the bucket's changes for 
         flags: watch::Flags::augment_args,
         run: |matches, out| watch::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "backup",
         group: "data",
         summary: "Write a backup of the metadata while the cluster runs",
@@ -108,7 +108,7 @@ drives.",
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "recover",
         group: "data",
         summary: "Restart a cluster that has permanently lost its quorum or its metadata",

@@ -1,4 +1,4 @@
-//! The verbs that observe and operate a running cluster.
+//! The commands that observe and operate a running cluster.
 
 use clap::Args;
 
@@ -8,11 +8,11 @@ use crate::cli::cluster::{
 };
 use crate::cli::node::drive;
 use crate::cli::remote::Connection;
-use crate::cli::{Verb, flags};
+use crate::cli::{Command, flags};
 
-/// The verbs of the groups `observe` and `operate`.
-pub const VERBS: [Verb; 15] = [
-    Verb {
+/// The commands of the groups `observe` and `operate`.
+pub const COMMANDS: [Command; 15] = [
+    Command {
         name: "status",
         group: "observe",
         summary: "Show the health and the load of the cluster",
@@ -38,7 +38,7 @@ and latencies cover the last 5 to 10 seconds.
         flags: status::Flags::augment_args,
         run: |matches, out| status::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "trace",
         group: "observe",
         summary: "Print the S3 requests of all nodes as they finish",
@@ -60,7 +60,7 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
         flags: trace::Flags::augment_args,
         run: |matches, out| trace::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "metrics",
         group: "observe",
         summary: "Print a running node's Prometheus metrics",
@@ -69,7 +69,7 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
         flags: Connection::augment_args,
         run: |matches, out| metrics::run(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "jobs",
         group: "observe",
         summary: "Show the progress and the errors of the background jobs",
@@ -80,7 +80,7 @@ for the scrub. The planner chooses the work of repair, drain, spread, optimize a
         flags: jobs::ListFlags::augment_args,
         run: |matches, out| jobs::list(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "damaged",
         group: "observe",
         summary: "List the objects that cannot be read",
@@ -95,7 +95,7 @@ intact shards.",
         flags: damaged::Flags::augment_args,
         run: |matches, out| damaged::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "can-stop",
         group: "operate",
         summary: "Check whether a node can be stopped safely",
@@ -108,7 +108,7 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         flags: can_stop::Flags::augment_args,
         run: |matches, out| can_stop::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "drive",
         group: "operate",
         summary: "Add, replace or list the drives of a running node",
@@ -129,7 +129,7 @@ data moves there from the data directory. To retire a drive, use `hamster drain`
         },
         run: |matches, out| drive::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "drain",
         group: "operate",
         summary: "Move all shards off a node or a drive",
@@ -145,7 +145,7 @@ continues in the background; `hamster undrain` cancels it.",
         flags: topology::DrainFlags::augment_args,
         run: |matches, out| topology::drain(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "undrain",
         group: "operate",
         summary: "Let a drained node or drive hold shards again",
@@ -159,7 +159,7 @@ It asks for confirmation if the resulting profile tolerates fewer failures of an
         flags: topology::UndrainFlags::augment_args,
         run: |matches, out| topology::undrain(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "remove",
         group: "operate",
         summary: "Permanently remove a drained node or drive from the cluster",
@@ -174,7 +174,7 @@ undone: the node's process exits, and the machine can return only with a new dat
         flags: topology::RemoveFlags::augment_args,
         run: |matches, out| topology::remove(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "optimize",
         group: "operate",
         summary: "Re-encode all objects to the cluster's current profile",
@@ -190,7 +190,7 @@ rate, and waits until it is done. After Ctrl-C the job continues in the backgrou
         flags: jobs::OptimizeFlags::augment_args,
         run: |matches, out| jobs::optimize(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "scrub",
         group: "operate",
         summary: "Read and verify every shard and the metadata now",
@@ -207,7 +207,7 @@ Exit code: 0 all is intact, 1 something is damaged or was not read.",
         flags: jobs::Flags::augment_args,
         run: |matches, out| jobs::scrub(&flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "profile",
         group: "operate",
         summary: "Show or pin the erasure-coding profile",
@@ -223,7 +223,7 @@ objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-en
         flags: profile::Flags::augment_args,
         run: |matches, out| profile::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "tune",
         group: "operate",
         summary: "Show or change the cluster's settings and a node's labels",
@@ -238,7 +238,7 @@ After a change of labels, shards move to restore their spread over zones and hos
         flags: tune::Flags::augment_args,
         run: |matches, out| tune::run(flags(matches)?, out),
     },
-    Verb {
+    Command {
         name: "quota",
         group: "operate",
         summary: "Show the usage of buckets, or limit it",

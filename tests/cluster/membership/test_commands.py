@@ -1,4 +1,4 @@
-"""The operator's verbs, given at a follower, and also while a node is down."""
+"""The operator's commands, given at a follower, and also while a node is down."""
 
 import pty
 import re
@@ -69,12 +69,12 @@ def test_a_drain_asks_before_it_lowers_the_profile_and_undrain_takes_it_back(lab
         survivor.check(objects)
 
 
-def at_a_terminal(node, answer, *verb):
-    """Runs a verb on a pseudo-terminal, types the answer, and returns the exit code."""
+def at_a_terminal(node, answer, *words):
+    """Runs a command on a pseudo-terminal, types the answer, and returns the exit code."""
     ours, theirs = pty.openpty()
     with open(ours, "wb", 0) as keyboard, open(theirs, "rb", 0) as terminal:
         keyboard.write(answer.encode())
-        command = [binary(), *verb, "--data-dir", node.data_dir]
+        command = [binary(), *words, "--data-dir", node.data_dir]
         return subprocess.run(
             command, env=node.env(), stdin=terminal, stdout=terminal, stderr=terminal, timeout=120
         ).returncode
@@ -118,8 +118,8 @@ def test_a_drain_says_beforehand_that_space_is_short(lab):
 
 def test_the_last_drive_cannot_be_drained_or_removed(lab):
     node = lab.add(drives=0)
-    for verb in (["drain"], ["drain", "--drive", "0"], ["remove", "--force"]):
-        assert "no drive would be left" in node.refuses(*verb, "--node", node.name, "--yes")
+    for words in (["drain"], ["drain", "--drive", "0"], ["remove", "--force"]):
+        assert "no drive would be left" in node.refuses(*words, "--node", node.name, "--yes")
     assert "typo" in node.refuses("drain", "--node", "typo")
     node.check(mixed(node))
 
@@ -155,7 +155,7 @@ def test_a_forced_removal_states_the_loss_and_damaged_lists_it(lab):
     }
     asked.check({key: body for key, body in objects.items() if key not in lost})
     for key in lost:
-        assert key in asked.verb("damaged")[1]
+        assert key in asked.run_command("damaged")[1]
         with pytest.raises(ClientError):
             asked.s3().get_object(Bucket=BUCKET, Key=key)
         asked.s3(6).delete_object(Bucket=BUCKET, Key=key)
@@ -276,7 +276,7 @@ def test_a_scrub_finds_corruption_that_nobody_reads(lab, trigger):
     for path in asked.stored("core-*/extent-*"):
         disk.rot(path, range(20_000, 4 * MIB, 200_000))
     with lab.without(absent):
-        code, said = asked.verb(*trigger)
+        code, said = asked.run_command(*trigger)
         assert (code == 1 and "damaged shard" in said and f"{absent.name} is down" in said) or trigger[0] == "tune", (
             said
         )
