@@ -198,7 +198,8 @@ fn a_wrong_command_line_is_one_line_and_exit_code_2() {
     );
     refused(&run(&["init", "--zone", "a b"]), 2, &["--zone"]);
     refused(&run(&["serve", "--zone", "a"]), 2, &["--zone", "--token"]);
-    refused(&run(&["token", "--ttl", "0s"]), 2, &["720h"]);
+    refused(&run(&["token", "--ttl", "0s"]), 2, &["30d"]);
+    refused(&run(&["token", "--ttl", "31d"]), 2, &["30d"]);
     refused(&run(&["token", "--address", "7946"]), 2, &["HOST:PORT"]);
     refused(&run(&["join"]), 2, &["--token"]);
     refused(
@@ -460,7 +461,7 @@ fn a_token_is_issued_offline_and_used_at_a_running_node() {
     assert_eq!(
         token(
             &data,
-            &["--address", "storage.example.com:7946", "--ttl", "30m"]
+            &["--address", "storage.example.com:7946", "--ttl", "14d"]
         )
         .1,
         ""

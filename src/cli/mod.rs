@@ -15,6 +15,7 @@ mod node;
 #[cfg(test)]
 mod reference_tests;
 mod remote;
+mod values;
 
 use std::ffi::OsString;
 use std::io::Write;

@@ -17,8 +17,8 @@ use s3::http::time::parse_iso8601_ms;
 use super::key_import;
 use crate::cli::Out;
 use crate::cli::cluster::status::page::Page;
-use crate::cli::cluster::tune::parse_time_ms;
 use crate::cli::remote::Remote;
+use crate::cli::values::parse_period_ms;
 
 /// The flags of `key`.
 #[derive(clap::Args)]
@@ -71,7 +71,7 @@ enum Action {
         /// Name of the key
         name: String,
         /// Let the old pair work for this long, such as 24h
-        #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
+        #[arg(long, value_name = "TIME", value_parser = parse_period_ms)]
         grace: Option<u64>,
     },
     /// Refuse a key, its presigned URLs and its sessions until it is enabled again
@@ -185,7 +185,7 @@ fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
     if text == "never" {
         return Ok(0);
     }
-    if let Ok(lifetime_ms @ 1..) = parse_time_ms(text) {
+    if let Ok(lifetime_ms) = parse_period_ms(text) {
         return Ok(unix_ms().saturating_add(lifetime_ms));
     }
     let midnight = format!("{text}T00:00:00Z");

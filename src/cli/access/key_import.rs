@@ -21,6 +21,7 @@ use sha2::{Digest, Sha256};
 use super::key;
 use crate::cli::Out;
 use crate::cli::remote::{Remote, admin_key};
+use crate::cli::values::parse_bucket;
 
 /// The flags of `key import-minio`.
 #[derive(clap::Args)]
@@ -46,7 +47,7 @@ fn parse_rename(text: &str) -> std::result::Result<Rename, &'static str> {
     let (old, new) = text.split_once('=').ok_or("expected OLD=NEW")?;
     Ok(Rename {
         old: old.to_owned(),
-        new: crate::cli::node::quickstart::parse_bucket(new)?,
+        new: parse_bucket(new)?,
     })
 }
 

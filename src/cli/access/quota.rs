@@ -3,13 +3,13 @@
 use hamster_node::admin::api::{
     ChangeQuota, ListUsage, QuotaRequest, UsagePage, UsageReport, UsageRequest,
 };
-use hamster_node::config;
 use hamster_node::error::Result;
 use hamster_node::text::bytes;
 
 use crate::cli::Out;
 use crate::cli::cluster::status::page::Page;
 use crate::cli::remote::Remote;
+use crate::cli::values::{count_or, size_or};
 
 /// The flags of `quota`.
 #[derive(clap::Args)]
@@ -19,29 +19,11 @@ pub struct Flags {
     /// Bucket to show or to limit [default: show all]
     bucket: Option<String>,
     /// Maximum total size of the bucket's versions and uploaded parts, such as 500GiB, or none
-    #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = size_or("none"))]
     bytes: Option<u64>,
     /// Maximum number of object versions in the bucket, or none
-    #[arg(long, value_name = "COUNT", requires = "bucket", value_parser = parse_count)]
+    #[arg(long, value_name = "COUNT", requires = "bucket", value_parser = count_or("none"))]
     objects: Option<u64>,
-}
-
-fn parse_size(text: &str) -> std::result::Result<u64, String> {
-    if text == "none" {
-        Ok(0)
-    } else {
-        config::parse_bytes(text)
-    }
-}
-
-fn parse_count(text: &str) -> std::result::Result<u64, &'static str> {
-    if text == "none" {
-        return Ok(0);
-    }
-    match text.parse() {
-        Ok(count) if count > 0 => Ok(count),
-        _ => Err("expected a positive number, or none"),
-    }
 }
 
 /// Applies the given limits, and prints the usage.

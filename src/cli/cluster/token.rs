@@ -8,9 +8,11 @@ use hamster_node::admin::api::{CreateToken, TokenReport, TokenRequest};
 use hamster_node::cluster::client::dial_address;
 use hamster_node::error::{Result, note};
 use hamster_node::identity::Token;
+use hamster_node::text::duration;
 use hamster_node::{config, data_dir, identity};
 
 use crate::cli::remote::Connection;
+use crate::cli::values::parse_duration;
 use crate::cli::{Out, print_line};
 
 /// The flags of `token`.
@@ -18,7 +20,7 @@ use crate::cli::{Out, print_line};
 pub struct Flags {
     #[command(flatten)]
     connection: Connection,
-    /// Lifetime of the token, such as 30m; at most 720h
+    /// Lifetime of the token, such as 30m; at most 30d
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_ttl)]
     ttl: Duration,
     /// Address at which the new node reaches this member [default: the member's advertised address]
@@ -76,10 +78,10 @@ fn issue(flags: &Flags) -> Result<TokenReport> {
 }
 
 fn parse_ttl(text: &str) -> std::result::Result<Duration, String> {
-    let ttl = text
-        .parse::<jiff::SignedDuration>()
-        .ok()
-        .and_then(|ttl| Duration::try_from(ttl).ok());
-    ttl.filter(|ttl| !ttl.is_zero() && *ttl <= Token::TTL_MAX)
-        .ok_or_else(|| "expected a duration from 1s to 720h, such as 30m or 24h".to_owned())
+    let ttl = parse_duration(text)?;
+    if ttl.is_zero() || ttl > Token::TTL_MAX {
+        let longest = duration(Token::TTL_MAX);
+        return Err(format!("expected a duration from 1s to {longest}"));
+    }
+    Ok(ttl)
 }

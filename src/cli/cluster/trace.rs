@@ -11,6 +11,7 @@ use hamster_node::text::{bytes, counted};
 use s3::http::time::iso8601_string;
 
 use crate::cli::remote::Remote;
+use crate::cli::values::parse_duration;
 use crate::cli::{Out, write_unless_closed};
 
 /// The interval at which the nodes are polled.
@@ -29,7 +30,7 @@ pub struct Flags {
     status: Vec<u32>,
     /// Show only requests that took at least this long, such as 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
-    slower_than: Option<u64>,
+    slower_than: Option<Duration>,
     /// Exit after this many requests
     #[arg(long, value_name = "N")]
     count: Option<usize>,
@@ -47,14 +48,6 @@ fn parse_status(text: &str) -> std::result::Result<u32, &'static str> {
         .ok_or("expected a status such as 404, or a class such as 5xx")
 }
 
-fn parse_duration(text: &str) -> std::result::Result<u64, &'static str> {
-    let micros = text
-        .parse::<jiff::SignedDuration>()
-        .ok()
-        .and_then(|time| time.as_micros().try_into().ok());
-    micros.ok_or("expected a duration such as 100ms or 2s")
-}
-
 /// Prints requests until Ctrl-C. Everything that is missing from the output is noted on standard
 /// error.
 pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
@@ -62,7 +55,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let filter = Filter {
         buckets: flags.bucket,
         statuses: flags.status,
-        min_duration_us: flags.slower_than.unwrap_or(0),
+        min_duration_us: flags.slower_than.map_or(0, |time| time.as_micros() as u64),
     };
     let request = TraceRequest {
         id: engine::io::random_u64(),

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use hamster_node::admin::api::{Labels, Tune, TuneRequest};
 use hamster_node::admin::default_cors;
-use hamster_node::config;
 use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, duration};
 
 use crate::cli::Out;
 use crate::cli::remote::Remote;
+use crate::cli::values::{count_or, parse_period_ms, parse_switch, size_or};
 
 /// The flags of `tune`.
 #[derive(clap::Args)]
@@ -17,10 +17,10 @@ pub struct Flags {
     #[command(flatten)]
     remote: Remote,
     /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     repair_rate: Option<u64>,
     /// Bytes per second that each node's scrub reads at most [default: 200MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     scrub_rate: Option<u64>,
     /// Time in which the continuous scrub reads every shard once [default: 14d]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
@@ -40,7 +40,7 @@ pub struct Flags {
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,
     /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
-    #[arg(long, value_name = "COUNT", value_parser = parse_count)]
+    #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
@@ -59,7 +59,7 @@ pub struct Flags {
         long,
         value_name = "SIZE",
         requires = "node",
-        value_parser = parse_size,
+        value_parser = size_or("default"),
         help_heading = "Labels"
     )]
     capacity: Option<u64>,
@@ -158,60 +158,10 @@ fn ignored_by_node(flag: &str) -> Error {
     ))
 }
 
-pub(crate) fn parse_switch(text: &str) -> std::result::Result<bool, &'static str> {
-    match text {
-        "on" => Ok(true),
-        "off" | "default" => Ok(false),
-        _ => Err("expected on or off"),
-    }
-}
-
-/// Parses a positive number, or `default` as 0.
-fn parse_count(text: &str) -> std::result::Result<u64, &'static str> {
-    match text.parse() {
-        Ok(count) if count > 0 => Ok(count),
-        _ if text == "default" => Ok(0),
-        _ => Err("expected a positive number, or default"),
-    }
-}
-
-/// Parses a number of bytes, or `default` as 0.
-fn parse_size(text: &str) -> std::result::Result<u64, String> {
-    if text == "default" {
-        Ok(0)
-    } else {
-        config::parse_bytes(text)
-    }
-}
-
 /// Parses a duration into milliseconds, or `default` as 0.
-pub(crate) fn parse_time_ms(text: &str) -> std::result::Result<u64, &'static str> {
-    const EXPECTED: &str =
-        "expected default, or a time of at least 1s, such as 5s, 10m, 12h or 14d";
+fn parse_time_ms(text: &str) -> std::result::Result<u64, &'static str> {
     if text == "default" {
         return Ok(0);
     }
-    let time = text
-        .parse::<jiff::Span>()
-        .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()))
-        .map_err(|_| EXPECTED)?;
-    match u64::try_from(time.as_millis()) {
-        Ok(ms) if ms >= 1000 => Ok(ms),
-        _ => Err(EXPECTED),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_time_has_a_unit_and_is_at_least_a_second() {
-        let parsed =
-            ["default", "5s", "10m", "1h30m", "14d"].map(|text| parse_time_ms(text).unwrap());
-        assert_eq!(parsed, [0, 5000, 600_000, 5_400_000, 14 * 86_400_000]);
-        for text in ["", "5", "0s", "500ms", "-5s", "1mo"] {
-            assert!(parse_time_ms(text).is_err(), "{text}");
-        }
-    }
+    parse_period_ms(text)
 }

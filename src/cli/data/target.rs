@@ -7,7 +7,6 @@ use hamster_node::admin::api::{
     ListTargets, RemoveTarget, RulesRequest, S3Settings, Sasl, TargetName, TargetReport,
     TargetRequest, TestRequest, TestTarget, UpdateTarget, WebhookSettings,
 };
-use hamster_node::config;
 use hamster_node::error::{Error, Result};
 use hamster_node::health::report::json_name;
 use hamster_node::text::{bytes, counted};
@@ -18,6 +17,7 @@ use crate::cli::access::key;
 use crate::cli::cluster::status::page::Page;
 use crate::cli::cluster::status::rules::write_rules;
 use crate::cli::remote::Remote;
+use crate::cli::values::{parse_switch, size_or};
 
 /// The flags of `target`.
 #[derive(clap::Args)]
@@ -115,7 +115,7 @@ struct Settings {
     #[arg(long, value_name = "NAME", help_heading = "Kafka")]
     topic: Option<String>,
     /// Whether the brokers use TLS [default: off]
-    #[arg(long, value_name = "on|off", value_parser = crate::cli::cluster::tune::parse_switch, help_heading = "Kafka")]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch, help_heading = "Kafka")]
     tls: Option<bool>,
     /// SASL mechanism [default: none]
     #[arg(long, value_name = "NAME", help_heading = "Kafka")]
@@ -133,19 +133,11 @@ struct Settings {
     #[arg(long, value_name = "NAME", help_heading = "S3")]
     region: Option<String>,
     /// Bytes per second that the cluster sends there at most, from 256KiB up, or none [default: none]
-    #[arg(long, value_name = "SIZE", value_parser = parse_bandwidth, help_heading = "S3")]
+    #[arg(long, value_name = "SIZE", value_parser = size_or("none"), help_heading = "S3")]
     bandwidth: Option<u64>,
     /// Whether objects that are encrypted here may be stored there in plain text [default: off]
-    #[arg(long, value_name = "on|off", value_parser = crate::cli::cluster::tune::parse_switch, help_heading = "S3")]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch, help_heading = "S3")]
     allow_unencrypted: Option<bool>,
-}
-
-fn parse_bandwidth(text: &str) -> std::result::Result<u64, String> {
-    if text == "none" {
-        Ok(0)
-    } else {
-        config::parse_bytes(text)
-    }
 }
 
 /// Returns settings unless no flag has set any of them.

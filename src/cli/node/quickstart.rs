@@ -19,6 +19,7 @@ use hamster_node::{config, identity, startup};
 use super::{init, serve};
 use crate::cli::Out;
 use crate::cli::environment::environment;
+use crate::cli::values::parse_bucket;
 
 /// The flags of `quickstart`.
 #[derive(clap::Args)]
@@ -37,11 +38,6 @@ pub struct Flags {
     serve: serve::Flags,
     #[command(flatten)]
     labels: init::Labels,
-}
-
-pub(crate) fn parse_bucket(name: &str) -> std::result::Result<String, &'static str> {
-    let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
-    valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
 }
 
 /// Creates the cluster if there is none, and serves.

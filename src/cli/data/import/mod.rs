@@ -20,6 +20,7 @@ use progress::Progress;
 
 use crate::cli::environment::environment;
 use crate::cli::remote::{admin_key, ask, http_agent};
+use crate::cli::values::parse_bucket;
 use crate::cli::{Out, print_line};
 
 /// The progress is shown again after this long without an event.
@@ -48,7 +49,7 @@ pub struct Flags {
     #[arg(long, value_name = "NAME", default_value = config::REGION)]
     to_region: String,
     /// Name of the bucket in Hamster; needs exactly one BUCKET [default: its name at the source]
-    #[arg(long, value_name = "NAME", value_parser = crate::cli::node::quickstart::parse_bucket)]
+    #[arg(long, value_name = "NAME", value_parser = parse_bucket)]
     to_bucket: Option<String>,
     /// Copy only the keys that begin with this text, and of a bucket's settings only versioning and
     /// Object Lock

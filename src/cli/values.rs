@@ -1,0 +1,82 @@
+//! Parsers of the flag values that several commands take.
+
+use std::time::Duration;
+
+use hamster_node::config::parse_bytes;
+
+/// Parses a duration such as `200ms`, `1h30m` or `14d`. A day has 24 hours.
+pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    text.parse::<jiff::Span>()
+        .and_then(|span| span.to_duration(jiff::SpanRelativeTo::days_are_24_hours()))
+        .and_then(Duration::try_from)
+        .map_err(|_| "expected a duration with a unit, such as 200ms, 30s, 10m, 12h or 14d")
+}
+
+/// Parses a duration of at least a second into milliseconds.
+pub fn parse_period_ms(text: &str) -> Result<u64, &'static str> {
+    let period = parse_duration(text)?;
+    if period < Duration::from_secs(1) {
+        return Err("expected a duration of at least 1s");
+    }
+    u64::try_from(period.as_millis()).map_err(|_| "the duration is too long")
+}
+
+/// Returns a parser of a positive size, or of `keyword`, which the admin API takes as 0.
+pub fn size_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| {
+        if text == keyword {
+            return Ok(0);
+        }
+        parse_bytes(text)
+    }
+}
+
+/// Returns a parser of a positive number, or of `keyword`, which the admin API takes as 0.
+pub fn count_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
+    move |text| match text.parse() {
+        Ok(count) if count > 0 => Ok(count),
+        _ if text == keyword => Ok(0),
+        _ => Err(format!("expected a positive number, or {keyword}")),
+    }
+}
+
+/// Parses `on` or `off`.
+pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
+    match text {
+        "on" => Ok(true),
+        "off" | "default" => Ok(false),
+        _ => Err("expected on or off"),
+    }
+}
+
+/// Parses the name of a bucket.
+pub fn parse_bucket(name: &str) -> Result<String, &'static str> {
+    let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());
+    valid.map_err(|_| "a bucket name has 3 to 63 lowercase letters, digits, dots and hyphens")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_has_a_unit_and_is_not_negative() {
+        for (text, ms) in [
+            ("0s", 0),
+            ("200ms", 200),
+            ("1h30m", 5_400_000),
+            ("14d", 14 * 86_400_000),
+        ] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(ms)));
+        }
+        for text in ["", "5", "-5s", "1mo"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_period_is_at_least_a_second() {
+        assert_eq!(parse_period_ms("1s"), Ok(1000));
+        assert!(parse_period_ms("999ms").is_err());
+    }
+}
