@@ -641,6 +641,25 @@ fn a_killed_node_restarts_immediately_on_the_same_port() {
 }
 
 #[test]
+fn a_port_without_a_host_listens_on_all_interfaces() {
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    init(&data);
+    let mut command = hamster(&["serve", "--no-s3", "--cores", "1", "--metrics", ":0"]);
+    command
+        .env("HAMSTER_LISTEN", "127.0.0.1:0")
+        .env("HAMSTER_DATA_DIR", &data)
+        .env("HAMSTER_ADMIN", ":0");
+    let node = Node::start(command, "ready:");
+    assert!(
+        node.printed.contains("metrics 0.0.0.0:"),
+        "{}",
+        node.printed
+    );
+    assert!(node.printed.contains("admin 0.0.0.0:"), "{}", node.printed);
+}
+
+#[test]
 fn quickstart_prints_lines_to_paste_and_a_second_run_keeps_the_credential() {
     let dir = tempfile::tempdir().unwrap();
     let start = || {

@@ -145,20 +145,21 @@ pub struct TlsFiles {
     pub key: PathBuf,
 }
 
-/// Parses `IP:PORT` or `localhost:PORT`.
-pub fn parse_address(text: &str) -> std::result::Result<SocketAddr, String> {
-    let numeric = match text.strip_prefix("localhost:") {
-        Some(port) => format!("127.0.0.1:{port}"),
-        None => text.to_owned(),
+/// Parses an address to listen on: `IP:PORT`, `localhost:PORT`, or `:PORT` for all IPv4 interfaces.
+pub fn parse_address(text: &str) -> std::result::Result<SocketAddr, &'static str> {
+    let address = match text.split_once(':') {
+        Some(("", port)) => format!("0.0.0.0:{port}").parse(),
+        Some(("localhost", port)) => format!("127.0.0.1:{port}").parse(),
+        _ => text.parse(),
     };
-    numeric
-        .parse()
-        .map_err(|_| "expected IP:PORT, such as 127.0.0.1:9000 or [::]:9000".to_owned())
+    address.map_err(|_| "expected IP:PORT, such as 127.0.0.1:9000, or :9000 for all interfaces")
 }
 
 /// Parses an address that other nodes dial: `IP:PORT` or `NAME:PORT`. A name is not resolved here.
 pub fn parse_host_port(text: &str) -> std::result::Result<String, String> {
-    if let Ok(address) = parse_address(text) {
+    if !text.starts_with(':')
+        && let Ok(address) = parse_address(text)
+    {
         return Ok(address.to_string());
     }
     match text.rsplit_once(':') {
@@ -286,6 +287,7 @@ mod tests {
     #[test]
     fn addresses_take_an_ip_or_localhost_and_a_port() {
         assert_eq!(parse_address("localhost:9000").unwrap(), S3_ADDRESS);
+        assert_eq!(parse_address(":9000").unwrap().to_string(), "0.0.0.0:9000");
         assert!(parse_address("[::1]:1").is_ok());
         assert!(
             ["pod-0.ns:1", "a_b:1", "[::1]:1"]
