@@ -33,6 +33,18 @@ fn refused(output: &Output, code: i32, words: &[&str]) {
     }
 }
 
+/// Asserts that clap rejects a command line, with each of these words in its message.
+#[track_caller]
+fn rejected(arguments: &[&str], words: &[&str]) {
+    let output = run(arguments);
+    let message = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{message}");
+    assert!(message.starts_with("error: "), "{message}");
+    for word in words {
+        assert!(message.contains(word), "{word} is not in {message}");
+    }
+}
+
 /// A serving process, killed when the test ends.
 struct Node {
     child: Child,
@@ -153,61 +165,103 @@ fn help_lists_the_commands_in_every_spelling_and_version_prints_one_line() {
 }
 
 #[test]
-fn a_wrong_command_line_is_one_line_and_exit_code_2() {
-    refused(&run(&["frobnicate"]), 2, &["frobnicate", "hamster help"]);
-    refused(&run(&["help", "frobnicate"]), 2, &["frobnicate"]);
-    refused(&run(&["serve", "--bogus"]), 2, &["--bogus"]);
-    refused(&run(&["serve", "--s3", "9000"]), 2, &["IP:PORT"]);
-    refused(&run(&["serve", "--cores", "0"]), 2, &["cores"]);
-    refused(&run(&["serve", "--tls-cert", "x"]), 2, &["--tls-key"]);
-    refused(
-        &run(&["serve", "--no-s3", "--s3", "127.0.0.1:1"]),
-        2,
-        &["--no-s3"],
+fn help_explains_a_command_and_never_runs_it() {
+    let create = text(&run(&["help", "key", "create"]).stdout);
+    assert!(create.contains("Usage: hamster key create"), "{create}");
+    assert!(create.contains("--policy"), "{create}");
+    let backup = text(&run(&["help", "backup", "file"]).stdout);
+    assert!(backup.contains("Usage: hamster backup"), "{backup}");
+}
+
+#[test]
+fn help_fits_the_terminal_and_shows_no_value_of_a_variable() {
+    for arguments in [&["-h"][..], &["serve", "-h"], &["serve", "--help"]] {
+        let output = hamster(arguments)
+            .env("COLUMNS", "80")
+            .env("HAMSTER_MASTER_KEY_COMMAND", "echo a-secret-of-mine")
+            .env("HAMSTER_TOKEN", "a-secret-of-mine")
+            .output();
+        let help = text(&output.unwrap().stdout);
+        assert!(help.contains("Usage: hamster"), "{help}");
+        assert!(
+            help.lines().all(|line| line.trim_end().len() <= 80),
+            "{help}"
+        );
+        assert!(!help.contains("a-secret-of-mine"), "{help}");
+    }
+}
+
+#[test]
+fn manual_pages_and_completions_cover_the_commands() {
+    let dir = tempfile::tempdir().unwrap();
+    run(&["help", "--man", dir.path().to_str().unwrap()]);
+    for page in ["hamster.1", "hamster-serve.1", "hamster-key-create.1"] {
+        assert!(dir.path().join(page).exists(), "{page}");
+    }
+    assert!(text(&run(&["completions", "bash"]).stdout).contains("--website-domain"));
+}
+
+#[test]
+fn a_typing_mistake_gets_a_suggestion() {
+    rejected(&["server"], &["similar", "'serve'"]);
+    rejected(&["stauts"], &["similar", "'status'"]);
+    rejected(&["help", "stauts"], &["similar", "'status'"]);
+    rejected(&["key", "craete"], &["similar", "'create'"]);
+    rejected(&["serve", "-data-dri", "x"], &["similar", "'--data-dir'"]);
+}
+
+#[test]
+fn an_error_shows_the_usage_of_its_command() {
+    rejected(&["key", "create"], &["<NAME>", "Usage: hamster key create"]);
+    rejected(&["drain"], &["--node", "Usage: hamster drain"]);
+    rejected(&["serve", "--bogus"], &["--bogus", "Usage: hamster serve"]);
+}
+
+#[test]
+fn flags_that_do_not_fit_together_are_rejected() {
+    rejected(&["serve", "--tls-cert", "x"], &["--tls-key"]);
+    rejected(&["serve", "--s3-health-over-bucket"], &["--s3-health"]);
+    rejected(
+        &["serve", "--no-s3", "--s3", ":1"],
+        &["--no-s3", "HAMSTER_*"],
     );
-    refused(
-        &run(&["serve", "--trust-proxy", "10.1.2.3/8"]),
-        2,
-        &["--trust-proxy", "10.0.0.0/8"],
-    );
-    refused(
-        &run(&["serve", "--trust-proxy", "0.0.0.0/0"]),
-        2,
-        &["every client"],
-    );
+}
+
+#[test]
+fn a_wrong_value_is_rejected_with_an_example_or_a_limit() {
+    rejected(&["serve", "--s3", "9000"], &["IP:PORT", ":9000"]);
+    rejected(&["serve", "--cores", "0"], &["1 to 256"]);
+    rejected(&["serve", "--trust-proxy", "10.1.2.3/8"], &["10.0.0.0/8"]);
+    rejected(&["serve", "--trust-proxy", "0.0.0.0/0"], &["every client"]);
+    rejected(&["serve", "--cpus", "3-1"], &["--cpus", "0-3,8"]);
+    rejected(&["serve", "--cpus", "0,0"], &["CPU 0 is listed twice"]);
+    rejected(&["token", "--ttl", "0s"], &["30d"]);
+    rejected(&["token", "--ttl", "31d"], &["30d"]);
+    rejected(&["token", "--address", ":7946"], &["HOST:PORT"]);
+    rejected(&["tune", "--out-delay", "0s"], &["at least 1s"]);
+    rejected(&["init", "--capacity", "much"], &["10TiB"]);
+}
+
+#[test]
+fn a_wrong_configuration_is_one_line_and_exit_code_2() {
     refused(
         &run(&["serve", "--s3-health", "/health"]),
         2,
         &["bucket named health", "--s3-health-over-bucket"],
     );
     refused(
-        &run(&["serve", "--s3-health-over-bucket"]),
-        2,
-        &["--s3-health"],
-    );
-    refused(
         &run(&["serve", "--admin", "127.0.0.1:9000"]),
         2,
         &["--s3", "--admin", "127.0.0.1:9000"],
     );
-    refused(&run(&["serve", "--cpus", "3-1"]), 2, &["--cpus", "0-3,8"]);
-    refused(
-        &run(&["serve", "--cpus", "0,0"]),
-        2,
-        &["CPU 0 is listed twice"],
-    );
     refused(&run(&["init", "--zone", "a b"]), 2, &["--zone"]);
     refused(&run(&["serve", "--zone", "a"]), 2, &["--zone", "--token"]);
-    refused(&run(&["token", "--ttl", "0s"]), 2, &["30d"]);
-    refused(&run(&["token", "--ttl", "31d"]), 2, &["30d"]);
-    refused(&run(&["token", "--address", "7946"]), 2, &["HOST:PORT"]);
     refused(&run(&["join"]), 2, &["--token"]);
     refused(
         &run(&["join", "--token", "hamster-join-x"]),
         2,
         &["whole line"],
     );
-    refused(&run(&["init", "--capacity", "much"]), 2, &["10TiB"]);
 }
 
 #[test]
@@ -384,7 +438,6 @@ fn the_commands_of_a_single_node_report_refuse_and_keep_their_settings() {
         "{no:?}"
     );
     refused(&command(&["can-stop", "--node", "9"]), 2, &["no member"]);
-    refused(&command(&["drain"]), 2, &["--node"]);
     refused(
         &command(&["drain", "--node", "1", "--drive", "7"]),
         1,

@@ -1,7 +1,10 @@
 //! Reads flags from environment variables: `--data-dir` is `HAMSTER_DATA_DIR`, and so on. The
 //! command line takes precedence.
 
+use std::ffi::OsStr;
+
 use clap::builder::BoolishValueParser;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
 /// The commands that take all their flags from the environment. The others take only `--data-dir`:
@@ -33,6 +36,19 @@ pub fn with_variables(command: Command) -> Command {
         let name = format!("HAMSTER_{}", long.to_uppercase().replace('-', "_"));
         with_variable(flag, name)
     })
+}
+
+/// Adds a tip to a conflict between flags, one of which may come from a variable.
+pub fn with_tip(mut error: clap::Error, command: &OsStr) -> clap::Error {
+    let binds_all_flags = NODE_COMMANDS.iter().any(|name| command == *name);
+    if binds_all_flags && error.kind() == ErrorKind::ArgumentConflict {
+        let tip = "a HAMSTER_* environment variable counts as its flag";
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![tip.into()]),
+        );
+    }
+    error
 }
 
 fn with_variable(flag: Arg, name: String) -> Arg {

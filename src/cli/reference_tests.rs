@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction};
 
-use super::{Command, GROUPS, commands};
+use super::commands::{self, Command, GROUPS, is_table};
 use hamster_node::generated_docs::{assert_current, escape};
 
 const INTRODUCTION: &str = "\
@@ -20,27 +20,22 @@ A flag can be written with two dashes or with one. Where a flag has an environme
 
 fn overview() -> String {
     let mut text = String::from("\n| Group | Command | Purpose |\n|---|---|---|\n");
-    for command in in_order() {
-        let Command { name, group, .. } = command;
-        let summary = escape(command.summary);
-        text.push_str(&format!(
-            "| {group} | [`{name}`](#hamster-{name}) | {summary} |\n"
-        ));
+    for (group, commands) in GROUPS {
+        for Command { name, summary, .. } in commands {
+            let summary = escape(summary);
+            text.push_str(&format!(
+                "| {group} | [`{name}`](#hamster-{name}) | {summary} |\n"
+            ));
+        }
     }
     text
-}
-
-fn in_order() -> impl Iterator<Item = &'static Command> {
-    GROUPS
-        .into_iter()
-        .flat_map(|group| commands::all().filter(move |command| command.group == group))
 }
 
 /// Converts a help text, in which an indented paragraph is a table or a list.
 fn paragraphs(help: &str) -> String {
     let mut text = String::new();
     for paragraph in help.split("\n\n") {
-        if paragraph.lines().any(|line| line.starts_with(' ')) {
+        if is_table(paragraph) {
             text.push_str(&format!("\n```text\n{paragraph}\n```\n"));
         } else {
             text.push_str(&format!("\n{}\n", escape(paragraph)));
@@ -118,7 +113,7 @@ fn section(command: &Command) -> String {
 
 #[test]
 fn the_reference_of_the_commands_is_current() {
-    let sections: String = in_order().map(section).collect();
+    let sections: String = commands::all().map(section).collect();
     let page = format!("{INTRODUCTION}{}{sections}", overview());
     assert_current("docs/reference/commands.md", &page);
 }

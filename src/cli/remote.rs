@@ -39,15 +39,15 @@ pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(clap::Args)]
 pub struct Connection {
     /// Data directory of a running node
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
+    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR, global = true)]
     pub data_dir: PathBuf,
     /// URL of a node's admin port, instead of --data-dir; needs an admin key in
     /// HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, and does not allow operations that can
     /// destroy data or reveal the cluster's keys
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "URL", global = true)]
     pub endpoint: Option<Endpoint>,
     /// CA certificates or a self-signed certificate (PEM) for an https --endpoint [default: those of the system]
-    #[arg(long, value_name = "FILE", requires = "endpoint")]
+    #[arg(long, value_name = "FILE", requires = "endpoint", global = true)]
     ca: Option<PathBuf>,
     #[arg(skip)]
     client: OnceCell<Result<HttpClient>>,
@@ -108,7 +108,7 @@ pub struct Remote {
     #[command(flatten)]
     pub connection: Connection,
     /// Print the result as JSON
-    #[arg(long)]
+    #[arg(long, global = true)]
     pub json: bool,
 }
 

@@ -22,7 +22,6 @@ use crate::cli::values::parse_period_ms;
 
 /// The flags of `key`.
 #[derive(clap::Args)]
-#[command(disable_help_subcommand = true)]
 pub struct Flags {
     #[command(flatten)]
     remote: Remote,

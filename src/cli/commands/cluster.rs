@@ -2,19 +2,18 @@
 
 use clap::Args;
 
+use super::{Command, flags};
 use crate::cli::access::quota;
 use crate::cli::cluster::{
     can_stop, damaged, jobs, metrics, profile, status, topology, trace, tune,
 };
 use crate::cli::node::drive;
 use crate::cli::remote::Connection;
-use crate::cli::{Command, flags};
 
-/// The commands of the groups `observe` and `operate`.
-pub const COMMANDS: [Command; 15] = [
+/// The commands that observe a cluster.
+pub const MONITORING: &[Command] = &[
     Command {
         name: "status",
-        group: "observe",
         summary: "Show the health and the load of the cluster",
         description: "\
 Prints the verdict (OK, WARN or ERROR), and each cause with its consequences and a next step. The
@@ -40,7 +39,6 @@ and latencies cover the last 5 to 10 seconds.
     },
     Command {
         name: "trace",
-        group: "observe",
         summary: "Print the S3 requests of all nodes as they finish",
         description: "\
 Each line has the time, node, status, operation, object, caller, size and duration, and the stages
@@ -62,7 +60,6 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
     },
     Command {
         name: "metrics",
-        group: "observe",
         summary: "Print a running node's Prometheus metrics",
         description: "Prints the same text as /metrics on the admin port.",
         examples: &["hamster metrics --data-dir /var/lib/hamster"],
@@ -71,7 +68,6 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
     },
     Command {
         name: "jobs",
-        group: "observe",
         summary: "Show the progress and the errors of the background jobs",
         description: "\
 Sums each job over the nodes that respond. `done` counts blobs since each node started, and shards
@@ -82,7 +78,6 @@ for the scrub. The planner chooses the work of repair, drain, spread, optimize a
     },
     Command {
         name: "damaged",
-        group: "observe",
         summary: "List the objects that cannot be read",
         description: "\
 Prints the state, bucket, key and version of each object, or the id of an open upload. An
@@ -95,9 +90,12 @@ intact shards.",
         flags: damaged::Flags::augment_args,
         run: |matches, out| damaged::run(flags(matches)?, out),
     },
+];
+
+/// The commands that change a cluster.
+pub const OPERATIONS: &[Command] = &[
     Command {
         name: "can-stop",
-        group: "operate",
         summary: "Check whether a node can be stopped safely",
         description: "\
 Prints YES if, without the node, the others are ready, keep a quorum, and can read every object and
@@ -110,7 +108,6 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
     },
     Command {
         name: "drive",
-        group: "operate",
         summary: "Add, replace or list the drives of a running node",
         description: "\
 Run it on the node's machine. The directory must exist, be empty, and belong to the node's user. The
@@ -122,16 +119,11 @@ data moves there from the data directory. To retire a drive, use `hamster drain`
             "hamster drive add /mnt/disk4 --data-dir /var/lib/hamster",
             "hamster drive replace 2 /mnt/disk2 --data-dir /var/lib/hamster",
         ],
-        flags: |command| {
-            drive::Flags::augment_args(command)
-                .mut_args(|flag| flag.global(true))
-                .arg_required_else_help(false)
-        },
+        flags: drive::Flags::augment_args,
         run: |matches, out| drive::run(flags(matches)?, out),
     },
     Command {
         name: "drain",
-        group: "operate",
         summary: "Move all shards off a node or a drive",
         description: "\
 Shows what will move. Asks for confirmation if the drain lowers the profile or the fault tolerance,
@@ -147,7 +139,6 @@ continues in the background; `hamster undrain` cancels it.",
     },
     Command {
         name: "undrain",
-        group: "operate",
         summary: "Let a drained node or drive hold shards again",
         description: "\
 Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.
@@ -161,7 +152,6 @@ It asks for confirmation if the resulting profile tolerates fewer failures of an
     },
     Command {
         name: "remove",
-        group: "operate",
         summary: "Permanently remove a drained node or drive from the cluster",
         description: "\
 Refuses if the node or drive still holds shards, or if the remaining voters would have no quorum.
@@ -176,7 +166,6 @@ undone: the node's process exits, and the machine can return only with a new dat
     },
     Command {
         name: "optimize",
-        group: "operate",
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
 After you add nodes or drives, repair re-encodes only the objects that need more parity, because of
@@ -192,7 +181,6 @@ rate, and waits until it is done. After Ctrl-C the job continues in the backgrou
     },
     Command {
         name: "scrub",
-        group: "operate",
         summary: "Read and verify every shard and the metadata now",
         description: "\
 Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. Without this
@@ -209,7 +197,6 @@ Exit code: 0 all is intact, 1 something is damaged or was not read.",
     },
     Command {
         name: "profile",
-        group: "operate",
         summary: "Show or pin the erasure-coding profile",
         description: "\
 An object is stored as K data and M parity shards, and survives the loss of any M. By default the
@@ -225,7 +212,6 @@ objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-en
     },
     Command {
         name: "tune",
-        group: "operate",
         summary: "Show or change the cluster's settings and a node's labels",
         description: "\
 A change applies to the whole cluster, and survives restarts. The value `default` resets a setting.
@@ -240,7 +226,6 @@ After a change of labels, shards move to restore their spread over zones and hos
     },
     Command {
         name: "quota",
-        group: "operate",
         summary: "Show the usage of buckets, or limit it",
         description: "\
 Usage is exact. It counts all versions and the parts of open uploads, in bytes as clients sent them.

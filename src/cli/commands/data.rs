@@ -2,15 +2,14 @@
 
 use clap::Args;
 
+use super::{Command, flags};
 use crate::cli::data::{import, replication, target, watch};
 use crate::cli::node::{backup, recover};
-use crate::cli::{Command, flags};
 
-/// The commands of the group `data`.
-pub const COMMANDS: [Command; 6] = [
+/// The commands that move data.
+pub const DATA: &[Command] = &[
     Command {
         name: "import",
-        group: "data",
         summary: "Copy buckets from another S3 server, with their history",
         description: "\
 Copies all versions and delete markers with their times, ETags, tags, retention and legal holds,
@@ -34,7 +33,6 @@ HAMSTER_SECRET_ACCESS_KEY.",
     },
     Command {
         name: "target",
-        group: "data",
         summary: "Manage the destinations of notifications and replication",
         description: "\
 A target is a webhook, a Kafka topic or an S3 server. A bucket's notification or replication
@@ -48,16 +46,11 @@ shows the flags of an action.",
             "hamster target test thumbnails",
             "hamster target show site-b",
         ],
-        flags: |command| {
-            target::Flags::augment_args(command)
-                .mut_args(|flag| flag.global(true))
-                .arg_required_else_help(false)
-        },
+        flags: target::Flags::augment_args,
         run: |matches, out| target::run(flags(matches)?, out),
     },
     Command {
         name: "replication",
-        group: "data",
         summary: "Show how far replicas are behind, or verify and repair them",
         description: "\
   lag      age of the oldest change that the replica lacks
@@ -73,16 +66,11 @@ or if a current object is not current at the replica.",
             "hamster replication status --data-dir /var/lib/hamster",
             "hamster replication verify photos",
         ],
-        flags: |command| {
-            replication::Flags::augment_args(command)
-                .mut_args(|flag| flag.global(true))
-                .arg_required_else_help(false)
-        },
+        flags: replication::Flags::augment_args,
         run: |matches, out| replication::run(flags(matches)?, out),
     },
     Command {
         name: "watch",
-        group: "data",
         summary: "Print the changes of a bucket as lines of JSON",
         description: "\
 Prints each committed change once, in commit order. Each line has a cursor. With --cursor, the
@@ -97,7 +85,6 @@ leave out a change, it fails instead. The cluster logs the bucket's changes for 
     },
     Command {
         name: "backup",
-        group: "data",
         summary: "Write a backup of the metadata while the cluster runs",
         description: "\
 The file is a snapshot of all buckets, object names, versions, locks, settings and shard
@@ -110,7 +97,6 @@ drives.",
     },
     Command {
         name: "recover",
-        group: "data",
         summary: "Restart a cluster that has permanently lost its quorum or its metadata",
         description: "\
 Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with

@@ -1,216 +1,172 @@
-//! The table of commands, with their help texts.
+//! The table of commands with their help texts, and the parser that is built from it.
 
 mod cluster;
 mod data;
+mod setup;
 
-use clap::Args;
+use clap::{ArgMatches, Args, FromArgMatches};
+use hamster_node::error::{Error, Result};
 
-use super::access::key;
-use super::cluster::{encrypt, rotate_ca, rotate_key, token};
-use super::node::{init, join, quickstart, serve};
-use super::remote::Connection;
-use super::{Command, flags, help, manual, version};
+use super::{Out, environment, help};
 
-/// The groups of commands, in the order that help lists them.
-pub const GROUPS: [&str; 6] = ["run", "observe", "operate", "security", "data", "other"];
+/// The help is wrapped at the width of the terminal, or at this many columns.
+const HELP_COLUMNS_MAX: usize = 100;
 
-/// Returns all commands.
-pub fn all() -> impl Iterator<Item = &'static Command> {
-    COMMANDS
-        .iter()
-        .chain(&cluster::COMMANDS)
-        .chain(&data::COMMANDS)
-}
+/// The commands under their headings, in the order that the help lists them.
+pub const GROUPS: [(&str, &[Command]); 6] = [
+    ("Setup", setup::SETUP),
+    ("Monitoring", cluster::MONITORING),
+    ("Operations", cluster::OPERATIONS),
+    ("Security", setup::SECURITY),
+    ("Data", data::DATA),
+    ("Other", OTHER),
+];
 
-/// The commands of the groups `run`, `security` and `other`.
-const COMMANDS: [Command; 12] = [
-    Command {
-        name: "quickstart",
-        group: "run",
-        summary: "Run a one-node cluster for trying Hamster",
-        description: "\
-Creates the cluster, a root credential and a bucket unless they exist, serves S3, and prints shell
-lines that configure the aws CLI. Running it again keeps the data and the credential.
-
-If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the root credential.",
-        examples: &[
-            "hamster quickstart",
-            "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket \
-             backups",
-        ],
-        flags: |command| {
-            quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true))
-        },
-        run: |matches, out| quickstart::run(flags(matches)?, out),
-    },
-    Command {
-        name: "init",
-        group: "run",
-        summary: "Create a new cluster with this node as its first member",
-        description: "\
-Writes the node's identity and the cluster's certificate authority to the data directory. Run it
-once per cluster, then start the node with `hamster serve`. Other nodes use `hamster join`.",
-        examples: &[
-            "hamster init --data-dir /var/lib/hamster --listen 192.0.2.1:7946 --zone rack-1",
-        ],
-        flags: init::Flags::augment_args,
-        run: |matches, out| init::run(&flags(matches)?, out),
-    },
-    Command {
-        name: "token",
-        group: "run",
-        summary: "Print a token that lets one node join the cluster",
-        description: "\
-Run it on any member. The token is a secret, admits one node, and expires. The member must be
-running when the new node joins.",
-        examples: &["hamster token --data-dir /var/lib/hamster --ttl 30m"],
-        flags: |command| {
-            token::Flags::augment_args(command)
-                .mut_arg("data_dir", |flag| flag.help("Data directory of any member"))
-        },
-        run: |matches, out| token::run(&flags(matches)?, out),
-    },
-    Command {
-        name: "join",
-        group: "run",
-        summary: "Add a new node to an existing cluster",
-        description: "\
-Run it on the new node, with a token from `hamster token`. It writes the node's identity to the data
-directory. Then start the node with `hamster serve`. A join that failed can be repeated.
-
-With --readmit, a stopped member rejoins: it keeps its shards and fetches the metadata from the
-cluster. Use it after `hamster recover` on another node, if the data directory is stale, or if the
-data directory is lost but the drives have survived.",
-        examples: &[
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file \
-             token.txt",
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file \
-             token.txt --replaces node-3",
-            "hamster join --data-dir /var/lib/hamster --token-file token.txt --readmit",
-        ],
-        flags: join::Flags::augment_args,
-        run: |matches, out| join::run(&flags(matches)?, out),
-    },
-    Command {
-        name: "serve",
-        group: "run",
-        summary: "Run a node",
-        description: "\
-Serves S3, the cluster port and the admin port from a data directory that `init` or `join` created.
-With a token, it first joins the cluster if the directory holds no node. SIGTERM or Ctrl-C lets
-requests finish and stops the node.
-
-With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster
-without `init` and tokens. Give every node the same list. The first node in it creates the cluster
-once all the others have confirmed that they are empty. A member that restarts with an empty
-directory waits, because its volume may just be unmounted. It logs what to do if the volume is
-permanently lost.
-
-Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
-same variables with the suffix _FILE. All nodes need the same credential.",
-        examples: &[
-            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:9000",
-            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem \
-             --tls-key key.pem",
-        ],
-        flags: serve::ServeFlags::augment_args,
-        run: |matches, out| serve::run(flags(matches)?, out),
-    },
-    Command {
-        name: "key",
-        group: "security",
-        summary: "Manage the access keys of applications and people",
-        description: "\
-A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A
-change is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the
-flags of an action.",
-        examples: &[
-            "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
-            "hamster key create backup --policy append-only.json --expires 365d --json",
-            "hamster key create on-call --read-only-admin",
-            "hamster key check gallery s3:GetObject photos/cat.jpg",
-            "hamster key rotate gallery --grace 24h",
-            "hamster key revoke gallery",
-        ],
-        flags: |command| {
-            key::Flags::augment_args(command)
-                .mut_args(|flag| flag.global(true))
-                .arg_required_else_help(false)
-        },
-        run: |matches, out| key::run(flags(matches)?, out),
-    },
-    Command {
-        name: "encrypt",
-        group: "security",
-        summary: "Turn on encryption at rest for new objects",
-        description: "\
-First start every node with the same master key (see `hamster help serve`). Existing objects stay
-unencrypted. Encryption cannot be turned off, and encrypted objects are lost without the master key.",
-        examples: &["hamster encrypt --data-dir /var/lib/hamster"],
-        flags: Connection::augment_args,
-        run: |matches, out| encrypt::run(&flags(matches)?, out),
-    },
-    Command {
-        name: "rotate-key",
-        group: "security",
-        summary: "Replace the master key",
-        description: "\
-First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The
-cluster rewraps the objects' data keys; it does not rewrite their bytes. The command waits until
-no object needs the old key. After Ctrl-C the rotation continues in the background.",
-        examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
-        flags: Connection::augment_args,
-        run: |matches, out| rotate_key::run(&flags(matches)?, out),
-    },
-    Command {
-        name: "rotate-ca",
-        group: "security",
-        summary: "Replace the certificate authority of the cluster port",
-        description: "\
-Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All
-members first trust the new CA too, then get new certificates, and then drop the old CA. No node
-restarts. Each step waits for every member. After Ctrl-C the rotation continues in the background;
-run the command again to watch it.",
-        examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
-        flags: rotate_ca::Flags::augment_args,
-        run: |matches, out| rotate_ca::run(&flags(matches)?, out),
-    },
+/// The commands that describe the program.
+const OTHER: &[Command] = &[
     Command {
         name: "completions",
-        group: "other",
         summary: "Print a completion script for a shell",
         description: "\
 Save it where the shell looks for completions. The Debian package installs it.",
         examples: &["hamster completions bash"],
-        flags: manual::Flags::augment_args,
-        run: |matches, out| manual::completions(&flags(matches)?, out),
+        flags: help::CompletionFlags::augment_args,
+        run: |matches, out| help::completions(&flags(matches)?, out),
     },
     Command {
         name: "version",
-        group: "other",
         summary: "Print the version",
         description: "\
 Prints the version of this binary. `hamster status` shows the versions of the nodes.",
         examples: &["hamster version"],
         flags: |command| command,
-        run: version,
+        run: |_, out| help::version(out),
     },
     Command {
         name: "help",
-        group: "other",
         summary: "List the commands, or explain one",
         description: "A flag can be written with two dashes or with one: --data-dir or -data-dir.",
         examples: &["hamster help serve", "hamster help key create"],
-        flags: |command| {
-            let man = clap::Arg::new("man")
-                .long("man")
-                .value_name("DIR")
-                .value_parser(clap::value_parser!(std::path::PathBuf));
-            command
-                .arg(clap::Arg::new("command").value_name("COMMAND").help("The command to explain"))
-                .arg(clap::Arg::new("action").value_name("ACTION").help("One of that command's actions"))
-                .arg(man.help("Write manual pages to this directory"))
-        },
-        run: help,
+        flags: help::HelpFlags::augment_args,
+        run: |matches, _| help::help(flags(matches)?),
     },
 ];
+
+/// A row of the table.
+pub struct Command {
+    pub name: &'static str,
+    /// One line for the list of commands and for `-h`.
+    pub summary: &'static str,
+    /// The paragraphs that `--help` shows above the flags.
+    pub description: &'static str,
+    /// The command lines that `--help` shows below the flags.
+    pub examples: &'static [&'static str],
+    flags: fn(clap::Command) -> clap::Command,
+    pub run: fn(&ArgMatches, Out<'_>) -> Result<()>,
+}
+
+impl Command {
+    /// Returns the parser of this command's flags.
+    pub fn parser(&self) -> clap::Command {
+        let mut long_about = format!("{}.", self.summary);
+        for paragraph in self.description.split("\n\n") {
+            long_about.push_str("\n\n");
+            if is_table(paragraph) {
+                long_about.push_str(paragraph);
+            } else {
+                // clap wraps it again.
+                long_about.push_str(&paragraph.replace('\n', " "));
+            }
+        }
+        environment::with_variables((self.flags)(clap::Command::new(self.name)))
+            .about(self.summary)
+            .long_about(long_about)
+            .after_long_help(format!("Examples:\n  {}", self.examples.join("\n  ")))
+    }
+}
+
+/// Whether a paragraph of a description has indented lines, and so keeps its line breaks.
+pub fn is_table(paragraph: &str) -> bool {
+    paragraph.lines().any(|line| line.starts_with(' '))
+}
+
+/// Returns all commands.
+pub fn all() -> impl Iterator<Item = &'static Command> {
+    GROUPS.into_iter().flat_map(|(_, commands)| commands)
+}
+
+/// Returns the parser of the whole command line.
+pub fn parser() -> clap::Command {
+    clap::Command::new("hamster")
+        .about("An S3-compatible object store")
+        .version(env!("CARGO_PKG_VERSION"))
+        .after_help(
+            "To try Hamster, run `hamster quickstart`. `hamster help COMMAND` explains a command.",
+        )
+        .help_template(help_template())
+        .max_term_width(HELP_COLUMNS_MAX)
+        .disable_help_subcommand(true)
+        .subcommand_required(true)
+        .subcommands(all().map(Command::parser))
+}
+
+/// clap has headings for flags, but not for commands.
+fn help_template() -> String {
+    let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
+    for (heading, commands) in GROUPS {
+        template.push_str(&format!("\n{heading}:\n"));
+        for command in commands {
+            template.push_str(&format!("  {:<13}{}\n", command.name, command.summary));
+        }
+    }
+    template + "\nOptions:\n{options}{after-help}"
+}
+
+fn flags<F: FromArgMatches>(matches: &ArgMatches) -> Result<F> {
+    F::from_arg_matches(matches).map_err(|error| Error::usage(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_table_makes_a_valid_parser() {
+        parser().debug_assert();
+    }
+
+    #[test]
+    fn every_command_has_a_description_and_examples_that_parse() {
+        for command in all() {
+            assert!(!command.description.is_empty(), "{}", command.name);
+            assert!(!command.examples.is_empty(), "{}", command.name);
+            for example in command.examples {
+                let matches = parser()
+                    .try_get_matches_from(example.split(' '))
+                    .expect(example);
+                assert_eq!(matches.subcommand_name(), Some(command.name));
+            }
+        }
+    }
+
+    #[test]
+    fn only_the_commands_that_set_up_a_node_take_more_than_the_data_directory_from_the_environment()
+    {
+        for command in all() {
+            let parser = command.parser();
+            let mut variables = parser.get_arguments().filter_map(clap::Arg::get_env);
+            let takes_more = variables.any(|name| name != "HAMSTER_DATA_DIR");
+            let sets_up_node = matches!(command.name, "init" | "join" | "serve" | "quickstart");
+            assert_eq!(takes_more, sets_up_node, "{}", command.name);
+        }
+    }
+
+    #[test]
+    fn commas_separate_the_values_of_a_variable() {
+        let parser = parser();
+        let mut flags = parser.find_subcommand("serve").unwrap().get_arguments();
+        let drive = flags.find(|flag| flag.get_id() == "drive").unwrap();
+        assert_eq!(drive.get_env(), Some("HAMSTER_DRIVE".as_ref()));
+        assert_eq!(drive.get_value_delimiter(), Some(','));
+    }
+}

@@ -1,0 +1,155 @@
+//! The commands that create, run and secure a cluster.
+
+use clap::Args;
+
+use super::{Command, flags};
+use crate::cli::access::key;
+use crate::cli::cluster::{encrypt, rotate_ca, rotate_key, token};
+use crate::cli::node::{init, join, quickstart, serve};
+use crate::cli::remote::Connection;
+
+/// The commands that create and run nodes.
+pub const SETUP: &[Command] = &[
+    Command {
+        name: "serve",
+        summary: "Run a node",
+        description: "\
+Serves S3, the cluster port and the admin port from a data directory that `init` or `join` created.
+With a token, it first joins the cluster if the directory holds no node. SIGTERM or Ctrl-C lets
+requests finish and stops the node.
+
+With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster
+without `init` and tokens. Give every node the same list. The first node in it creates the cluster
+once all the others have confirmed that they are empty. A member that restarts with an empty
+directory waits, because its volume may just be unmounted. It logs what to do if the volume is
+permanently lost.
+
+Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
+same variables with the suffix _FILE. All nodes need the same credential.",
+        examples: &[
+            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:9000",
+            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem \
+             --tls-key key.pem",
+        ],
+        flags: serve::ServeFlags::augment_args,
+        run: |matches, out| serve::run(flags(matches)?, out),
+    },
+    Command {
+        name: "quickstart",
+        summary: "Run a one-node cluster for trying Hamster",
+        description: "\
+Creates the cluster, a root credential and a bucket unless they exist, serves S3, and prints shell
+lines that configure the aws CLI. Running it again keeps the data and the credential.
+
+If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the root credential.",
+        examples: &[
+            "hamster quickstart",
+            "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket \
+             backups",
+        ],
+        flags: |command| {
+            quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true))
+        },
+        run: |matches, out| quickstart::run(flags(matches)?, out),
+    },
+    Command {
+        name: "init",
+        summary: "Create a new cluster with this node as its first member",
+        description: "\
+Writes the node's identity and the cluster's certificate authority to the data directory. Run it
+once per cluster, then start the node with `hamster serve`. Other nodes use `hamster join`.",
+        examples: &[
+            "hamster init --data-dir /var/lib/hamster --listen 192.0.2.1:7946 --zone rack-1",
+        ],
+        flags: init::Flags::augment_args,
+        run: |matches, out| init::run(&flags(matches)?, out),
+    },
+    Command {
+        name: "token",
+        summary: "Print a token that lets one node join the cluster",
+        description: "\
+Run it on any member. The token is a secret, admits one node, and expires. The member must be
+running when the new node joins.",
+        examples: &["hamster token --data-dir /var/lib/hamster --ttl 30m"],
+        flags: |command| {
+            token::Flags::augment_args(command)
+                .mut_arg("data_dir", |flag| flag.help("Data directory of any member"))
+        },
+        run: |matches, out| token::run(&flags(matches)?, out),
+    },
+    Command {
+        name: "join",
+        summary: "Add a new node to an existing cluster",
+        description: "\
+Run it on the new node, with a token from `hamster token`. It writes the node's identity to the data
+directory. Then start the node with `hamster serve`. A join that failed can be repeated.
+
+With --readmit, a stopped member rejoins: it keeps its shards and fetches the metadata from the
+cluster. Use it after `hamster recover` on another node, if the data directory is stale, or if the
+data directory is lost but the drives have survived.",
+        examples: &[
+            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file \
+             token.txt",
+            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file \
+             token.txt --replaces node-3",
+            "hamster join --data-dir /var/lib/hamster --token-file token.txt --readmit",
+        ],
+        flags: join::Flags::augment_args,
+        run: |matches, out| join::run(&flags(matches)?, out),
+    },
+];
+
+/// The commands that manage keys.
+pub const SECURITY: &[Command] = &[
+    Command {
+        name: "key",
+        summary: "Manage the access keys of applications and people",
+        description: "\
+A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A
+change is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the
+flags of an action.",
+        examples: &[
+            "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
+            "hamster key create backup --policy append-only.json --expires 365d --json",
+            "hamster key create on-call --read-only-admin",
+            "hamster key check gallery s3:GetObject photos/cat.jpg",
+            "hamster key rotate gallery --grace 24h",
+            "hamster key revoke gallery",
+        ],
+        flags: key::Flags::augment_args,
+        run: |matches, out| key::run(flags(matches)?, out),
+    },
+    Command {
+        name: "encrypt",
+        summary: "Turn on encryption at rest for new objects",
+        description: "\
+First start every node with the same master key (see `hamster help serve`). Existing objects stay
+unencrypted. Encryption cannot be turned off, and encrypted objects are lost without the master key.",
+        examples: &["hamster encrypt --data-dir /var/lib/hamster"],
+        flags: Connection::augment_args,
+        run: |matches, out| encrypt::run(&flags(matches)?, out),
+    },
+    Command {
+        name: "rotate-key",
+        summary: "Replace the master key",
+        description: "\
+First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The
+cluster rewraps the objects' data keys; it does not rewrite their bytes. The command waits until
+no object needs the old key. After Ctrl-C the rotation continues in the background.",
+        examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
+        flags: Connection::augment_args,
+        run: |matches, out| rotate_key::run(&flags(matches)?, out),
+    },
+    Command {
+        name: "rotate-ca",
+        summary: "Replace the certificate authority of the cluster port",
+        description: "\
+Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All
+members first trust the new CA too, then get new certificates, and then drop the old CA. No node
+restarts. Each step waits for every member. After Ctrl-C the rotation continues in the background;
+run the command again to watch it.",
+        examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
+        flags: rotate_ca::Flags::augment_args,
+        run: |matches, out| rotate_ca::run(&flags(matches)?, out),
+    },
+];
