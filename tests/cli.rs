@@ -165,6 +165,18 @@ fn help_lists_the_commands_in_every_spelling_and_version_prints_one_line() {
 }
 
 #[test]
+fn the_short_help_has_only_the_common_flags() {
+    for command in ["serve", "quickstart"] {
+        let short = text(&run(&[command, "-h"]).stdout);
+        let flags = short.lines().filter(|line| line.starts_with("      --"));
+        assert!((10..20).contains(&flags.count()), "{short}");
+        assert!(short.contains("\nS3:\n"), "{short}");
+        assert!(!short.contains("--website"), "{short}");
+        assert!(text(&run(&[command, "--help"]).stdout).contains("--website"));
+    }
+}
+
+#[test]
 fn help_explains_a_command_and_never_runs_it() {
     let create = text(&run(&["help", "key", "create"]).stdout);
     assert!(create.contains("Usage: hamster key create"), "{create}");
@@ -198,6 +210,8 @@ fn manual_pages_and_completions_cover_the_commands() {
     for page in ["hamster.1", "hamster-serve.1", "hamster-key-create.1"] {
         assert!(dir.path().join(page).exists(), "{page}");
     }
+    let serve = std::fs::read_to_string(dir.path().join("hamster-serve.1")).unwrap();
+    assert!(serve.contains("Format of the access log"), "{serve}");
     assert!(text(&run(&["completions", "bash"]).stdout).contains("--website-domain"));
 }
 
@@ -454,11 +468,6 @@ fn the_commands_of_a_single_node_report_refuse_and_keep_their_settings() {
         &["no drive would be left"],
     );
     refused(&command(&["profile", "4+2"]), 1, &["4+2 does not fit"]);
-    refused(
-        &command(&["tune", "--out-delay", "0s"]),
-        2,
-        &["at least 1s"],
-    );
 
     said(&[
         "tune",

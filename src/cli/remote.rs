@@ -39,15 +39,22 @@ pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(clap::Args)]
 pub struct Connection {
     /// Data directory of a running node
-    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR, global = true)]
+    #[arg(long, value_name = "DIR", default_value = config::DATA_DIR, global = true, help_heading = "Connection")]
     pub data_dir: PathBuf,
-    /// URL of a node's admin port, instead of --data-dir; needs an admin key in
-    /// HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, and does not allow operations that can
-    /// destroy data or reveal the cluster's keys
-    #[arg(long, value_name = "URL", global = true)]
+    /// URL of a node's admin port, instead of --data-dir
+    ///
+    /// It needs an admin key in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, and refuses
+    /// operations that can destroy data or reveal the cluster's keys.
+    #[arg(long, value_name = "URL", global = true, help_heading = "Connection")]
     pub endpoint: Option<Endpoint>,
     /// CA certificates or a self-signed certificate (PEM) for an https --endpoint [default: those of the system]
-    #[arg(long, value_name = "FILE", requires = "endpoint", global = true)]
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "endpoint",
+        global = true,
+        help_heading = "Connection"
+    )]
     ca: Option<PathBuf>,
     #[arg(skip)]
     client: OnceCell<Result<HttpClient>>,

@@ -39,7 +39,7 @@ Save it where the shell looks for completions. The Debian package installs it.",
         description: "\
 Prints the version of this binary. `hamster status` shows the versions of the nodes.",
         examples: &["hamster version"],
-        flags: |command| command,
+        flags: |parser| parser,
         run: |_, out| help::version(out),
     },
     Command {

@@ -31,7 +31,7 @@ same variables with the suffix _FILE. All nodes need the same credential.",
             "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem \
              --tls-key key.pem",
         ],
-        flags: serve::ServeFlags::augment_args,
+        flags: |parser| serve::with_short_help(serve::ServeFlags::augment_args(parser)),
         run: |matches, out| serve::run(flags(matches)?, out),
     },
     Command {
@@ -47,8 +47,9 @@ If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the roo
             "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket \
              backups",
         ],
-        flags: |command| {
-            quickstart::Flags::augment_args(command).mut_arg("no_s3", |flag| flag.hide(true))
+        flags: |parser| {
+            let parser = quickstart::Flags::augment_args(parser);
+            serve::with_short_help(parser).mut_arg("no_s3", |flag| flag.hide(true))
         },
         run: |matches, out| quickstart::run(flags(matches)?, out),
     },

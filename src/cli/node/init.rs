@@ -37,20 +37,21 @@ pub struct Flags {
 
 /// The flags that describe a new node.
 #[derive(clap::Args, Default, PartialEq, Eq)]
+#[command(next_help_heading = "New node")]
 pub struct Labels {
     /// Name of the node, unique in the cluster [default: the host name]
-    #[arg(long, value_name = "NAME", help_heading = "New node")]
+    #[arg(long, value_name = "NAME")]
     node: Option<String>,
     /// Name of the physical machine, not an address; shards are spread across machines [default:
     /// the host name]
-    #[arg(long, value_name = "NAME", help_heading = "New node")]
+    #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// Zone of the node, such as a rack; shards are spread across zones first [default: default]
-    #[arg(long, value_name = "NAME", help_heading = "New node")]
+    #[arg(long, value_name = "NAME")]
     zone: Option<String>,
     /// Storage capacity, such as 10TiB; sets the node's share of new shards [default: the size of
     /// its drives]
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes, help_heading = "New node")]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     capacity: Option<u64>,
 }
 

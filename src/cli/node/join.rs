@@ -20,15 +20,10 @@ use crate::cli::{Out, how_to_start, print_line};
 #[derive(clap::Args)]
 pub struct TokenFlags {
     /// Token from `hamster token`, run on any member [env: HAMSTER_TOKEN]
-    #[arg(long, value_name = "TOKEN", help_heading = "Joining")]
+    #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
     /// Read the token from a file, which keeps it out of the process list [env: HAMSTER_TOKEN_FILE]
-    #[arg(
-        long,
-        value_name = "FILE",
-        conflicts_with = "token",
-        help_heading = "Joining"
-    )]
+    #[arg(long, value_name = "FILE", conflicts_with = "token")]
     token_file: Option<PathBuf>,
 }
 
@@ -49,15 +44,16 @@ impl TokenFlags {
 
 /// The flags that `join` and `serve` use to join a cluster.
 #[derive(clap::Args)]
+#[command(next_help_heading = "Joining")]
 pub struct JoinFlags {
     #[command(flatten)]
     pub token: TokenFlags,
     /// Name, number or id of a permanently lost member that the new node replaces; with --peer, its
     /// id
-    #[arg(long, value_name = "NODE", help_heading = "Joining")]
+    #[arg(long, value_name = "NODE")]
     pub replaces: Option<String>,
     /// With --replaces or --readmit: go ahead even if objects will be lost
-    #[arg(long, help_heading = "Joining")]
+    #[arg(long)]
     pub force: bool,
 }
 

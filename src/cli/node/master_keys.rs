@@ -6,57 +6,25 @@ use hamster_node::config::master_keys::KeySource;
 
 /// The sources of the current master key and of the next one.
 #[derive(clap::Args)]
+#[command(next_help_heading = "Encryption")]
 pub struct KeyFlags {
     /// File with the master key: 32 bytes, raw, in hexadecimal or in base64
-    #[arg(
-        long,
-        value_name = "FILE",
-        group = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "FILE", group = "master")]
     master_key_file: Option<PathBuf>,
     /// Shell command that prints the master key
-    #[arg(
-        long,
-        value_name = "COMMAND",
-        group = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "COMMAND", group = "master")]
     master_key_command: Option<String>,
     /// File with a passphrase to derive the master key from
-    #[arg(
-        long,
-        value_name = "FILE",
-        group = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "FILE", group = "master")]
     master_passphrase_file: Option<PathBuf>,
     /// File with the next master key, for `hamster rotate-key`
-    #[arg(
-        long,
-        value_name = "FILE",
-        group = "next",
-        requires = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "FILE", group = "next", requires = "master")]
     new_master_key_file: Option<PathBuf>,
     /// Shell command that prints the next master key
-    #[arg(
-        long,
-        value_name = "COMMAND",
-        group = "next",
-        requires = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "COMMAND", group = "next", requires = "master")]
     new_master_key_command: Option<String>,
     /// File with a passphrase to derive the next master key from
-    #[arg(
-        long,
-        value_name = "FILE",
-        group = "next",
-        requires = "master",
-        help_heading = "Encryption"
-    )]
+    #[arg(long, value_name = "FILE", group = "next", requires = "master")]
     new_master_passphrase_file: Option<PathBuf>,
 }
 

@@ -10,7 +10,8 @@ use hamster_node::cluster::forming;
 use hamster_node::cluster::join_client::{Replaces, join};
 use hamster_node::config::cpus::CpuList;
 use hamster_node::config::{
-    Config, IoMode, TlsFiles, cpus, credentials, parse_address, parse_cores,
+    Config, IoMode, TlsFiles, cpus, credentials, parse_address, parse_bytes, parse_cores,
+    parse_host_port,
 };
 use hamster_node::data_dir::{Addresses, DataDir, drives, user};
 use hamster_node::error::{Error, Result};
@@ -29,6 +30,25 @@ use super::sso::SsoFlags;
 use crate::cli::environment::environment;
 use crate::cli::{Out, print_line};
 
+/// The flags of `serve` and `quickstart` that `-h` shows. `--help` shows all.
+const COMMON_FLAGS: [&str; 15] = [
+    "admin",
+    "advertise",
+    "bucket",
+    "cores",
+    "data_dir",
+    "drive",
+    "listen",
+    "memory",
+    "node",
+    "peer",
+    "s3",
+    "tls_cert",
+    "tls_key",
+    "token",
+    "zone",
+];
+
 /// The flags of `serve`.
 #[derive(clap::Args)]
 pub struct ServeFlags {
@@ -36,14 +56,8 @@ pub struct ServeFlags {
     serve: Flags,
     #[command(flatten)]
     join: JoinFlags,
-    /// Form a cluster automatically with the node at this cluster port; repeat it for every node,
-    /// including this one
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        value_parser = config::parse_host_port,
-        help_heading = "Joining"
-    )]
+    /// Cluster port of a node to form a cluster with; repeat it for every node, including this one
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port, help_heading = "Joining")]
     peer: Vec<String>,
     #[command(flatten)]
     labels: Labels,
@@ -54,132 +68,20 @@ pub struct ServeFlags {
 pub struct Flags {
     /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
-    pub data_dir: PathBuf,
-    /// Directory on a file system of its own that holds object data; repeat it for each drive
-    /// [default: --data-dir]
-    #[arg(long, value_name = "DIR", help_heading = "Drives")]
+    data_dir: PathBuf,
+    /// Directory for object data, on its own file system; repeatable [default: --data-dir]
+    #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
-    /// Replace the drive with this number by a new, empty --drive, which may be at the same path only at the first start with this flag
-    #[arg(
-        long,
-        value_name = "NUMBER",
-        requires = "drive",
-        help_heading = "Drives"
-    )]
+    /// Replace the drive with this number by a new, empty --drive. They may share a path only at
+    /// the first start with this flag
+    #[arg(long, value_name = "NUMBER", requires = "drive")]
     replaces_drive: Vec<u16>,
-    /// Address of the S3 port; repeat it for several, such as IPv4 and IPv6
-    #[arg(
-        long,
-        value_name = "IP:PORT",
-        default_values_t = [config::S3_ADDRESS],
-        value_parser = parse_address,
-        help_heading = "S3"
-    )]
-    s3: Vec<SocketAddr>,
-    /// Do not serve S3; the node still stores data for the cluster
-    #[arg(
-        long,
-        conflicts_with_all = ["s3", "s3_health", "tls_cert", "tls_key", "website", "sso_issuer"],
-        help_heading = "S3"
-    )]
-    no_s3: bool,
-    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
-    #[arg(long, value_name = "PATH", help_heading = "S3")]
-    s3_health: Option<String>,
-    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the
-    /// bucket
-    #[arg(long, requires = "s3_health", help_heading = "S3")]
-    s3_health_over_bucket: bool,
-    /// Trust X-Forwarded-For and PROXY headers from this network, on all HTTP ports; repeatable
-    #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>, help_heading = "S3")]
-    trust_proxy: Vec<Cidr>,
-    /// Address of the cluster port, for traffic between nodes [default: the address given to init
-    /// or join]
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address, help_heading = "Cluster")]
-    pub listen: Option<SocketAddr>,
-    /// Host name or address that other nodes connect to [default: the last one given, or --listen]
-    #[arg(
-        long,
-        value_name = "HOST:PORT",
-        value_parser = config::parse_host_port,
-        help_heading = "Cluster"
-    )]
-    advertise: Option<String>,
-    /// Address of the admin port, which serves the console, the admin API, metrics and health
-    /// checks
-    #[arg(
-        long,
-        value_name = "IP:PORT",
-        default_value_t = config::ADMIN_ADDRESS,
-        value_parser = parse_address,
-        help_heading = "Admin port"
-    )]
-    admin: SocketAddr,
-    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM); reloaded
-    /// when the file changes
-    #[arg(
-        long,
-        value_name = "FILE",
-        requires = "admin_tls_key",
-        help_heading = "Admin port"
-    )]
-    admin_tls_cert: Option<PathBuf>,
-    /// Private key for --admin-tls-cert (PEM)
-    #[arg(
-        long,
-        value_name = "FILE",
-        requires = "admin_tls_cert",
-        help_heading = "Admin port"
-    )]
-    admin_tls_key: Option<PathBuf>,
-    /// URL of the console, for single sign-on and for browsers on the S3 port [default: the admin port]
-    #[arg(long, value_name = "URL", value_parser = parse_console_url, help_heading = "Admin port")]
-    console_url: Option<String>,
-    /// Region that clients must sign requests for [default: any is accepted, and buckets are in
-    /// us-east-1]
-    #[arg(long, value_name = "NAME", help_heading = "S3")]
-    region: Option<String>,
-    /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
-    #[arg(long, value_name = "DOMAIN", help_heading = "S3")]
-    domain: Vec<String>,
-    /// Number of worker threads [default: one per available CPU, less one above 8]
-    #[arg(long, value_name = "N", value_parser = parse_cores, help_heading = "Performance")]
-    cores: Option<u16>,
-    /// CPUs to pin the worker threads to, such as 0-3,8 [default: all available CPUs]
-    #[arg(long, value_name = "LIST", value_parser = cpus::parse, help_heading = "Performance")]
-    cpus: Option<CpuList>,
-    /// Memory for buffers and caches; the index adds up to 48 bytes per stored shard [default:
-    /// 256MiB, plus 256MiB per core, at most half of the machine]
-    #[arg(
-        long,
-        value_name = "SIZE",
-        value_parser = config::parse_bytes,
-        help_heading = "Performance"
-    )]
-    memory: Option<u64>,
-    /// I/O backend; auto uses io_uring if the system allows it, and epoll otherwise
-    #[arg(
-        long,
-        value_name = "MODE",
-        default_value = "auto",
-        help_heading = "Performance"
-    )]
-    io: IoMode,
-    /// Repair bandwidth limit per second, unless `hamster tune` sets one [default: 10MiB per core,
-    /// at most 100MiB]
-    #[arg(
-        long,
-        value_name = "SIZE",
-        value_parser = config::parse_bytes,
-        help_heading = "Performance"
-    )]
-    repair_rate: Option<u64>,
-    /// Serve HTTPS with this certificate chain (PEM); reloaded when the file changes
-    #[arg(long, value_name = "FILE", requires = "tls_key", help_heading = "S3")]
-    tls_cert: Option<PathBuf>,
-    /// Private key for --tls-cert (PEM)
-    #[arg(long, value_name = "FILE", requires = "tls_cert", help_heading = "S3")]
-    tls_key: Option<PathBuf>,
+    #[command(flatten)]
+    s3: S3Flags,
+    #[command(flatten)]
+    cluster: ClusterFlags,
+    #[command(flatten)]
+    admin: AdminFlags,
     #[command(flatten)]
     sso: SsoFlags,
     #[command(flatten)]
@@ -189,46 +91,133 @@ pub struct Flags {
     /// Accept customer-provided keys (SSE-C) over plain HTTP, for use behind a TLS proxy
     #[arg(long, help_heading = "Encryption")]
     sse_c_without_tls: bool,
-    /// Address of an extra port that serves only metrics and health checks, so that --admin can
-    /// stay private
+    #[command(flatten)]
+    performance: PerformanceFlags,
+    #[command(flatten)]
+    telemetry: TelemetryFlags,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "S3")]
+struct S3Flags {
+    /// Address of the S3 port, such as :9000; repeatable
     #[arg(
         long,
         value_name = "IP:PORT",
-        value_parser = parse_address,
-        help_heading = "Logs and metrics"
+        default_values_t = [config::S3_ADDRESS],
+        value_parser = parse_address
     )]
-    metrics: Option<SocketAddr>,
-    /// Format of the event log, which goes to standard error
+    s3: Vec<SocketAddr>,
+    /// Do not serve S3; the node still stores data for the cluster
     #[arg(
         long,
-        value_name = "FORMAT",
-        default_value = "text",
-        help_heading = "Logs and metrics"
+        conflicts_with_all = ["s3", "s3_health", "tls_cert", "tls_key", "website", "sso_issuer"]
     )]
+    no_s3: bool,
+    /// Serve HTTPS with this certificate chain (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Private key for --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// Region that clients must sign requests for [default: any; buckets are in us-east-1]
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
+    #[arg(long, value_name = "DOMAIN")]
+    domain: Vec<String>,
+    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
+    #[arg(long, value_name = "PATH")]
+    s3_health: Option<String>,
+    /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the
+    /// bucket
+    #[arg(long, requires = "s3_health")]
+    s3_health_over_bucket: bool,
+    /// Trust X-Forwarded-For and PROXY headers from this network, on all HTTP ports; repeatable
+    #[arg(long, value_name = "CIDR", value_parser = str::parse::<Cidr>)]
+    trust_proxy: Vec<Cidr>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Cluster")]
+struct ClusterFlags {
+    /// Address of the cluster port [default: the one given to init or join]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    listen: Option<SocketAddr>,
+    /// Address that other nodes connect to [default: the last one given, or --listen]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_host_port)]
+    advertise: Option<String>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Admin port")]
+struct AdminFlags {
+    /// Address of the console, the admin API, metrics and health checks
+    #[arg(
+        long,
+        value_name = "IP:PORT",
+        default_value_t = config::ADMIN_ADDRESS,
+        value_parser = parse_address
+    )]
+    admin: SocketAddr,
+    /// Require HTTPS for the console and the admin API, with this certificate chain (PEM)
+    #[arg(long, value_name = "FILE", requires = "admin_tls_key")]
+    admin_tls_cert: Option<PathBuf>,
+    /// Private key for --admin-tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "admin_tls_cert")]
+    admin_tls_key: Option<PathBuf>,
+    /// URL of the console, for single sign-on and for browsers on the S3 port [default: the admin port]
+    #[arg(long, value_name = "URL", value_parser = parse_console_url)]
+    console_url: Option<String>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Performance")]
+struct PerformanceFlags {
+    /// Number of worker threads [default: one per CPU, less one above 8]
+    #[arg(long, value_name = "N", value_parser = parse_cores)]
+    cores: Option<u16>,
+    /// CPUs to pin the worker threads to, such as 0-3,8 [default: all]
+    #[arg(long, value_name = "LIST", value_parser = cpus::parse)]
+    cpus: Option<CpuList>,
+    /// Memory for buffers and caches [default: 256MiB plus 256MiB per core, at most half of the
+    /// machine's]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    memory: Option<u64>,
+    /// I/O backend; auto prefers io_uring to epoll
+    #[arg(long, value_name = "MODE", default_value = "auto")]
+    io: IoMode,
+    /// Bytes per second for repair, unless `hamster tune` sets a rate [default: 10MiB per core, at
+    /// most 100MiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    repair_rate: Option<u64>,
+}
+
+#[derive(clap::Args)]
+#[command(next_help_heading = "Logs and metrics")]
+struct TelemetryFlags {
+    /// Address of an extra port for metrics and health checks, so that --admin can stay private
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    metrics: Option<SocketAddr>,
+    /// Format of the event log, which goes to standard error
+    #[arg(long, value_name = "FORMAT", default_value = "text")]
     log_format: event_log::Format,
     /// Log level (error, warn, info, debug), optionally per module, such as warn,raft=debug
     #[arg(
         long,
         value_name = "FILTER",
         default_value = "info",
-        value_parser = event_log::parse_filter,
-        help_heading = "Logs and metrics"
+        value_parser = event_log::parse_filter
     )]
     log_filter: event_log::Filter,
     /// Format of the access log, which has one line per request
-    #[arg(
-        long,
-        value_name = "FORMAT",
-        default_value = "off",
-        help_heading = "Logs and metrics"
-    )]
+    #[arg(long, value_name = "FORMAT", default_value = "off")]
     access_log: LogFormat,
     /// Append the access log to this file [default: standard output]
-    #[arg(long, value_name = "FILE", help_heading = "Logs and metrics")]
+    #[arg(long, value_name = "FILE")]
     access_log_file: Option<PathBuf>,
 }
 
-/// The flags of the website port.
 #[derive(clap::Args)]
 #[command(next_help_heading = "Websites")]
 struct WebsiteFlags {
@@ -238,12 +227,25 @@ struct WebsiteFlags {
     /// Serve each bucket at BUCKET.DOMAIN; repeatable. Any other host name is the name of a bucket
     #[arg(long, value_name = "DOMAIN", requires = "website")]
     website_domain: Vec<String>,
-    /// Serve websites over HTTPS with this certificate chain (PEM); reloaded when the file changes
+    /// Serve websites over HTTPS with this certificate chain (PEM)
     #[arg(long, value_name = "FILE", requires_all = ["website", "website_tls_key"])]
     website_tls_cert: Option<PathBuf>,
     /// Private key for --website-tls-cert (PEM)
     #[arg(long, value_name = "FILE", requires = "website_tls_cert")]
     website_tls_key: Option<PathBuf>,
+}
+
+/// Hides all but the common flags from `-h`.
+pub fn with_short_help(parser: clap::Command) -> clap::Command {
+    parser.mut_args(|flag| {
+        if COMMON_FLAGS.contains(&flag.get_id().as_str()) {
+            return flag;
+        }
+        // A manual page describes such a flag only by its long help.
+        let help = flag.get_long_help().or(flag.get_help()).cloned();
+        let help = help.expect("every flag has a help text");
+        flag.long_help(help).hide_short_help(true)
+    })
 }
 
 /// Runs the node.
@@ -394,77 +396,88 @@ fn prepare_join(
 
 /// Validates the flags of `serve` and `quickstart`, and builds the configuration.
 pub fn config(flags: Flags) -> Result<Config> {
-    let accepts_any_region = flags.region.is_none();
-    let region = flags.region.unwrap_or_else(|| config::REGION.to_owned());
+    let Flags {
+        s3,
+        cluster,
+        admin,
+        website,
+        performance,
+        telemetry,
+        ..
+    } = flags;
+    let accepts_any_region = s3.region.is_none();
+    let region = s3.region.unwrap_or_else(|| config::REGION.to_owned());
     config::check_region(&region)?;
-    let sso = flags.sso.config(flags.console_url.as_deref())?;
-    let console = match flags.console_url {
+    let sso = flags.sso.config(admin.console_url.as_deref())?;
+    let console = match admin.console_url {
         Some(url) => ConsoleLink::Url(url),
         None => ConsoleLink::Port {
-            address: flags.admin,
-            is_tls: flags.admin_tls_cert.is_some(),
+            address: admin.admin,
+            is_tls: admin.admin_tls_cert.is_some(),
         },
     };
-    if flags.access_log == LogFormat::Off && flags.access_log_file.is_some() {
+    if telemetry.access_log == LogFormat::Off && telemetry.access_log_file.is_some() {
         return Err(Error::usage(
             "--access-log-file needs --access-log text or --access-log json",
         ));
     }
-    let health = flags.s3_health.as_deref();
+    let health = s3.s3_health.as_deref();
     let health = health
-        .map(|path| config::check_health(path, flags.s3_health_over_bucket))
+        .map(|path| config::check_health(path, s3.s3_health_over_bucket))
         .transpose()?;
-    let s3 = if flags.no_s3 { Vec::new() } else { flags.s3 };
-    let website = flags.website;
-    let mut ports: Vec<_> = s3.iter().map(|address| ("--s3", *address)).collect();
+    let s3_addresses = if s3.no_s3 { Vec::new() } else { s3.s3 };
+    let mut ports: Vec<_> = s3_addresses
+        .iter()
+        .map(|address| ("--s3", *address))
+        .collect();
     ports.extend(
         website
             .website
             .iter()
             .map(|address| ("--website", *address)),
     );
-    ports.push(("--admin", flags.admin));
-    ports.extend(flags.metrics.map(|address| ("--metrics", address)));
-    ports.extend(flags.listen.map(|address| ("--listen", address)));
+    ports.push(("--admin", admin.admin));
+    ports.extend(telemetry.metrics.map(|address| ("--metrics", address)));
+    ports.extend(cluster.listen.map(|address| ("--listen", address)));
     config::check_ports(ports.into_iter())?;
-    let proxies = TrustedProxies::new(flags.trust_proxy);
+    let proxies = TrustedProxies::new(s3.trust_proxy);
     Ok(Config {
         data_dir: flags.data_dir,
         drives: flags.drive,
         replaces_drives: flags.replaces_drive,
-        s3,
+        s3: s3_addresses,
         website: website.website,
-        listen: flags.listen,
-        advertise: flags.advertise,
-        admin: flags.admin,
-        metrics: flags.metrics,
+        listen: cluster.listen,
+        advertise: cluster.advertise,
+        admin: admin.admin,
+        metrics: telemetry.metrics,
         sso,
         settings: Arc::new(Settings {
             region,
             accepts_any_region,
             console,
-            domains: checked_domains("--domain", &flags.domain)?,
+            domains: checked_domains("--domain", &s3.domain)?,
             website_domains: checked_domains("--website-domain", &website.website_domain)?,
             proxies,
             health,
             sse_c_without_tls: flags.sse_c_without_tls,
         }),
-        cores: flags.cores,
-        cpus: flags.cpus,
-        io: flags.io,
-        tls: tls_files(flags.tls_cert, flags.tls_key),
+        cores: performance.cores,
+        cpus: performance.cpus,
+        io: performance.io,
+        tls: tls_files(s3.tls_cert, s3.tls_key),
         website_tls: tls_files(website.website_tls_cert, website.website_tls_key),
-        admin_tls: tls_files(flags.admin_tls_cert, flags.admin_tls_key),
+        admin_tls: tls_files(admin.admin_tls_cert, admin.admin_tls_key),
         access_log: AccessLog {
-            format: flags.access_log,
-            file: flags.access_log_file,
+            format: telemetry.access_log,
+            file: telemetry.access_log_file,
         },
         event_log: event_log::Settings {
-            format: flags.log_format,
-            filter: flags.log_filter,
+            format: telemetry.log_format,
+            filter: telemetry.log_filter,
         },
-        memory: flags.memory,
-        repair_rate: flags.repair_rate,
+        memory: performance.memory,
+        repair_rate: performance.repair_rate,
         keys: flags.keys.sources(),
     })
 }
