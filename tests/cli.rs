@@ -442,7 +442,7 @@ fn the_commands_of_a_single_node_report_refuse_and_keep_their_settings() {
     assert!(
         said(&["jobs", "--all"]).contains("oidc-keys")
             && !said(&["jobs"]).contains("oidc-keys")
-            && said(&["optimize"]).contains("all blobs have")
+            && said(&["optimize"]).contains("all objects have")
     );
     assert!(said(&["damaged", "--json"]).contains("\"truncated\": false"));
 

@@ -38,7 +38,7 @@ pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The node to ask.
 #[derive(clap::Args)]
 pub struct Connection {
-    /// Data directory of a running node
+    /// Data directory of the node
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR, global = true, help_heading = "Connection")]
     pub data_dir: PathBuf,
     /// URL of a node's admin port, instead of --data-dir
@@ -47,7 +47,7 @@ pub struct Connection {
     /// operations that can destroy data or reveal the cluster's keys.
     #[arg(long, value_name = "URL", global = true, help_heading = "Connection")]
     pub endpoint: Option<Endpoint>,
-    /// CA certificates or a self-signed certificate (PEM) for an https --endpoint [default: those of the system]
+    /// CA certificates (PEM) for an https --endpoint [default: the system's]
     #[arg(
         long,
         value_name = "FILE",

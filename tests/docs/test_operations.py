@@ -332,7 +332,7 @@ def test_the_profile_and_the_rates_change_and_return(site):
         assert_shown(
             page, site.run(optimize, on=["node-1"], code=1), "would tolerate fewer failures with the profile 4+2"
         )
-        assert_shown(page, site.run(insist, on=["node-1"]), "all blobs have the cluster's profile")
+        assert_shown(page, site.run(insist, on=["node-1"]), "all objects have the cluster's profile")
         site.wait_healthy()
         printed = run_section(site, page, "Check all data now", on=["node-1"])
         assert_shown(page, printed, "the scrub found no damage")

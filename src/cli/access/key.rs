@@ -31,20 +31,20 @@ pub struct Flags {
 
 #[derive(clap::Subcommand)]
 enum Action {
-    /// Create a key and print its secret, or with --oidc-issuer create a role
+    /// Create a key and print its secret, or create a role with --oidc-issuer
     Create(Settings),
-    /// Create a key from an existing pair
+    /// Create a key from existing credentials
     Import {
         #[command(flatten)]
         settings: Settings,
-        /// Access key id of the pair
+        /// Access key id
         #[arg(long, value_name = "ID")]
         access_key_id: String,
-        /// File with the secret of the pair; - for standard input
+        /// File with the secret access key; - for standard input
         #[arg(long, value_name = "FILE", default_value = "-")]
         secret_file: PathBuf,
     },
-    /// Create keys for the users and service accounts in MinIO's IAM export, with their rights
+    /// Create keys for the users and service accounts in MinIO's IAM export, with their permissions
     ImportMinio(key_import::Flags),
     /// List the keys
     List,
@@ -53,7 +53,7 @@ enum Action {
         /// Name of the key
         name: String,
     },
-    /// Change a key; the permission flags, if any are given, replace all of its permissions
+    /// Change a key; permission flags replace all of its permissions
     Update {
         #[command(flatten)]
         settings: Settings,
@@ -65,32 +65,32 @@ enum Action {
         )]
         no_permissions: bool,
     },
-    /// Give a key a new pair; the old pair, its presigned URLs and its sessions stop working
+    /// Give a key new credentials; the old ones, their presigned URLs and their sessions stop working
     Rotate {
         /// Name of the key
         name: String,
-        /// Let the old pair work for this long, such as 24h
+        /// Let the old credentials work for this long, such as 24h
         #[arg(long, value_name = "TIME", value_parser = parse_period_ms)]
         grace: Option<u64>,
     },
-    /// Refuse a key, its presigned URLs and its sessions until it is enabled again
+    /// Disable a key, its presigned URLs and its sessions
     Disable {
         /// Name of the key
         name: String,
     },
-    /// Accept a disabled key again
+    /// Enable a disabled key
     Enable {
         /// Name of the key
         name: String,
     },
-    /// Delete a key; no node accepts it, its presigned URLs or its sessions afterwards
+    /// Delete a key; its presigned URLs and its sessions stop working too
     Revoke {
         /// Name of the key
         name: String,
     },
     /// Show which policy statement allows or denies a request; exits with 1 if it is denied
     Check {
-        /// Name of the key, or root, or anonymous
+        /// Name of the key, root or anonymous
         name: String,
         /// Action, such as s3:GetObject
         action: String,
@@ -129,7 +129,7 @@ struct Settings {
         help_heading = "Permissions"
     )]
     read_only_admin: bool,
-    /// When the key expires: after a time such as 90d, on a date such as 2030-01-31 (UTC), or never
+    /// When the key expires: after a duration such as 90d, on a date such as 2030-01-31 (UTC), or never
     #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
     expires: Option<u64>,
     /// URL of the OpenID Connect issuer whose tokens may assume this role
@@ -160,7 +160,7 @@ struct Settings {
     /// One value must match for each name
     #[arg(long, value_name = "NAME=PATTERN", value_parser = parse_claim, requires = "oidc_issuer", help_heading = "Web identity")]
     oidc_claim: Vec<ClaimRule>,
-    /// CA certificates (PEM) for the issuer's HTTPS [default: those of the system]
+    /// CA certificates (PEM) for the issuer's HTTPS [default: the system's]
     #[arg(
         long,
         value_name = "FILE",
@@ -193,7 +193,7 @@ fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
     match time_ms {
         // 0 would mean never.
         Some(time_ms) => Ok(time_ms.max(1)),
-        None => Err("expected a time such as 90d, a date such as 2030-01-31, or never"),
+        None => Err("expected a duration such as 90d, a date such as 2030-01-31, or never"),
     }
 }
 
@@ -307,7 +307,7 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
                 && request.web_identity.is_none()
             {
                 return Err(Error::usage(
-                    "`key update` needs a change: `hamster key update --help` shows the flags",
+                    "no change was given: `hamster key update --help` shows the flags",
                 ));
             }
             remote.call::<UpdateKey>(&request)?
@@ -445,14 +445,14 @@ fn describe(key: &KeyReport) -> String {
     let previous = key
         .previous
         .iter()
-        .map(|pair| format!("{}, until {}", pair.access_key_id, pair.expires));
+        .map(|old| format!("{}, until {}", old.access_key_id, old.expires));
     let lines = [
         ("name", Some(key.name.clone())),
         ("arn", Some(key.arn.clone())),
         ("access key id", key.access_key_id.clone()),
         ("secret access key", key.secret_access_key.clone()),
         (
-            "previous pairs",
+            "previous ids",
             previous.reduce(|all, next| format!("{all}; {next}")),
         ),
         ("issuer", key.oidc_issuer.clone()),

@@ -69,7 +69,7 @@ pub fn list(ListFlags { remote, all }: &ListFlags, out: Out<'_>) -> Result<()> {
 
 /// Re-encodes all blobs to the cluster's profile.
 pub fn optimize(OptimizeFlags { job: flags, yes }: &OptimizeFlags, out: Out<'_>) -> Result<()> {
-    const DONE: &str = "all blobs have the cluster's profile";
+    const DONE: &str = "all objects have the cluster's profile";
     let remote = &flags.remote;
     let initial_progress = remote.call::<api::Optimize>(&JobRequest {
         confirmed: *yes,

@@ -19,8 +19,7 @@ struct TargetFlags {
     /// The same as --node
     #[arg(value_name = "NODE", conflicts_with = "node")]
     operand: Option<String>,
-    /// Number or path of one of its drives, as `hamster status` shows them [default: the whole
-    /// node]
+    /// Number or path of one of its drives [default: the whole node]
     #[arg(long, value_name = "DRIVE")]
     drive: Option<String>,
 }

@@ -19,7 +19,7 @@ pub struct Flags {
     /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
     #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     repair_rate: Option<u64>,
-    /// Bytes per second that each node's scrub reads at most [default: 200MiB]
+    /// Maximum bytes per second that each node's scrub reads [default: 200MiB]
     #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
     scrub_rate: Option<u64>,
     /// Time in which the continuous scrub reads every shard once [default: 14d]
@@ -28,7 +28,7 @@ pub struct Flags {
     /// How long a node or drive is down before its shards are rebuilt elsewhere [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     out_delay: Option<u64>,
-    /// Longest time between two checkpoints of the metadata, each of which also checks it [default: 24h]
+    /// Longest time between two checks and checkpoints of the metadata [default: 24h]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]
     backup_interval: Option<u64>,
     /// Enable ACLs on new buckets, for clients that send x-amz-acl: public-read [default: off]

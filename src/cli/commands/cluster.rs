@@ -42,17 +42,17 @@ and latencies cover the last 5 to 10 seconds.
         summary: "Print the S3 requests of all nodes as they finish",
         description: "\
 Each line has the time, node, status, operation, object, caller, size and duration, and the stages
-that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C ends the trace.
+that took 0.1 ms or more:
 
   auth      verifying the signature and evaluating policies
   queue     waiting for admission
   metadata  reading metadata, and committing a change that stores no bytes
   receive   receiving or copying the object, and writing its shards
   sync      waiting until the shards are durable
-  commit    committing through Raft; an object of up to 128 KiB is also written here
+  commit    committing through Raft, which writes objects of up to 128 KiB
   send      reading the object, and sending the response",
         examples: &[
-            "hamster trace --bucket photos --data-dir /var/lib/hamster",
+            "hamster trace --bucket photos",
             "hamster trace --status 5xx --slower-than 200ms --json",
         ],
         flags: trace::Flags::augment_args,
@@ -70,8 +70,8 @@ that took 0.1 ms or more. Standard error says when requests are missing. Ctrl-C 
         name: "jobs",
         summary: "Show the progress and the errors of the background jobs",
         description: "\
-Sums each job over the nodes that respond. `done` counts blobs since each node started, and shards
-for the scrub. The planner chooses the work of repair, drain, spread, optimize and rebalance.",
+Sums each job over the nodes that respond. `done` counts objects and parts since each node
+started, and shards for the scrub.",
         examples: &["hamster jobs --data-dir /var/lib/hamster"],
         flags: jobs::ListFlags::augment_args,
         run: |matches, out| jobs::list(&flags(matches)?, out),
@@ -110,14 +110,13 @@ Exit code: 0 yes, 1 no, 2 wrong command line, 3 the node could not be reached.",
         name: "drive",
         summary: "Add, replace or list the drives of a running node",
         description: "\
-Run it on the node's machine. The directory must exist, be empty, and belong to the node's user. The
-node remembers the drive, so its flags need no change. When a node gets its first drive, all object
-data moves there from the data directory. To retire a drive, use `hamster drain` and then
-`hamster remove`.",
+Run it on the node's machine. The directory must exist, be empty, and belong to the node's user.
+The node remembers the drive, so its flags need no change. To retire a drive, use `hamster drain`
+and then `hamster remove`.",
         examples: &[
-            "hamster drive list --data-dir /var/lib/hamster",
-            "hamster drive add /mnt/disk4 --data-dir /var/lib/hamster",
-            "hamster drive replace 2 /mnt/disk2 --data-dir /var/lib/hamster",
+            "hamster drive list",
+            "hamster drive add /mnt/disk4",
+            "hamster drive replace 2 /mnt/disk2",
         ],
         flags: drive::Flags::augment_args,
         run: |matches, out| drive::run(flags(matches)?, out),
@@ -126,10 +125,8 @@ data moves there from the data directory. To retire a drive, use `hamster drain`
         name: "drain",
         summary: "Move all shards off a node or a drive",
         description: "\
-Shows what will move. Asks for confirmation if the drain lowers the profile or the fault tolerance,
-or if space is short. If the node or drive is down, its shards are rebuilt from the others. The
-command waits until no shards are left, and fails if the drain is stuck. After Ctrl-C the drain
-continues in the background; `hamster undrain` cancels it.",
+Shows what will move, and waits until no shards are left. If the node or drive is down, its shards
+are rebuilt from the others. After Ctrl-C the drain continues; `hamster undrain` cancels it.",
         examples: &[
             "hamster drain --node node-3",
             "hamster drain --node node-3 --drive /mnt/disk2 --no-wait",
@@ -141,8 +138,8 @@ continues in the background; `hamster undrain` cancels it.",
         name: "undrain",
         summary: "Let a drained node or drive hold shards again",
         description: "\
-Rebalancing moves shards back to it. This also cancels a node's removal that is not complete yet.
-It asks for confirmation if the resulting profile tolerates fewer failures of any kind.",
+Rebalancing moves shards back to it. This also cancels the removal of a node, unless that is
+complete.",
         examples: &[
             "hamster undrain --node node-3",
             "hamster undrain --node node-3 --drive 2",
@@ -168,10 +165,9 @@ undone: the node's process exits, and the machine can return only with a new dat
         name: "optimize",
         summary: "Re-encode all objects to the cluster's current profile",
         description: "\
-After you add nodes or drives, repair re-encodes only the objects that need more parity, because of
-the number of nodes or a pinned profile. This command re-encodes the rest, which saves space or adds
-parity. It needs --yes if some objects would then tolerate fewer failures. It runs at the repair
-rate, and waits until it is done. After Ctrl-C the job continues in the background.",
+After you add nodes or drives, repair re-encodes only the objects that need more parity. This
+command re-encodes the rest at the repair rate, which saves space or adds parity. After Ctrl-C the
+job continues.",
         examples: &[
             "hamster optimize --data-dir /var/lib/hamster",
             "hamster optimize --cancel",
@@ -183,11 +179,10 @@ rate, and waits until it is done. After Ctrl-C the job continues in the backgrou
         name: "scrub",
         summary: "Read and verify every shard and the metadata now",
         description: "\
-Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. Without this
-command, a pass is spread over the scrub interval. After Ctrl-C the scrub continues in the
-background.
+Each node begins a new pass at the scrub rate, and repair rebuilds what is damaged. After Ctrl-C
+the scrub continues.
 
-Exit code: 0 all is intact, 1 something is damaged or was not read.",
+Exit code: 0 everything is intact, 1 something is damaged or was not read.",
         examples: &[
             "hamster scrub --data-dir /var/lib/hamster",
             "hamster scrub --cancel",
@@ -217,7 +212,7 @@ objects are re-encoded automatically. Otherwise, run `hamster optimize` to re-en
 A change applies to the whole cluster, and survives restarts. The value `default` resets a setting.
 After a change of labels, shards move to restore their spread over zones and hosts.",
         examples: &[
-            "hamster tune --data-dir /var/lib/hamster --repair-rate 200MiB",
+            "hamster tune --repair-rate 200MiB",
             "hamster tune --out-delay 1h --scrub-interval default",
             "hamster tune --node node-3 --zone rack-2 --capacity 10TiB",
         ],
@@ -228,10 +223,9 @@ After a change of labels, shards move to restore their spread over zones and hos
         name: "quota",
         summary: "Show the usage of buckets, or limit it",
         description: "\
-Usage is exact. It counts all versions and the parts of open uploads, in bytes as clients sent them.
-A write that would exceed a quota gets 403 QuotaExceeded. Reads and deletes always work.
-A quota is tied to the bucket's name: you can set it before creating the bucket, and it remains
-after the bucket is deleted.",
+Usage counts all versions and the parts of open uploads. A write that would exceed a quota gets
+403 QuotaExceeded. A quota belongs to the bucket's name: you can set it before creating the
+bucket, and it remains after the bucket is deleted.",
         examples: &[
             "hamster quota --data-dir /var/lib/hamster",
             "hamster quota photos --bytes 500GiB --objects none",

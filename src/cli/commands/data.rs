@@ -12,21 +12,17 @@ pub const DATA: &[Command] = &[
         name: "import",
         summary: "Copy buckets from another S3 server, with their history",
         description: "\
-Copies all versions and delete markers with their times, ETags, tags, retention and legal holds,
-and the settings of the buckets. It verifies each copy, and never changes the source. Run it again
-to resume, or to catch up. It lists everything that it could not carry over, and exits with 1 if a
-version or a bucket is missing.
+Copies and verifies all versions and delete markers with their times, ETags, tags and locks, and
+the settings of the buckets. It never changes the source. Run it again to resume, or to catch up.
+It lists what it could not copy, and exits with 1 if a version or a bucket is missing.
 
-Set the source's key in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY (and
-HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and
+Set the source's credentials in HAMSTER_SOURCE_ACCESS_KEY_ID and HAMSTER_SOURCE_SECRET_ACCESS_KEY
+(and HAMSTER_SOURCE_SESSION_TOKEN), and an admin key in HAMSTER_ACCESS_KEY_ID and
 HAMSTER_SECRET_ACCESS_KEY.",
         examples: &[
-            "hamster import --from https://minio.example.com:9000 --to \
-             https://hamster.example.com:9000",
-            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --delete \
-             --dry-run photos backups",
-            "hamster import --from http://192.0.2.9:9000 --to http://127.0.0.1:9000 --prefix 2026/ \
-             --to-bucket recent photos",
+            "hamster import --from https://minio.example.com:9000 --to https://s3.example.com:9000",
+            "hamster import --from http://old:9000 --to http://new:9000 --delete --dry-run photos",
+            "hamster import --from http://old:9000 --to http://new:9000 --to-bucket images photos",
         ],
         flags: import::Flags::augment_args,
         run: |matches, out| import::run(flags(matches)?, out),
@@ -37,8 +33,7 @@ HAMSTER_SECRET_ACCESS_KEY.",
         description: "\
 A target is a webhook, a Kafka topic or an S3 server. A bucket's notification or replication
 configuration names it by the ARN that `add` prints. Secrets are stored encrypted, and are never
-shown. A target that fails is retried, and catches up by itself. `hamster target ACTION --help`
-shows the flags of an action.",
+shown. A target that fails is retried, and catches up by itself.",
         examples: &[
             "hamster target add thumbnails --webhook https://app.example.com/events",
             "hamster target add audit --kafka 192.0.2.5:9092 --topic s3-events",
@@ -53,15 +48,16 @@ shows the flags of an action.",
         name: "replication",
         summary: "Show how far replicas are behind, or verify and repair them",
         description: "\
-  lag      age of the oldest change that the replica lacks
-  backlog  changes of the bucket that the rule has yet to handle
-  failed   versions that cannot be copied, and are retried
-  missed   changes that a full change log has dropped, if the rule copies markers or deletions
+`status` shows for each rule:
 
-`verify` compares the listings of both buckets, with tags and locks, and copies what is
-missing. It deletes nothing, but overwrites the tags of copies: after a failover, use `wait`.
-After Ctrl-C it continues in the background. It exits with 1 if a version could not be repaired,
-or if a current object is not current at the replica.",
+  lag      age of the oldest change that the replica lacks
+  backlog  changes that the rule has yet to handle
+  failed   versions that cannot be copied, and are retried
+  missed   changes dropped by a full log, if the rule copies deletions
+
+`verify` compares both buckets, and copies what is missing. It deletes nothing, but overwrites the
+tags of copies: after a failover, use `wait`. After Ctrl-C it continues. It exits with 1 if a
+version could not be repaired, or if a current object is not current at the replica.",
         examples: &[
             "hamster replication status --data-dir /var/lib/hamster",
             "hamster replication verify photos",
@@ -73,11 +69,10 @@ or if a current object is not current at the replica.",
         name: "watch",
         summary: "Print the changes of a bucket as lines of JSON",
         description: "\
-Prints each committed change once, in commit order. Each line has a cursor. With --cursor, the
-command continues after that change, at any node and up to 24 hours later. If it would have to
-leave out a change, it fails instead. The cluster logs the bucket's changes for those 24 hours.",
+Prints each change once, in commit order, with a cursor. With --cursor, it continues after that
+change, at any node and up to 24 hours later. It fails rather than skip a change.",
         examples: &[
-            "hamster watch photos --data-dir /var/lib/hamster",
+            "hamster watch photos",
             "hamster watch photos --prefix 2026/ --cursor 00000000000000000000002A-d68f0b43",
         ],
         flags: watch::Flags::augment_args,
@@ -89,37 +84,29 @@ leave out a change, it fails instead. The cluster logs the bucket's changes for 
         description: "\
 The file is a snapshot of all buckets, object names, versions, locks, settings and shard
 locations. It contains no object data and no private keys. `hamster recover --from` restores it
-for use with the surviving drives. Each node also keeps current copies of the metadata on its
-drives.",
+for use with the surviving drives.",
         examples: &["hamster backup /mnt/safe/hamster.backup --data-dir /var/lib/hamster"],
         flags: backup::Flags::augment_args,
         run: |matches, out| backup::run(&flags(matches)?, out),
     },
     Command {
         name: "recover",
-        summary: "Restart a cluster that has permanently lost its quorum or its metadata",
+        summary: "Restart a cluster that has lost its quorum or metadata for good",
         description: "\
 Stop all surviving nodes, and run it on one of them. It explains what would be lost and exits with
-2; with --force it makes that node the only voter. The other survivors return with
-`hamster join --readmit`. Do not use it while the missing nodes may come back: a cluster with a
-quorum needs no recovery.
+2; with --force it makes that node the only voter. The other survivors return with `hamster join
+--readmit`. Do not use it while the missing nodes may come back.
 
-It uses whatever is intact in the data directory and in the copies on the drives. With an empty
-data directory, it uses only the drives given with --drive. To test a backup, omit --drive.
+It uses whatever is intact in the data directory and on the drives. With --drive or --from, the
+data directory may be empty. To test a backup, omit --drive.
 
 It also ends an inconsistency that no rebuild repairs, by keeping the objects that are left.",
         examples: &[
             "hamster recover --data-dir /var/lib/hamster",
-            "hamster recover --data-dir /var/lib/hamster --force",
-            "hamster recover --data-dir /var/lib/hamster --from hamster.backup --drive /mnt/d1 \
-             --drive /mnt/d2 --force",
-            "hamster recover --data-dir /var/lib/hamster --confirm",
+            "hamster recover --from hamster.backup --drive /mnt/d1 --drive /mnt/d2 --force",
+            "hamster recover --confirm",
         ],
-        flags: |command| {
-            recover::Flags::augment_args(command).mut_arg("data_dir", |flag| {
-                flag.help("Data directory of the stopped survivor; with --drive or --from it may be empty")
-            })
-        },
+        flags: recover::Flags::augment_args,
         run: |matches, out| recover::run(&flags(matches)?, out),
     },
 ];

@@ -14,22 +14,20 @@ pub const SETUP: &[Command] = &[
         name: "serve",
         summary: "Run a node",
         description: "\
-Serves S3, the cluster port and the admin port from a data directory that `init` or `join` created.
-With a token, it first joins the cluster if the directory holds no node. SIGTERM or Ctrl-C lets
-requests finish and stops the node.
+Runs the node in a data directory that `init` or `join` created, until SIGTERM or Ctrl-C. With a
+token, a new node first joins the cluster.
 
-With --peer and HAMSTER_CLUSTER_SECRET (or HAMSTER_CLUSTER_SECRET_FILE), nodes form a cluster
-without `init` and tokens. Give every node the same list. The first node in it creates the cluster
-once all the others have confirmed that they are empty. A member that restarts with an empty
-directory waits, because its volume may just be unmounted. It logs what to do if the volume is
-permanently lost.
+Set the root credentials in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in
+the same variables with the suffix _FILE. All nodes need the same credentials.
 
-Set the root credential in HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY, or name files in the
-same variables with the suffix _FILE. All nodes need the same credential.",
+With --peer and HAMSTER_CLUSTER_SECRET, nodes form a cluster without `init` and tokens. Give every
+node the same list. The first node in it creates the cluster once all the others have confirmed
+that they are empty.
+
+Certificates are reloaded when their files change.",
         examples: &[
-            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:9000",
-            "hamster serve --data-dir /var/lib/hamster --s3 0.0.0.0:443 --tls-cert chain.pem \
-             --tls-key key.pem",
+            "hamster serve --data-dir /var/lib/hamster --s3 :9000",
+            "hamster serve --s3 :443 --tls-cert chain.pem --tls-key key.pem",
         ],
         flags: |parser| serve::with_short_help(serve::ServeFlags::augment_args(parser)),
         run: |matches, out| serve::run(flags(matches)?, out),
@@ -38,14 +36,12 @@ same variables with the suffix _FILE. All nodes need the same credential.",
         name: "quickstart",
         summary: "Run a one-node cluster for trying Hamster",
         description: "\
-Creates the cluster, a root credential and a bucket unless they exist, serves S3, and prints shell
-lines that configure the aws CLI. Running it again keeps the data and the credential.
-
-If HAMSTER_ACCESS_KEY_ID and HAMSTER_SECRET_ACCESS_KEY are set, they are the root credential.",
+Creates a cluster, root credentials and a bucket unless they exist, serves S3, and prints shell
+lines that configure the aws CLI. To choose the credentials, set HAMSTER_ACCESS_KEY_ID and
+HAMSTER_SECRET_ACCESS_KEY.",
         examples: &[
             "hamster quickstart",
-            "hamster quickstart --data-dir /data --s3 0.0.0.0:9000 --bucket photos --bucket \
-             backups",
+            "hamster quickstart --data-dir /data --s3 :9000 --bucket photos --bucket backups",
         ],
         flags: |parser| {
             let parser = quickstart::Flags::augment_args(parser);
@@ -69,31 +65,26 @@ once per cluster, then start the node with `hamster serve`. Other nodes use `ham
         name: "token",
         summary: "Print a token that lets one node join the cluster",
         description: "\
-Run it on any member. The token is a secret, admits one node, and expires. The member must be
-running when the new node joins.",
-        examples: &["hamster token --data-dir /var/lib/hamster --ttl 30m"],
-        flags: |command| {
-            token::Flags::augment_args(command)
-                .mut_arg("data_dir", |flag| flag.help("Data directory of any member"))
-        },
+Run it on any member. The token is a secret, admits one node, and expires. The member may be
+stopped now, but must be running when the new node joins.",
+        examples: &["hamster token --data-dir /var/lib/hamster --ttl 14d"],
+        flags: token::Flags::augment_args,
         run: |matches, out| token::run(&flags(matches)?, out),
     },
     Command {
         name: "join",
         summary: "Add a new node to an existing cluster",
         description: "\
-Run it on the new node, with a token from `hamster token`. It writes the node's identity to the data
-directory. Then start the node with `hamster serve`. A join that failed can be repeated.
+Run it on the new node, with a token from `hamster token`. Then start the node with `hamster
+serve`. A join that failed can be repeated.
 
 With --readmit, a stopped member rejoins: it keeps its shards and fetches the metadata from the
-cluster. Use it after `hamster recover` on another node, if the data directory is stale, or if the
-data directory is lost but the drives have survived.",
+cluster. Use it after `hamster recover` on another node, or if the data directory is stale or
+lost.",
         examples: &[
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file \
-             token.txt",
-            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.4:7946 --token-file \
-             token.txt --replaces node-3",
-            "hamster join --data-dir /var/lib/hamster --token-file token.txt --readmit",
+            "hamster join --data-dir /var/lib/hamster --listen 192.0.2.2:7946 --token-file token.txt",
+            "hamster join --listen 192.0.2.4:7946 --token-file token.txt --replaces node-3",
+            "hamster join --token-file token.txt --readmit",
         ],
         flags: join::Flags::augment_args,
         run: |matches, out| join::run(&flags(matches)?, out),
@@ -107,12 +98,10 @@ pub const SECURITY: &[Command] = &[
         summary: "Manage the access keys of applications and people",
         description: "\
 A key can do only what its permissions or a bucket's policy allow. Its secret is shown once. A
-change is in effect on all nodes when the command returns. `hamster key ACTION --help` shows the
-flags of an action.",
+change is in effect on all nodes when the command returns.",
         examples: &[
-            "hamster key create gallery --read photos --write photos --data-dir /var/lib/hamster",
+            "hamster key create gallery --read photos --write photos",
             "hamster key create backup --policy append-only.json --expires 365d --json",
-            "hamster key create on-call --read-only-admin",
             "hamster key check gallery s3:GetObject photos/cat.jpg",
             "hamster key rotate gallery --grace 24h",
             "hamster key revoke gallery",
@@ -135,8 +124,8 @@ unencrypted. Encryption cannot be turned off, and encrypted objects are lost wit
         summary: "Replace the master key",
         description: "\
 First restart every node with both keys: --master-key-file OLD --new-master-key-file NEW. The
-cluster rewraps the objects' data keys; it does not rewrite their bytes. The command waits until
-no object needs the old key. After Ctrl-C the rotation continues in the background.",
+cluster rewraps the objects' data keys, without rewriting the objects. The command waits until no
+object needs the old key. After Ctrl-C the rotation continues.",
         examples: &["hamster rotate-key --data-dir /var/lib/hamster"],
         flags: Connection::augment_args,
         run: |matches, out| rotate_key::run(&flags(matches)?, out),
@@ -145,10 +134,9 @@ no object needs the old key. After Ctrl-C the rotation continues in the backgrou
         name: "rotate-ca",
         summary: "Replace the certificate authority of the cluster port",
         description: "\
-Run it after removing a machine that is no longer trusted, or if ca.key is lost or leaked. All
-members first trust the new CA too, then get new certificates, and then drop the old CA. No node
-restarts. Each step waits for every member. After Ctrl-C the rotation continues in the background;
-run the command again to watch it.",
+Run it after removing a machine that you no longer trust, or if ca.key is lost or leaked. No node
+restarts, but every member must be up. After Ctrl-C the rotation continues; run the command again
+to watch it.",
         examples: &["hamster rotate-ca --data-dir /var/lib/hamster"],
         flags: rotate_ca::Flags::augment_args,
         run: |matches, out| rotate_ca::run(&flags(matches)?, out),

@@ -41,14 +41,14 @@ enum Action {
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: usize,
     },
-    /// Wait until the replicas have all changes that were made so far
+    /// Wait until the replicas have all changes made so far
     Wait {
-        /// The bucket
+        /// Bucket to wait for
         bucket: String,
     },
     /// Compare a bucket with its replicas, and copy what they lack
     Verify {
-        /// The bucket
+        /// Bucket to compare
         bucket: String,
         /// Return at once; `hamster replication status` shows the result
         #[arg(long)]
@@ -56,7 +56,7 @@ enum Action {
         /// Exit with 0 even if the replica shows other objects, as it does after a failover
         #[arg(long)]
         allow_differing: bool,
-        /// End the running verification
+        /// Cancel the running verification
         #[arg(long)]
         cancel: bool,
     },

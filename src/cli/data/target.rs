@@ -32,52 +32,52 @@ pub struct Flags {
 enum Action {
     /// Add a webhook, a Kafka topic or an S3 server
     Add(Settings),
-    /// Change the given settings of a target; its backlog goes to the new address
+    /// Change the settings of a target; its backlog goes to the new address
     Update(Settings),
     /// List all targets
     List,
     /// Show a target, and the progress of its rules
     Show {
-        /// The target's name
+        /// Name of the target
         name: String,
     },
     /// Send a test message, or check the key at an S3 server
     Test {
-        /// The target's name
+        /// Name of the target
         name: String,
-        /// Also examine this bucket of the S3 server
+        /// Also check this bucket of the S3 server
         #[arg(long, value_name = "NAME")]
         bucket: Option<String>,
     },
-    /// End the warning that a target has missed changes
+    /// Clear the warning that a target has missed changes
     Acknowledge(Selection),
-    /// Give up the notifications that a target has not accepted yet
+    /// Discard the notifications that a target has not accepted yet
     Discard {
         #[command(flatten)]
         selection: Selection,
-        /// Confirm that they are never delivered
+        /// Confirm that they will never be delivered
         #[arg(long)]
         yes: bool,
     },
     /// Remove a target that no rule uses
     Remove {
-        /// The target's name
+        /// Name of the target
         name: String,
     },
 }
 
 #[derive(clap::Args)]
 struct Selection {
-    /// The target's name
+    /// Name of the target
     name: String,
-    /// Only for the rules of this bucket
+    /// Apply only to the rules of this bucket
     #[arg(long, value_name = "NAME")]
     bucket: Option<String>,
 }
 
 #[derive(clap::Args)]
 struct Settings {
-    /// The target's name
+    /// Name of the target
     name: String,
     /// File with the webhook's bearer token, the SASL password or the secret access key; - for standard input
     #[arg(long, value_name = "FILE")]
@@ -88,7 +88,7 @@ struct Settings {
     /// File with the CA certificates for the target's TLS, or `system` [default: system]
     #[arg(long, value_name = "FILE")]
     target_ca: Option<PathBuf>,
-    /// Let keys that are no administrators send this bucket's notifications here; repeatable, or '*'
+    /// Let non-admin keys send this bucket's notifications here, or all with '*'; repeatable
     #[arg(long, value_name = "BUCKET", value_delimiter = ',')]
     open_to: Vec<String>,
     /// Undo --open-to; the existing rules stay
@@ -132,7 +132,7 @@ struct Settings {
     /// Region of that server [default: us-east-1]
     #[arg(long, value_name = "NAME", help_heading = "S3")]
     region: Option<String>,
-    /// Bytes per second that the cluster sends there at most, from 256KiB up, or none [default: none]
+    /// Maximum bytes per second to that server (at least 256KiB), or none [default: none]
     #[arg(long, value_name = "SIZE", value_parser = size_or("none"), help_heading = "S3")]
     bandwidth: Option<u64>,
     /// Whether objects that are encrypted here may be stored there in plain text [default: off]

@@ -27,7 +27,7 @@ enum Action {
     /// Add an empty directory as a drive, or reattach a drive that has moved, was replaced or kept
     /// corrupting data
     Add {
-        /// The directory
+        /// Directory of the drive
         path: PathBuf,
     },
     /// Add an empty directory as a drive, and drain the drive that it replaces

@@ -25,7 +25,7 @@ pub struct Flags {
         value_parser = parse_address
     )]
     listen: SocketAddr,
-    /// Host name or address that other nodes connect to [default: --listen]
+    /// Address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     advertise: Option<String>,
     /// Display name of the cluster

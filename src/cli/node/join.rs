@@ -19,7 +19,7 @@ use crate::cli::{Out, how_to_start, print_line};
 /// The sources of a join token.
 #[derive(clap::Args)]
 pub struct TokenFlags {
-    /// Token from `hamster token`, run on any member [env: HAMSTER_TOKEN]
+    /// Token from `hamster token` [env: HAMSTER_TOKEN]
     #[arg(long, value_name = "TOKEN")]
     token: Option<String>,
     /// Read the token from a file, which keeps it out of the process list [env: HAMSTER_TOKEN_FILE]
@@ -109,11 +109,10 @@ pub struct Flags {
     /// Data directory to create
     #[arg(long, value_name = "DIR", default_value = config::DATA_DIR)]
     data_dir: PathBuf,
-    /// Address of the cluster port, for traffic between nodes [default: 127.0.0.1:7946; with
-    /// --readmit, the last one]
+    /// Address of the cluster port [default: 127.0.0.1:7946; with --readmit, the last one]
     #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
-    /// Host name or address that other nodes connect to [default: --listen]
+    /// Address that other nodes connect to [default: --listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = config::parse_host_port)]
     advertise: Option<String>,
     #[command(flatten)]
@@ -121,8 +120,7 @@ pub struct Flags {
     /// Rejoin as the same member and keep its shards; its old log and metadata are set aside
     #[arg(long, conflicts_with = "replaces", help_heading = "Joining")]
     readmit: bool,
-    /// With --readmit: a surviving drive of a node whose data directory is lost; repeat it for each
-    /// drive
+    /// With --readmit: surviving drive of a node whose data directory is lost; repeatable
     #[arg(long, value_name = "DIR", help_heading = "Joining")]
     drive: Vec<PathBuf>,
     #[command(flatten)]

@@ -28,7 +28,7 @@ pub struct Flags {
     /// Create this bucket unless it exists; repeatable
     #[arg(long, value_name = "NAME", default_value = "first-bucket", value_parser = parse_bucket)]
     bucket: Vec<String>,
-    /// Create no bucket
+    /// Do not create a bucket
     #[arg(long, conflicts_with = "bucket")]
     no_bucket: bool,
     /// Set the cluster's default CORS rule, as `hamster tune --default-cors` does; repeatable

@@ -23,22 +23,22 @@ use crate::cli::{Out, how_to_start, print_line};
 pub struct Flags {
     #[command(flatten)]
     connection: Connection,
-    /// Restore the metadata from this backup, and from the node's log as far as that continues it
+    /// Restore the metadata from this backup, and from the node's log if that continues it
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Go back to the time of the backup, even if the log has later writes
     #[arg(long, requires = "from")]
     discard_log: bool,
-    /// The history to keep, if `recover` has found several [default: the latest]
+    /// History to keep, if `recover` has found several [default: the latest]
     #[arg(long, value_name = "ID", conflicts_with_all = ["from", "confirm"])]
     history: Option<u64>,
-    /// A surviving drive of a node whose data directory is lost; repeat it for each drive
+    /// Surviving drive of a node whose data directory is lost; repeatable
     #[arg(long, value_name = "DIR")]
     drive: Vec<PathBuf>,
-    /// The member of the backup to become, if neither an identity nor a --drive is left
+    /// Member of the backup to become, if neither an identity nor a --drive is left
     #[arg(long, value_name = "NAME", requires = "from")]
     node: Option<String>,
-    /// Carry the recovery out; without this it is only explained
+    /// Run the recovery instead of only explaining it
     #[arg(long)]
     force: bool,
     /// At a running node: accept the result, and let the cluster delete shards again

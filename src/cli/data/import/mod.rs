@@ -51,8 +51,7 @@ pub struct Flags {
     /// Name of the bucket in Hamster; needs exactly one BUCKET [default: its name at the source]
     #[arg(long, value_name = "NAME", value_parser = parse_bucket)]
     to_bucket: Option<String>,
-    /// Copy only the keys that begin with this text, and of a bucket's settings only versioning and
-    /// Object Lock
+    /// Copy only the keys with this prefix, and no bucket settings except versioning and Object Lock
     #[arg(
         long,
         value_name = "TEXT",
@@ -60,10 +59,10 @@ pub struct Flags {
         hide_default_value = true
     )]
     prefix: String,
-    /// CA certificates or self-signed certificates (PEM) for both servers [default: those of the system]
+    /// CA certificates (PEM) for both servers [default: the system's]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// Number of keys that are copied at the same time
+    /// Number of keys to copy in parallel
     #[arg(
         long,
         value_name = "N",
@@ -76,8 +75,8 @@ pub struct Flags {
     /// rules that the source lacks must be removed by hand first
     #[arg(long)]
     delete: bool,
-    /// Copy the objects of each BUCKET, but none of its settings, into a bucket that has objects or
-    /// settings of its own; newer objects replace those of the same name
+    /// Copy the objects of each BUCKET, but not its settings, into a bucket that is already in use;
+    /// newer objects replace those of the same name
     #[arg(long, requires = "buckets")]
     merge: bool,
     /// Do not ask before --delete
@@ -145,8 +144,8 @@ fn confirm_deletes(flags: &Flags) -> Result<()> {
         place += &format!(", under {}", flags.prefix);
     }
     ask(&format!(
-        "--delete permanently deletes all that {} lacks from {} (in {place}), also what clients \
-         have written there; --dry-run lists it. Go on?",
+        "--delete permanently deletes all that {} lacks from {} (in {place}), including what clients \
+         have written there; --dry-run lists it. Continue?",
         flags.from, flags.to
     ))
 }
