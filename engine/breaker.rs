@@ -106,7 +106,7 @@ impl CircuitBreaker {
     /// The back-off alone does not protect work that lasts longer than the gap between two
     /// failures. So after a long back-off, the part must work for the same time again.
     pub fn probation_end(&self) -> Option<Instant> {
-        let (_, longest) = BREAKER_BACKOFF;
+        let longest = BREAKER_BACKOFF.longest;
         (self.failures > 1).then(|| self.failed_at + longest.max(2 * self.backoff()))
     }
 
@@ -117,9 +117,7 @@ impl CircuitBreaker {
     }
 
     fn backoff(&self) -> Duration {
-        let (shortest, longest) = BREAKER_BACKOFF;
-        let factor = 2_u32.saturating_pow(self.failures.saturating_sub(1));
-        shortest.saturating_mul(factor).min(longest)
+        BREAKER_BACKOFF.pause(self.failures)
     }
 }
 
@@ -144,7 +142,7 @@ mod tests {
         let mut now = Instant(0);
         for is_repeated in [false, true] {
             breaker.record_failure(now);
-            let end = now + BREAKER_BACKOFF.1;
+            let end = now + BREAKER_BACKOFF.longest;
             wait_for_probe(&mut breaker, &mut now);
             breaker.end_probe(Probe::Passed, now);
             breaker.record_success();
@@ -197,7 +195,10 @@ mod tests {
         assert!(!breaker.keeps_failing(now));
         breaker.record_failure(now);
         assert!(!breaker.keeps_failing(now), "one failure is not a pattern");
-        assert_eq!(wait_for_probe(&mut breaker, &mut now), BREAKER_BACKOFF.0);
+        assert_eq!(
+            wait_for_probe(&mut breaker, &mut now),
+            BREAKER_BACKOFF.first
+        );
     }
 
     #[test]
@@ -211,7 +212,7 @@ mod tests {
         assert!(breaker.keeps_failing(now + BREAKER_MEMORY));
         assert_eq!(
             wait_for_probe(&mut breaker, &mut now),
-            2 * BREAKER_BACKOFF.0
+            2 * BREAKER_BACKOFF.first
         );
     }
 }

@@ -18,6 +18,7 @@ macro_rules! reach {
     }};
 }
 
+pub mod backoff;
 pub mod blob;
 pub mod breaker;
 pub mod budget;

@@ -7,6 +7,8 @@
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
+
 /// Largest payload of a block, bytes.
 pub const BLOCK_PAYLOAD_BYTES: usize = 65_504;
 /// Size of a block's trailer, bytes.
@@ -154,8 +156,8 @@ pub const LINK_PROBE_BYTES: usize = if cfg!(sim) { 64 << 10 } else { 512 << 10 }
 pub const LINK_EXERCISE_BYTES: usize = if cfg!(sim) { 2 << 10 } else { 16 << 10 };
 /// How often a node sends that message to each peer.
 pub const LINK_EXERCISE_INTERVAL: Duration = Duration::from_secs(2);
-/// The shortest and the longest time for which a circuit breaker stays open before a probe.
-pub const BREAKER_BACKOFF: (Duration, Duration) = (
+/// The time for which a circuit breaker stays open before a probe.
+pub const BREAKER_BACKOFF: Backoff = Backoff::new(
     Duration::from_secs(1),
     Duration::from_secs(if cfg!(sim) { 8 } else { 30 }),
 );

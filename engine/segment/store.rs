@@ -16,6 +16,7 @@ use super::recovery::Report;
 use super::state::{blob_slot, slot_offset};
 use super::stats::Stats;
 use super::{Class, Config, Location, open};
+use crate::backoff::Backoff;
 use crate::drives::{Disk, StoreUsage};
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{
@@ -31,6 +32,8 @@ use crate::placement::group::BlobCount;
 
 /// How often reclaiming checks for work without being notified.
 const RECLAIM_EVERY: Duration = Duration::from_secs(1);
+/// The pause after a failed compaction.
+const RECLAIM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(64));
 
 /// One core's store. It is cheap to clone and stays on its core.
 #[derive(Clone)]
@@ -713,13 +716,10 @@ async fn reclaim_loop(shared: Rc<SharedStore>) {
                 Ok(false) => break,
                 Err(error) => {
                     tracing::warn!(core = shared.config.core, %error, "compaction failed and will be retried");
-                    // The disk is failing: back off exponentially, up to a minute.
-                    failures = (failures + 1).min(6);
+                    failures += 1;
+                    let retry_at = io::now() + RECLAIM_BACKOFF.pause(failures);
                     // Sleep in steps, so that a closed drive can be unmounted sooner.
-                    for _ in 0..(1 << failures) {
-                        if !is_open(&shared) {
-                            break;
-                        }
+                    while is_open(&shared) && io::now() < retry_at {
                         io::sleep(RECLAIM_EVERY).await;
                     }
                     break;

@@ -2,16 +2,24 @@
 
 use std::time::Duration;
 
+use engine::backoff::Backoff;
+
 /// The time limit of resolving the name of another server, and of connecting to it.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit of two requests to an OpenID Connect issuer, such as those that fetch its keys.
 pub const ISSUER_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often an idle job checks whether an event has given it work.
 pub const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest pause of a job after errors.
-pub const JOB_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 16 });
-/// The longest pause before repair tries a group again whose blobs have failed. A change of the topology ends it.
-pub const REPAIR_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 600 });
+/// The pause of a job after errors.
+pub const JOB_BACKOFF: Backoff = Backoff::new(
+    JOB_POLL_INTERVAL,
+    Duration::from_secs(if cfg!(sim) { 4 } else { 16 }),
+);
+/// The pause before repair tries a group again whose blobs have failed. A change of the topology ends it.
+pub const REPAIR_BACKOFF: Backoff = Backoff::new(
+    JOB_POLL_INTERVAL,
+    Duration::from_secs(if cfg!(sim) { 8 } else { 600 }),
+);
 /// Maximum number of small blobs that one core repairs at the same time. Larger blobs count several times.
 pub const REPAIR_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of suspect shards that are verified at the same time.
@@ -44,8 +52,11 @@ pub const RESUME_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 120 } els
 pub const LISTEN_WINDOW: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 120 });
 /// Another node takes over a consumer whose target has failed for this long. The fault may lie in the owner's network.
 pub const OUTAGE_PATIENCE: Duration = Duration::from_secs(if cfg!(sim) { 15 } else { 60 });
-/// The longest pause between two attempts at a failing target.
-pub const TARGET_BACKOFF_MAX: Duration = Duration::from_secs(if cfg!(sim) { 4 } else { 15 });
+/// The pause between two attempts at a failing target.
+pub const TARGET_BACKOFF: Backoff = Backoff::new(
+    Duration::from_millis(250),
+    Duration::from_secs(if cfg!(sim) { 4 } else { 15 }),
+);
 /// The maximum number of notifications that a consumer reads at a time.
 pub const NOTIFICATION_PAGE_EVENTS: usize = if cfg!(sim) { 8 } else { 1024 };
 /// The number of requests that a consumer sends to a webhook or to Kafka at the same time.
@@ -62,8 +73,11 @@ pub const LOGGED_COPY_CONCURRENCY: usize = if cfg!(sim) { 3 } else { 32 };
 pub const DEFERRED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 8 };
 /// The same for the keys from a listing.
 pub const SCANNED_COPY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 16 };
-/// The pause between two passes over a few failed copies doubles up to this.
-pub const COPY_RETRY_PAUSE_LAST: Duration = Duration::from_secs(if cfg!(sim) { 8 } else { 60 });
+/// The pause between two passes over a few failed copies, until one of them succeeds.
+pub const COPY_BACKOFF: Backoff = Backoff::new(
+    Duration::from_secs(2),
+    Duration::from_secs(if cfg!(sim) { 8 } else { 60 }),
+);
 /// The longest pause between two passes over many failed copies.
 pub const COPY_RETRY_PAUSE_MAX: Duration = Duration::from_secs(if cfg!(sim) { 30 } else { 3600 });
 /// A replica that seems to work is probed this often, which finds loops and replaced buckets.

@@ -10,7 +10,6 @@
 
 #![allow(clippy::disallowed_methods)]
 
-pub mod backoff;
 pub mod cores;
 pub mod descriptor;
 mod directory;
@@ -18,6 +17,7 @@ pub mod isolation;
 mod load;
 pub mod os;
 mod resolver;
+pub mod retry_timer;
 mod spool;
 pub mod stream;
 pub mod tcp;

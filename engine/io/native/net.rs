@@ -22,8 +22,8 @@ use rustix::net::{
 
 use super::executor;
 use super::readiness::Readiness;
-use crate::io::host::backoff::Backoff;
 use crate::io::host::os::limit_unsent;
+use crate::io::host::retry_timer::RetryTimer;
 use crate::io::host::stream;
 use crate::io::host::tcp::{self, FLAGS, UNSENT_BYTES};
 use crate::io::{Permit, Semaphore};
@@ -47,7 +47,7 @@ pub struct Socket {
     /// Bytes sent since the last receive.
     sent: Cell<u64>,
     bulk: Cell<Option<Permit>>,
-    backoff: Backoff,
+    retry_timer: RetryTimer,
 }
 
 impl Socket {
@@ -57,7 +57,7 @@ impl Socket {
             readiness: Rc::default(),
             sent: Cell::new(0),
             bulk: Cell::new(None),
-            backoff: Backoff::default(),
+            retry_timer: RetryTimer::default(),
         }
     }
 
@@ -117,7 +117,7 @@ impl Socket {
 
     fn watch_writes(&self, cx: &Context<'_>) {
         if self.readiness.hung_up.get() {
-            self.backoff.schedule_retry(cx);
+            self.retry_timer.schedule_retry(cx);
             return;
         }
         executor::with(|core| {
@@ -141,7 +141,7 @@ impl Socket {
                     return Poll::Pending;
                 }
                 result => {
-                    self.backoff.reset();
+                    self.retry_timer.reset();
                     self.count_sent(*result.as_ref().unwrap_or(&0) as u64);
                     return Poll::Ready(result.map_err(io::Error::from));
                 }

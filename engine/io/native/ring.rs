@@ -18,6 +18,7 @@ use io_uring::{EnterFlags, IoUring, cqueue, opcode, squeue, types};
 use slab::Slab;
 
 use super::readiness::{Readiness, keep_waker};
+use crate::backoff::Backoff;
 use crate::buf::Buf;
 use crate::io::host::descriptor::Descriptor;
 use crate::io::{Instant, Permit};
@@ -35,6 +36,7 @@ const DOORBELL: u64 = u64::MAX - 1;
 const ALARM: u64 = u64::MAX - 2;
 /// How often [`retry_set_up`] tries again.
 const SETUP_RETRIES: u32 = 6;
+const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_secs(2));
 
 /// Poll events, as in poll(2).
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDHUP) as u32;
@@ -114,7 +116,7 @@ pub fn retry_set_up<T>(set_up: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for retry in 1..=SETUP_RETRIES {
         match set_up() {
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => {
-                std::thread::sleep(Duration::from_millis(20 << retry));
+                std::thread::sleep(SETUP_BACKOFF.pause(retry));
             }
             result => return result,
         }

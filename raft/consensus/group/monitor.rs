@@ -416,13 +416,12 @@ impl Monitor {
 
     /// Decides how good a successor must be, for a leader that has led for `tenure` and should hand over.
     fn demand_on_successor(&self, tenure: Duration) -> RequiredLinkHealth {
-        let (_, longest_backoff) = BREAKER_BACKOFF;
         // Give a new leader time: the stall may have been its predecessor's fault.
         if tenure > APPLY_TIMEOUT && self.waits_for_a_commit() {
             RequiredLinkHealth::Any
         } else if self.fault().is_some() {
             RequiredLinkHealth::Working
-        } else if tenure > longest_backoff {
+        } else if tenure > BREAKER_BACKOFF.longest {
             RequiredLinkHealth::Better
         } else {
             RequiredLinkHealth::Sound

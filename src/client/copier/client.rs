@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use engine::backoff::Backoff;
 use hamster_node::endpoint::Endpoint;
 use hamster_node::text::storable;
 use md5::{Digest, Md5};
@@ -21,8 +22,9 @@ use crate::net::replies::read_document;
 
 /// The time limit of a request, before the allowance for its body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pauses between the attempts of a step. Together they outlast an election.
-const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 8000];
+/// How often a step is repeated. Together, the pauses outlast an election.
+const RETRIES: u32 = 6;
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 /// The maximum size of a document, bytes.
 const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 /// The same for the document of an error.
@@ -97,17 +99,17 @@ pub fn retry<T>(
     may_retry: impl Fn(&Failure) -> bool,
     step: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    retry_after(&PAUSES_MS, may_retry, step)
+    retry_up_to(RETRIES, may_retry, step)
 }
 
-fn retry_after<T>(
-    pauses_ms: &[u64],
+fn retry_up_to<T>(
+    retries: u32,
     may_retry: impl Fn(&Failure) -> bool,
     mut step: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    for &pause_ms in pauses_ms {
+    for failures in 1..=retries {
         match step() {
-            Err(failure) if may_retry(&failure) => park_timeout(Duration::from_millis(pause_ms)),
+            Err(failure) if may_retry(&failure) => park_timeout(BACKOFF.pause(failures)),
             result => return result,
         }
     }
@@ -148,8 +150,8 @@ pub type Observer = Box<dyn Fn(Option<&Failure>) + Send + Sync>;
 pub struct RetryPolicy {
     /// A transfer is given up if it is slower than this, bytes per second.
     pub rate_min: u64,
-    /// The pauses between the attempts of a request that is safe to repeat, milliseconds.
-    pub pauses_ms: &'static [u64],
+    /// How often a request is repeated, if that is safe.
+    pub retries: u32,
 }
 
 /// A client of one S3 server, with path-style addressing.
@@ -186,7 +188,7 @@ impl Client {
             observer: Box::new(|_| ()),
             retry_policy: RetryPolicy {
                 rate_min: 256 << 10,
-                pauses_ms: &PAUSES_MS,
+                retries: RETRIES,
             },
             may_write: false,
             ca_flag: "--ca",
@@ -198,7 +200,7 @@ impl Client {
         Client { observer, ..self }
     }
 
-    /// Replaces the default retry_policy, which outlasts an election.
+    /// Replaces the default policy, which outlasts an election.
     pub fn with_retry_policy(self, retry_policy: RetryPolicy) -> Client {
         Client {
             retry_policy,
@@ -218,7 +220,7 @@ impl Client {
 
     /// Repeats a step that is safe to repeat, as patiently as this client, while it may succeed later.
     pub(super) fn retry<T>(&self, step: impl FnMut() -> Result<T>) -> Result<T> {
-        retry_after(self.retry_policy.pauses_ms, Failure::is_transient, step)
+        retry_up_to(self.retry_policy.retries, Failure::is_transient, step)
     }
 
     /// Lets the client send all requests.

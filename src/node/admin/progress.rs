@@ -24,7 +24,7 @@ use crate::health::report::{Count, Member, Status, by_name, eta_seconds};
 use crate::jobs::Job;
 use crate::jobs::repair::PAUSED_BY_RECOVERY;
 use crate::jobs::scrub::Scrub;
-use crate::limits::REPAIR_BACKOFF_MAX;
+use crate::limits::REPAIR_BACKOFF;
 
 /// How long `optimize` waits for a new member to serve. It is well within the operation's time limit.
 const JOIN_WAIT: Duration = Duration::from_secs(8);
@@ -345,7 +345,7 @@ async fn planner_progress(
     let rate: f64 = jobs.iter().map(|job| job.bytes_per_second).sum();
     let error = jobs
         .iter()
-        .find_map(|job| job.error_within(REPAIR_BACKOFF_MAX));
+        .find_map(|job| job.error_within(REPAIR_BACKOFF.longest));
     let obstacle = if status.awaits_readmission() {
         PAUSED_BY_RECOVERY.to_owned()
     } else if !is_readable {

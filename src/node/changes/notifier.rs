@@ -22,7 +22,7 @@ use super::destination::{Fault, Message, SinkError};
 use super::queues::{Courier, Effect, Entry, Pace, Queues, follow_log, work_off};
 use super::worker::{Forever, Stop, Worker, persist};
 use crate::limits::{
-    JOB_POLL_INTERVAL, NOTIFICATION_CONCURRENCY, NOTIFICATION_PAGE_EVENTS, TARGET_BACKOFF_MAX,
+    JOB_POLL_INTERVAL, NOTIFICATION_CONCURRENCY, NOTIFICATION_PAGE_EVENTS, TARGET_BACKOFF,
 };
 use crate::text::{quoted, storable};
 
@@ -282,7 +282,7 @@ impl Notifier {
             Fault::Failed => PAUSE_STEP,
             Fault::Overloaded | Fault::Unavailable => OVERLOAD_PAUSE_STEP,
         };
-        let pause = TARGET_BACKOFF_MAX.min(PAUSE_MIN + self.strain.get());
+        let pause = TARGET_BACKOFF.longest.min(PAUSE_MIN + self.strain.get());
         self.strain.update(|strain| strain.saturating_add(step));
         self.worker
             .pause(pause, revision, || self.strain.get().is_zero())

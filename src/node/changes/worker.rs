@@ -19,15 +19,13 @@ use tokio::sync::Notify;
 
 use super::claim::HEARTBEAT_INTERVAL;
 use super::{Client, Shared};
-use crate::limits::{JOB_POLL_INTERVAL, TARGET_BACKOFF_MAX};
+use crate::limits::{JOB_POLL_INTERVAL, TARGET_BACKOFF};
 use crate::text::storable;
 
 /// The least time between two saves. A successor repeats at most the work of about this time.
 const SAVE_INTERVAL: Duration = Duration::from_millis(300);
 /// The pause after a metadata operation has failed for lack of a leader.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The pauses between attempts at a failing target double from this one.
-const BACKOFF_FIRST: Duration = Duration::from_millis(250);
 /// The maximum number of deferred and resolved versions that wait to be saved.
 const UNSAVED_MAX: usize = 16 * DEFERRED_PER_SAVE;
 
@@ -277,8 +275,7 @@ impl Worker {
 
     /// Makes a [pause](Worker::pause) after this many failures in a row.
     pub(super) async fn back_off(&self, failures: u32, revision: u64) {
-        let pause = BACKOFF_FIRST.saturating_mul(1 << failures.saturating_sub(1).min(16));
-        self.pause(pause.min(TARGET_BACKOFF_MAX), revision, || false)
+        self.pause(TARGET_BACKOFF.pause(failures), revision, || false)
             .await;
     }
 

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine::backoff::Backoff;
 use engine::drives::DriveConfig;
 use engine::io::{Instant, Semaphore, now, spawn};
 use engine::segment::Sizes;
@@ -18,8 +19,9 @@ use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, Outcome, ReportDrives};
 use raft::state::record::{DriveRecord, DriveState};
 
-use super::{Context, Job, JobError, Next, backoff, blocking};
+use super::{Context, Job, JobError, Next, blocking};
 use crate::data_dir::drives::{DriveSource, FileSystem, FoundDrive};
+use crate::limits::JOB_POLL_INTERVAL;
 use crate::telemetry::metrics::JobProgress;
 
 /// The time within which a directory must be examined and made a drive. Each of those steps has a shorter limit of its own.
@@ -29,9 +31,9 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(120);
 const MOUNT_CHECK_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// A removed drive is closed after this long, even if downloads still read the old copies of its shards.
 const PIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// The longest pause before taking back a drive that keeps going missing. The back-off is reset
+/// The pause before taking back a drive that keeps going missing. The back-off is reset
 /// once the drive has worked for twice as long.
-const RETURN_BACKOFF_MAX: Duration = Duration::from_secs(600);
+const RETURN_BACKOFF: Backoff = Backoff::new(JOB_POLL_INTERVAL, Duration::from_secs(600));
 
 /// The most times that one drive is taken back automatically. Each time uses up a slot, which
 /// another drive may need.
@@ -258,7 +260,7 @@ impl DriveKeeper {
                 return false;
             }
             let is_backing_off = absence.returns > 0
-                && absence.returned_at.elapsed() <= backoff(absence.returns, RETURN_BACKOFF_MAX);
+                && absence.returned_at.elapsed() <= RETURN_BACKOFF.pause(absence.returns);
             if is_backing_off {
                 return false;
             }
@@ -304,7 +306,7 @@ impl DriveKeeper {
             return Ok(());
         }
         self.with_absence(drive, |absence| {
-            let has_worked = absence.returned_at.elapsed() > 2 * RETURN_BACKOFF_MAX;
+            let has_worked = absence.returned_at.elapsed() > 2 * RETURN_BACKOFF.longest;
             absence.returns = if has_worked { 1 } else { absence.returns + 1 };
             absence.returned_at = now();
         });

@@ -19,8 +19,8 @@ use engine::shard::LocalDrive;
 use raft::metadata::IndexCursor;
 use raft::state::cluster::index::IndexEntry;
 
-use super::{Context, Job, JobError, Next, backoff};
-use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, JOB_BACKOFF_MAX, ORPHAN_GC_INTERVAL};
+use super::{Context, Job, JobError, Next};
+use crate::limits::{HIDDEN_RETRY_DELAY, INVENTORY_INTERVAL, JOB_BACKOFF, ORPHAN_GC_INTERVAL};
 use crate::telemetry::metrics::JobProgress;
 
 /// The inventory job.
@@ -268,7 +268,7 @@ impl Inventory {
                 }
                 Err(error) => {
                     state.failures += 1;
-                    state.retry_at = now() + backoff(state.failures, JOB_BACKOFF_MAX);
+                    state.retry_at = now() + JOB_BACKOFF.pause(state.failures);
                     progress.fail(&format_args!("{}: {error}", state.drive.id()));
                 }
             }

@@ -7,8 +7,8 @@ use std::rc::Rc;
 use engine::io::{Event, Instant, now, spawn, timeout};
 use engine::placement::DriveId;
 
-use super::{JobError, backoff};
-use crate::limits::{JOB_BACKOFF_MAX, JOB_POLL_INTERVAL};
+use super::JobError;
+use crate::limits::{JOB_BACKOFF, JOB_POLL_INTERVAL};
 use crate::telemetry::metrics::JobProgress;
 
 /// The steps in progress, at most one for each drive. Each yields a `T`.
@@ -88,7 +88,7 @@ impl<T: 'static> Lanes<T> {
                 }
                 Err(error) => {
                     lane.failures += 1;
-                    lane.retry_at = now() + backoff(lane.failures, JOB_BACKOFF_MAX);
+                    lane.retry_at = now() + JOB_BACKOFF.pause(lane.failures);
                     progress.fail(&format_args!("{drive}: {error}"));
                 }
             }

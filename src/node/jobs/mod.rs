@@ -30,7 +30,7 @@ use raft::state::command::{ChangeBlob, CommandKind};
 use raft::state::key::object_name;
 use raft::state::record::BlobRecord;
 
-use crate::limits::{JOB_BACKOFF_MAX, JOB_POLL_INTERVAL};
+use crate::limits::{JOB_BACKOFF, JOB_POLL_INTERVAL};
 use crate::telemetry::metrics::{JobProgress, StatsRegistry};
 
 /// The parts of a core that its jobs use. Cheap to clone.
@@ -69,13 +69,6 @@ pub trait Job: 'static {
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError>;
 }
 
-/// The pause after this many failures in a row.
-fn backoff(failures: u32, longest: Duration) -> Duration {
-    JOB_POLL_INTERVAL
-        .saturating_mul(1 << failures.saturating_sub(1).min(16))
-        .min(longest)
-}
-
 /// Runs a job on this core for as long as the core runs.
 pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
     let progress = registry.job(J::NAME);
@@ -95,7 +88,7 @@ pub(crate) fn start<J: Job>(registry: &StatsRegistry, mut job: J) {
                 Ok(Next::Wait | Next::Idle) => sleep(JOB_POLL_INTERVAL).await,
                 Err(error) => {
                     progress.fail(&error);
-                    sleep(backoff(failures, JOB_BACKOFF_MAX)).await;
+                    sleep(JOB_BACKOFF.pause(failures)).await;
                 }
             }
         }

@@ -5,16 +5,6 @@ use engine::io::{Instant, block_on, now, timeout};
 
 use super::*;
 
-#[test]
-fn the_pause_doubles_with_each_failure_up_to_a_limit() {
-    let pauses =
-        [1, 2, 3, 4, 17, 33, u32::MAX].map(|failures| backoff(failures, 5 * JOB_POLL_INTERVAL));
-    assert_eq!(
-        pauses,
-        [1, 2, 4, 5, 5, 5, 5].map(|intervals| intervals * JOB_POLL_INTERVAL)
-    );
-}
-
 /// Returns these results, `None` for an error. Records when each step began, and whether the job was shown as busy.
 struct Scripted(
     std::vec::IntoIter<Option<Next>>,

@@ -48,7 +48,7 @@ const PROBE_THREADS: usize = 4;
 /// transfer that stalls fails by the client's own limit.
 const RETRY_POLICY: RetryPolicy = RetryPolicy {
     rate_min: 1024,
-    pauses_ms: &[],
+    retries: 0,
 };
 /// The maximum number of pages that one listing of a replica may have.
 pub(super) const PAGES_MAX: u64 = 100;

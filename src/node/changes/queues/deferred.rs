@@ -13,14 +13,12 @@ use raft::state::record::{ConsumerRecord, DeferredRecord, DeferredState};
 use super::{Courier, Effect, Queues};
 use crate::changes::worker::{Condition, Forever, Stop, Worker, persist};
 use crate::limits::{
-    COPY_RETRY_PAUSE_LAST, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY, TARGET_BACKOFF_MAX,
+    COPY_BACKOFF, COPY_RETRY_PAUSE_MAX, DEFERRED_COPY_CONCURRENCY, TARGET_BACKOFF,
 };
 
 /// The pause between two passes over the waiting versions.
 const WAITING_PAUSE: Duration = Duration::from_millis(100);
-/// The pauses between the passes over the failed entries double from this one, until one succeeds.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_secs(2);
-/// While none succeeds, the pause is also at least this multiple of a pass's duration.
+/// While no failed copy succeeds, the pause between two passes is at least this multiple of a pass's duration.
 const RETRY_PAUSE_FACTOR: u32 = 4;
 
 /// What is known about the rows of one state. Times are milliseconds since 1970.
@@ -184,13 +182,13 @@ pub(in crate::changes) async fn work_off(
     let deferred = &queues.deferred;
     let rows = &deferred.rows[state as usize];
     let places = Semaphore::new(DEFERRED_COPY_CONCURRENCY);
-    let mut retry_pause = RETRY_PAUSE_FIRST;
+    let mut failures = 1;
     loop {
         if !queues.has_rows(state) {
             deferred.added.wait_until(|| queues.has_rows(state)).await;
-            retry_pause = RETRY_PAUSE_FIRST;
+            failures = 1;
             if state == DeferredState::Failed {
-                sleep(retry_pause).await;
+                sleep(COPY_BACKOFF.first).await;
             }
         }
         courier.wait_for_target().await;
@@ -208,23 +206,24 @@ pub(in crate::changes) async fn work_off(
             sleep(WAITING_PAUSE).await;
             continue;
         }
-        retry_pause = COPY_RETRY_PAUSE_LAST.min(2 * retry_pause);
+        failures += 1;
         let pause_max = if courier.may_be_down() {
-            TARGET_BACKOFF_MAX
+            TARGET_BACKOFF.longest
         } else {
             COPY_RETRY_PAUSE_MAX
         };
-        let pause = retry_pause
+        let pause = COPY_BACKOFF
+            .pause(failures)
             .max(began.elapsed() * RETRY_PAUSE_FACTOR)
             .min(pause_max);
-        sleep(RETRY_PAUSE_FIRST).await;
+        sleep(COPY_BACKOFF.first).await;
         // Tasks may still be at work.
         let has_recovered = || deferred.has_recovered.get();
         worker
-            .pause(pause - RETRY_PAUSE_FIRST, revision, has_recovered)
+            .pause(pause - COPY_BACKOFF.first, revision, has_recovered)
             .await;
         if deferred.has_recovered.take() {
-            retry_pause = RETRY_PAUSE_FIRST;
+            failures = 1;
         }
     }
 }

@@ -23,10 +23,10 @@ pub use blobs::why_stuck;
 
 use super::report::{Drive, Member, Status, TargetLoad};
 use super::{Check, CheckKind, Health};
-use crate::limits::JOB_BACKOFF_MAX;
+use crate::limits::JOB_BACKOFF;
 
 /// A job's error is reported for this long. A job that keeps failing fails again within this time.
-pub const RECENT_ERROR: Duration = JOB_BACKOFF_MAX.saturating_mul(2);
+pub const RECENT_ERROR: Duration = JOB_BACKOFF.longest.saturating_mul(2);
 
 /// Judges the cluster by everything that the report holds, including the reports of peers.
 pub fn verdict(status: &Status) -> Health {

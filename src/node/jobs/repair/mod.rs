@@ -27,8 +27,8 @@ use raft::state::cluster::index::ReferencedBlob;
 use raft::state::key;
 use raft::state::record::{Bytes16, Member};
 
-use super::{Context, Job, JobError, Next, backoff, object_of};
-use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF_MAX, REPAIR_CONCURRENCY};
+use super::{Context, Job, JobError, Next, object_of};
+use crate::limits::{JOB_POLL_INTERVAL, REPAIR_BACKOFF, REPAIR_CONCURRENCY};
 use crate::telemetry::metrics::{JobProgress, REPAIR_JOB};
 
 /// After this long, the job plans again before it starts another blob, because more urgent work may have come up.
@@ -398,7 +398,7 @@ impl Repairer {
         let (rounds, retry_at) = failed.entry(group.clone()).or_default();
         if *retry_at <= now() {
             *rounds += 1;
-            *retry_at = now() + backoff(*rounds, REPAIR_BACKOFF_MAX);
+            *retry_at = now() + REPAIR_BACKOFF.pause(*rounds);
         }
     }
 

@@ -9,37 +9,37 @@ use std::pin::Pin;
 use std::task::Context;
 use std::time::Duration;
 
+use crate::backoff::Backoff;
 use crate::io::{Sleep, sleep};
 
-const DELAY_MIN: Duration = Duration::from_millis(1);
-const DELAY_MAX: Duration = Duration::from_millis(500);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(500));
 
-/// An exponential backoff between the attempts to use one direction of a socket.
+/// Spaces out the attempts to use one direction of a socket.
 #[derive(Default)]
-pub struct Backoff(RefCell<Option<Box<Delay>>>);
+pub struct RetryTimer(RefCell<Option<Box<Delay>>>);
 
 struct Delay {
-    length: Duration,
+    failures: u32,
     timer: Sleep,
 }
 
 impl Delay {
-    fn new(length: Duration) -> Delay {
+    fn after(failures: u32) -> Delay {
         Delay {
-            length,
-            timer: sleep(length),
+            failures,
+            timer: sleep(BACKOFF.pause(failures)),
         }
     }
 }
 
-impl Backoff {
+impl RetryTimer {
     /// Registers the task to be woken when the next attempt is due.
     pub fn schedule_retry(&self, cx: &Context<'_>) {
         let mut cx = Context::from_waker(cx.waker());
         let mut current = self.0.borrow_mut();
-        let delay = current.get_or_insert_with(|| Box::new(Delay::new(DELAY_MIN)));
+        let delay = current.get_or_insert_with(|| Box::new(Delay::after(1)));
         while Pin::new(&mut delay.timer).poll(&mut cx).is_ready() {
-            **delay = Delay::new(DELAY_MAX.min(2 * delay.length));
+            **delay = Delay::after(delay.failures.saturating_add(1));
         }
     }
 
