@@ -24,6 +24,8 @@ mod wait_queue;
 pub use executor_kind::ExecutorKind;
 pub use fallback::Fallback;
 pub use futures_lite::future::yield_now;
+#[cfg(not(sim))]
+pub use host::thread_pool::ThreadPool;
 #[cfg(fuzzing)]
 pub use host::tls;
 pub use machine::{

@@ -55,10 +55,31 @@ impl ThreadPool {
             // The caller may have stopped waiting.
             let _ = sender.send(call());
         }))?;
-        result
-            .recv_async()
-            .await
-            .map_err(|_| io::Error::other("a blocking call panicked"))?
+        result.recv_async().await.map_err(|_| panicked())?
+    }
+
+    /// Queues `call` now, and returns the future of its result. Dropping the future cancels it: a call that is still queued
+    /// never begins, and one that runs can find out through its argument.
+    ///
+    /// # Errors
+    /// The pool's first thread cannot be started, or the call has panicked.
+    pub fn run_cancellable<T, F>(&self, call: F) -> impl Future<Output = io::Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+    {
+        let (sender, result) = flume::bounded(1);
+        let submitted = self.submit(Box::new(move || {
+            let is_cancelled = || sender.is_disconnected();
+            if !is_cancelled() {
+                // The caller may have stopped waiting.
+                let _ = sender.send(call(&is_cancelled));
+            }
+        }));
+        async move {
+            submitted?;
+            result.recv_async().await.map_err(|_| panicked())
+        }
     }
 
     /// Drops `value` on one of the threads.
@@ -78,7 +99,7 @@ impl ThreadPool {
                     state.idle += 1;
                 }
                 Err(error) if state.threads == 0 => return Err(error),
-                Err(error) => tracing::debug!(%error, "cannot add a thread for file operations"),
+                Err(error) => tracing::warn!(pool = self.0.name, %error, "cannot add a thread"),
             }
         }
         state.calls.push_back(call);
@@ -86,6 +107,10 @@ impl ThreadPool {
         self.0.queued.notify_one();
         Ok(())
     }
+}
+
+fn panicked() -> io::Error {
+    io::Error::other("a blocking call panicked")
 }
 
 impl PoolInner {
@@ -139,6 +164,18 @@ mod tests {
             cpus.iter().collect::<Vec<_>>(),
             [sched_getaffinity(None).expect("known").count()]
         );
+    }
+
+    #[test]
+    fn a_call_that_is_cancelled_in_the_queue_never_begins() {
+        let pool = ThreadPool::new("test", 1);
+        let (release, released) = flume::unbounded::<()>();
+        let (begin, begun) = flume::unbounded();
+        let first = pool.run_cancellable(move |_| released.iter().count());
+        drop(pool.run_cancellable(move |_| begin.send(())));
+        drop(release);
+        futures_lite::future::block_on(first).expect("ended");
+        assert_eq!(begun.iter().count(), 0);
     }
 
     #[test]
