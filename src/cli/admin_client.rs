@@ -12,11 +12,14 @@ use hamster_node::cluster::REPLY_BYTES_MAX;
 use hamster_node::cluster::client::{Effect, call_at, is_closed};
 use hamster_node::endpoint::Endpoint;
 use hamster_node::error::{Error, Result};
+use hamster_node::limits::CONNECT_TIMEOUT;
 use hamster_node::{data_dir, identity};
 use prost::Message;
 
+use crate::web::API_RESPONSE_TIME;
+
 /// The time limit of a request to the admin API.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(60);
+const HTTP_TIMEOUT: Duration = API_RESPONSE_TIME.saturating_add(CONNECT_TIMEOUT);
 
 /// Runs an operation at the node that serves `data_dir`. Blocks.
 ///
@@ -41,7 +44,7 @@ pub fn call<O: Operation>(data_dir: &Path, request: &O::Request) -> Result<O::Re
         address,
         &request,
         O::KIND + 1,
-        O::TIMEOUT + raft::limits::ABANDON_WAIT,
+        O::RESPONSE_TIME,
         effect,
     )
 }

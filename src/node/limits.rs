@@ -6,8 +6,12 @@ use engine::backoff::Backoff;
 
 /// The time limit of resolving the name of another server, and of connecting to it.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit of two requests to an OpenID Connect issuer, such as those that fetch its keys.
-pub const ISSUER_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit of one request to an OpenID Connect issuer.
+pub const ISSUER_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// The time limit of two such requests, as it takes to fetch the issuer's keys.
+pub const ISSUER_FETCH_TIMEOUT: Duration = ISSUER_REQUEST_TIMEOUT
+    .saturating_mul(2)
+    .saturating_add(Duration::from_secs(2));
 /// How often an idle job checks whether an event has given it work.
 pub const JOB_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause of a job after errors.

@@ -13,6 +13,7 @@ use engine::io::{spawn, spawn_urgent};
 use flume::{Receiver, Sender};
 use futures_lite::future::BoxedLocal;
 use hamster_node::admin::Admin;
+use hamster_node::admin::api::{Level, TABLE};
 use hamster_node::startup::AdminPort;
 use s3::Forwarded;
 use s3::accept::{Client, Throttle};
@@ -27,12 +28,30 @@ use super::keyed_semaphore::KeyedSemaphore;
 
 /// The maximum number of calls, and of S3 connections, that wait for a core.
 const QUEUE_LENGTH: usize = 256;
-/// The time limit of a call, longer than any operation's own limit.
-const CALL_TIMEOUT: Duration = Duration::from_secs(25);
+/// The time limit of a call. It lets an operation that times out send its own error.
+const CALL_TIMEOUT: Duration = longest_response_time().saturating_add(Duration::from_secs(3));
 /// The maximum number of operations that one key runs at a time.
 const OPERATIONS_PER_KEY: usize = 8;
 /// How long a further operation of the key waits for one of them to end.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+/// The time within which the admin API responds. It makes one call to authenticate a request, and one to run it.
+pub const API_RESPONSE_TIME: Duration = CALL_TIMEOUT
+    .saturating_mul(2)
+    .saturating_add(ADMISSION_TIMEOUT);
+
+/// Returns the longest response time of the operations that the admin port allows.
+const fn longest_response_time() -> Duration {
+    let mut longest = Duration::ZERO;
+    let mut rows = TABLE;
+    while let [row, rest @ ..] = rows {
+        let is_allowed = !matches!(row.level, Level::Local);
+        if is_allowed && row.response_time.as_millis() > longest.as_millis() {
+            longest = row.response_time;
+        }
+        rows = rest;
+    }
+    longest
+}
 
 type Call = Box<dyn FnOnce(Rc<Backend>) -> BoxedLocal<()> + Send>;
 

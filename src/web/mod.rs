@@ -38,7 +38,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use error::ApiError;
 use files::{archive, downloads, objects};
-pub use gateway::Gateway;
+pub use gateway::{API_RESPONSE_TIME, Gateway};
 use hamster_node::config::sso::SsoConfig;
 use hamster_node::data_dir::Addresses;
 use hamster_node::error::Result;

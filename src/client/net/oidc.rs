@@ -2,11 +2,11 @@
 //! and redeems authorisation codes (OpenID Connect Core 1.0, 3.1.3). All calls block.
 
 use std::net::IpAddr;
-use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hamster_node::config::sso::Registration;
+use hamster_node::limits::ISSUER_REQUEST_TIMEOUT;
 use hamster_node::text::{quoted, storable};
 use s3::auth::web_identity::normalise_keys;
 use s3::http::uri::{EncodeSet, encode_into};
@@ -17,8 +17,6 @@ use ureq::http::{Response, Uri};
 use super::replies::{Account, read_document};
 use super::tls_client;
 
-/// The time limit of each request.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum size of a document, bytes.
 const DOCUMENT_BYTES_MAX: u64 = 256 << 10;
 
@@ -91,7 +89,7 @@ impl Provider {
     /// Creates a client. `ca` has the trusted CA certificates as PEM, or is empty for those of the system.
     pub fn new(issuer: &str, ca: &str) -> Result<Provider, String> {
         let config = ureq::Agent::config_builder()
-            .timeout_global(Some(REQUEST_TIMEOUT))
+            .timeout_global(Some(ISSUER_REQUEST_TIMEOUT))
             .max_redirects(0)
             .max_idle_connections(0)
             .build();

@@ -71,9 +71,11 @@ pub trait Operation {
     /// The message kind of the request. The response has the next number. Numbers are frozen, and
     /// shared with [`crate::cluster::RpcKind`].
     const KIND: u16;
-    /// The time after which the node gives up with [`ErrorCode::Unavailable`]. If the operation
-    /// changes anything, that answer comes [`raft::limits::ABANDON_WAIT`] later.
+    /// The time after which the node gives up with [`ErrorCode::Unavailable`].
     const TIMEOUT: Duration;
+    /// The time within which the node responds. After a timeout, it first waits until no change can
+    /// take effect any more.
+    const RESPONSE_TIME: Duration = Self::TIMEOUT.saturating_add(raft::limits::ABANDON_WAIT);
     /// The level that every request needs.
     const LEVEL: Level;
     /// The higher levels that some requests need, lowest first.
@@ -95,6 +97,8 @@ pub struct Row {
     pub kind: u16,
     /// One sentence that describes the operation.
     pub summary: &'static str,
+    /// See [`Operation::RESPONSE_TIME`].
+    pub response_time: Duration,
     /// See [`Operation::LEVEL`].
     pub level: Level,
     /// See [`Operation::HIGHER_LEVELS`].
@@ -115,6 +119,7 @@ impl Row {
             name: O::NAME,
             kind: O::KIND,
             summary: summary.trim_ascii(),
+            response_time: O::RESPONSE_TIME,
             level: O::LEVEL,
             higher_levels: O::HIGHER_LEVELS,
             request_from_json: |json| {

@@ -27,7 +27,7 @@ const THREADS_MAX: usize = 4;
 /// The time limit for connecting, and for writing one batch.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time limit of the wait for a thread and of all calls of a delivery.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(45);
+const DELIVERY_TIMEOUT: Duration = CALL_TIMEOUT.saturating_mul(3);
 /// Connections are made anew after this time, which finds new partitions, and precedes a broker's closing of idle ones.
 const CONNECTION_TTL: Duration = Duration::from_secs(300);
 /// The maximum size of a batch, bytes. A producer holds several copies of it.
