@@ -139,11 +139,6 @@ impl PeerClient {
             }
             // Give up only after a long stall: openraft then starts again with a later snapshot.
             if failing_since.get_or_insert_with(now).elapsed() >= TRANSFER_STALL_TIMEOUT {
-                tracing::warn!(
-                    %error,
-                    "cannot send a snapshot to member {}: see that member's log",
-                    self.number
-                );
                 return Err(error);
             }
             engine::reach!("snapshot-transfer-resumed");
@@ -278,6 +273,11 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let sent = async {
             let sent = self.send_snapshot(vote, snapshot.meta.last_log_id).await;
+            if let Err(error) = &sent
+                && error.kind() != io::ErrorKind::NotConnected
+            {
+                tracing::warn!(%error, "cannot send a snapshot to member {}", self.number);
+            }
             sent.map(SnapshotResponse::new)
                 .map_err(|error| StreamingError::Unreachable(Unreachable::new(&error)))
         };

@@ -37,8 +37,7 @@ const LIMIT: RateLimit = RateLimit {
     lines: 20,
     period: Duration::from_secs(60),
 };
-/// The rate limit of warnings from libraries: openraft warns of every heartbeat to a member that is
-/// down.
+/// The rate limit of warnings from libraries.
 const LIBRARY_LIMIT: RateLimit = RateLimit {
     lines: 1,
     period: Duration::from_secs(600),
@@ -106,7 +105,14 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
     };
     let level = given.default_level().unwrap_or(LevelFilter::INFO);
     let filter = Targets::new().with_default(level.min(LevelFilter::WARN));
+    // openraft warns of every message that fails or arrives late, even to a member that has yet to
+    // start, and prints its internal types. The node logs the causes itself.
     Ok(filter
+        .with_target("openraft", level.min(LevelFilter::ERROR))
+        .with_target(
+            "openraft::replication::snapshot_transmitter",
+            LevelFilter::OFF,
+        )
         .with_targets(OWN_CRATES.map(|name| (name, level)))
         .with_target(AUDIT, level.max(LevelFilter::INFO))
         .with_targets(given))
@@ -437,6 +443,16 @@ mod tests {
             );
         }
         assert!(parse_filter("verbose").is_err() && parse_filter("raft=loud").is_err());
+    }
+
+    #[test]
+    fn openraft_logs_only_errors_unless_the_filter_names_it() {
+        let events = || {
+            tracing::warn!(target: "openraft::core::heartbeat::worker", "no heartbeat");
+            tracing::error!(target: "openraft::core::raft_core", "storage error");
+        };
+        assert_eq!(logged(Format::Text, "debug", 9, events).0.len(), 1);
+        assert_eq!(logged(Format::Text, "openraft=warn", 9, events).0.len(), 2);
     }
 
     #[test]

@@ -183,6 +183,15 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Pipeline<S> {
             _ => return Poll::Pending,
         };
         self.in_flight.pop_front();
+        // The transport logs a link that is missing or broken.
+        if let Err(error) = &response
+            && matches!(
+                error.kind(),
+                io::ErrorKind::TimedOut | io::ErrorKind::InvalidData
+            )
+        {
+            tracing::warn!(%error, "cannot replicate to member {}: see that member's log", self.member);
+        }
         if !matches!(response, Ok(AppendEntriesResponse::Success)) {
             self.stop();
         }
