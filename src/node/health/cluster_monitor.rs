@@ -22,6 +22,9 @@ use crate::telemetry::metrics::{ClusterStats, DriveStats, StatsRegistry};
 /// For this long after the monitor starts, the verdict is not logged: the links and the drives'
 /// checks are not complete yet.
 const START_GRACE: Duration = Duration::from_secs(5);
+/// The verdict WARN is logged once it has lasted this long. A node that joins or restarts causes it
+/// for a moment, while it checks its drives.
+const WARNING_DELAY: Duration = Duration::from_secs(10);
 /// The timeout of reading the scrub's progress.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -65,6 +68,7 @@ impl ClusterMonitor {
     pub async fn run(self, local_status: impl Fn() -> Status) {
         let cluster = &self.peers.cluster;
         let started = now();
+        let mut healthy_at = started;
         let mut logged_checks = BTreeSet::new();
         let mut logged_faults = BTreeMap::new();
         let mut scrub_finished_ms = None;
@@ -84,7 +88,12 @@ impl ClusterMonitor {
                 ..cluster_stats(&status)
             });
             log_drive_faults(cluster, &mut logged_faults);
-            if started.elapsed() > START_GRACE {
+            let severity = status.health.status();
+            if severity == Severity::Ok {
+                healthy_at = now();
+            }
+            let may_pass = severity == Severity::Warn && healthy_at.elapsed() < WARNING_DELAY;
+            if started.elapsed() > START_GRACE && !may_pass {
                 log_verdict(&status.health, &mut logged_checks);
             }
             sleep(REPORT_INTERVAL).await;

@@ -367,10 +367,16 @@ impl PeerPool {
         let record = self.roster.borrow().members().get(&member).cloned();
         let record = record.unwrap_or_default();
         let name = &record.name;
-        if record.state() == MemberState::Joining
-            && error.kind() == io::ErrorKind::ConnectionRefused
-        {
-            tracing::info!("the new member {name} does not listen at {address} yet");
+        // A node with --peer has the certificate of discovery until it has joined, and then reopens its port.
+        let is_starting = matches!(
+            error.kind(),
+            io::ErrorKind::ConnectionRefused
+                | io::ErrorKind::ConnectionReset
+                | io::ErrorKind::UnexpectedEof
+                | io::ErrorKind::InvalidData
+        );
+        if record.state() == MemberState::Joining && is_starting {
+            tracing::info!(%error, "the new member {name} does not serve at {address} yet");
         } else {
             tracing::warn!("cannot connect to member {member} ({name}) at {address}: {error}");
         }
