@@ -1,6 +1,6 @@
-//! Lints the sources for problems that reviews miss: long files and functions, imports against the crate layering,
-//! stray debug prints, `unsafe` outside the allowed modules, directories missing from the code map, unused files, and
-//! machine-specific paths. Each detector is tested below on small inputs, to prove that it can fail.
+//! Lints the sources for problems that clippy does not find: long files, imports against the crate layering, `unsafe` outside
+//! the allowed modules, directories missing from the code map, unused files, and machine-specific paths. Each detector is
+//! tested below on small inputs, to prove that it can fail.
 
 mod oneof;
 mod structure;
@@ -9,9 +9,6 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const FILE_LINES_MAX: usize = 800;
-const FUNCTION_LINES_MAX: usize = 100;
-/// Maximum number of lines between an `unsafe` and the SAFETY line above it.
-const SAFETY_LINES_ABOVE: usize = 8;
 /// The modules of `engine` that `raft` may use; capitalised names are the crate's root re-exports.
 const ENGINE_FOR_RAFT: [&str; 14] = [
     "io",
@@ -36,15 +33,6 @@ const UNSAFE_ALLOWED: [&str; 5] = [
     "engine/buf",
     "engine/kernels",
     "engine/crypto",
-];
-const STRAY: [&str; 7] = [
-    "println!",
-    "eprintln!",
-    "print!",
-    "eprint!",
-    "dbg!",
-    "todo!",
-    "unimplemented!",
 ];
 
 /// One file: its path relative to the repository, its text, and the text with comments and literals blanked.
@@ -226,63 +214,17 @@ fn line_of(code: &str, at: usize) -> usize {
         + 1
 }
 
+/// Reports each use of `word` in a source file.
+fn uses(source: &Source, word: &str, rule: &str) -> Vec<String> {
+    let report = |at| format!("{}:{}: {rule}", source.path, line_of(&source.code, at));
+    words(&source.code, word).into_iter().map(report).collect()
+}
+
 fn long_file(source: &Source) -> Vec<String> {
     let lines = source.text.lines().count();
     let found = (lines > FILE_LINES_MAX)
         .then(|| format!("{}: {lines} lines, more than {FILE_LINES_MAX}", source.path));
     found.into_iter().collect()
-}
-
-fn long_functions(source: &Source) -> Vec<String> {
-    let bytes = source.code.as_bytes();
-    let mut found = Vec::new();
-    for at in words(&source.code, "fn") {
-        let Some(open) = body_start(bytes, at) else {
-            continue;
-        };
-        let mut depth = 0_usize;
-        for (offset, byte) in bytes[open..].iter().enumerate() {
-            depth = match byte {
-                b'{' => depth + 1,
-                b'}' => depth - 1,
-                _ => depth,
-            };
-            if depth == 0 {
-                let first = line_of(&source.code, at);
-                let last = line_of(&source.code, open + offset);
-                let lines = last - first + 1;
-                if lines > FUNCTION_LINES_MAX {
-                    found.push(format!(
-                        "{}:{first}: a function of {lines} lines, more than {FUNCTION_LINES_MAX}",
-                        source.path
-                    ));
-                }
-                break;
-            }
-        }
-    }
-    found
-}
-
-/// Returns the start of the body of the function at `at`; `None` for a bodiless declaration or a function pointer type.
-fn body_start(bytes: &[u8], at: usize) -> Option<usize> {
-    let mut brackets = 0_i32;
-    let mut named = false;
-    for (offset, &byte) in bytes[at + 2..].iter().enumerate() {
-        match byte {
-            b'(' if !named => return None,
-            b'(' | b'[' => brackets += 1,
-            b')' | b']' => brackets -= 1,
-            b'{' if brackets == 0 => return Some(at + 2 + offset),
-            b';' if brackets == 0 => return None,
-            b if is_word_byte(b) => named = true,
-            _ => {}
-        }
-        if brackets < 0 {
-            return None;
-        }
-    }
-    None
 }
 
 /// The first segments of all paths into crate `name`: of `name::a::b` it is `a`, of `name::{a::b, c}` both `a` and `c`.
@@ -378,58 +320,15 @@ fn wrong_imports(source: &Source) -> Vec<String> {
     found
 }
 
-/// Reports debug macros. A print macro is exempt if an `allow(clippy::print_...)` precedes it in the file.
-fn stray_prints(source: &Source) -> Vec<String> {
-    let mut found = Vec::new();
-    for word in STRAY {
-        let to_stderr = word.starts_with('e');
-        let lint = if to_stderr {
-            "allow(clippy::print_stderr"
-        } else {
-            "allow(clippy::print_stdout"
-        };
-        let allowed_from = source.text.find(lint).filter(|_| word.contains("print"));
-        for at in words(&source.code, word) {
-            if allowed_from.is_none_or(|from| at < from) {
-                found.push(format!(
-                    "{}:{}: stray {word}",
-                    source.path,
-                    line_of(&source.code, at)
-                ));
-            }
-        }
-    }
-    found
-}
-
 fn unsafe_out_of_place(source: &Source) -> Vec<String> {
-    let lines: Vec<&str> = source.text.lines().collect();
-    let mut found = Vec::new();
-    for at in words(&source.code, "unsafe") {
-        let line = line_of(&source.code, at);
-        if !UNSAFE_ALLOWED
-            .iter()
-            .any(|place| source.path.starts_with(place))
-        {
-            found.push(format!(
-                "{}:{line}: unsafe outside {}",
-                source.path,
-                UNSAFE_ALLOWED.join(", ")
-            ));
-            continue;
-        }
-        let next = source.code[at + "unsafe".len()..].trim_start();
-        let above = &lines[line.saturating_sub(1 + SAFETY_LINES_ABOVE)..line];
-        if (next.starts_with('{') || next.starts_with("impl"))
-            && !above.iter().any(|l| l.contains("SAFETY"))
-        {
-            found.push(format!(
-                "{}:{line}: unsafe without a SAFETY line",
-                source.path
-            ));
-        }
+    if UNSAFE_ALLOWED
+        .iter()
+        .any(|place| source.path.starts_with(place))
+    {
+        return Vec::new();
     }
-    found
+    let rule = format!("unsafe outside {}", UNSAFE_ALLOWED.join(", "));
+    uses(source, "unsafe", &rule)
 }
 
 /// Reports machine-specific paths. The patterns are concatenated, so that this file does not match them.
@@ -556,22 +455,12 @@ fn no_file_is_too_long() {
 }
 
 #[test]
-fn no_function_is_too_long() {
-    check_all(long_functions);
-}
-
-#[test]
 fn imports_go_one_way() {
     check_all(wrong_imports);
 }
 
 #[test]
-fn no_debug_print_was_left() {
-    check_all(stray_prints);
-}
-
-#[test]
-fn unsafe_is_only_in_allowed_modules_and_has_a_safety_comment() {
+fn unsafe_is_only_in_allowed_modules() {
     check_all(unsafe_out_of_place);
 }
 
@@ -625,25 +514,9 @@ mod detectors {
     }
 
     #[test]
-    fn detect_long_files_and_functions() {
+    fn detect_long_files() {
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(800)), 0);
         assert_eq!(count(long_file, "a.rs", &"x\n".repeat(801)), 1);
-        let function = |lines: usize| {
-            format!(
-                "fn a(b: [u8; 4]) -> C {{\n{}}}\nfn d();\n",
-                "x;\n".repeat(lines - 2)
-            )
-        };
-        assert_eq!(count(long_functions, "a.rs", &function(100)), 0);
-        assert_eq!(count(long_functions, "a.rs", &function(101)), 1);
-        assert_eq!(
-            count(
-                long_functions,
-                "a.rs",
-                "struct A { f: fn(u8) -> u8 }\nfn b() { \"}\" }"
-            ),
-            0
-        );
     }
 
     #[test]
@@ -681,63 +554,14 @@ mod detectors {
     }
 
     #[test]
-    fn detect_stray_prints_and_unsafe() {
-        assert_eq!(
-            count(
-                stray_prints,
-                "s3/a.rs",
-                "fn f() { dbg!(1); println!(); eprint!(); }"
-            ),
-            3
-        );
-        assert_eq!(
-            count(
-                stray_prints,
-                "s3/a.rs",
-                "#[allow(clippy::print_stderr)]\nfn f() { eprintln!() }"
-            ),
-            0
-        );
-        assert_eq!(
-            count(
-                stray_prints,
-                "s3/a.rs",
-                "#[allow(clippy::print_stderr)]\nfn f() { println!() }"
-            ),
-            1
-        );
-        assert_eq!(
-            count(stray_prints, "s3/a.rs", "// dbg!\nwriteln!(out, \"todo!\")"),
-            0
-        );
-        assert_eq!(
-            count(unsafe_out_of_place, "s3/a.rs", "fn f() { unsafe { g() } }"),
-            1
-        );
-        assert_eq!(
-            count(
-                unsafe_out_of_place,
-                "s3/a.rs",
-                "#![forbid(unsafe_code)] // unsafe"
-            ),
-            0
-        );
-        assert_eq!(
-            count(
-                unsafe_out_of_place,
-                "engine/buf/a.rs",
-                "fn f() { unsafe { g() } }"
-            ),
-            1
-        );
-        assert_eq!(
-            count(
-                unsafe_out_of_place,
-                "engine/buf/a.rs",
-                "// SAFETY: g is pure.\nunsafe { g() }"
-            ),
-            0
-        );
+    fn detect_unsafe_out_of_place() {
+        for (path, text, expected) in [
+            ("s3/a.rs", "fn f() { unsafe { g() } }", 1),
+            ("s3/a.rs", "#![forbid(unsafe_code)] // unsafe", 0),
+            ("engine/buf/a.rs", "fn f() { unsafe { g() } }", 0),
+        ] {
+            assert_eq!(count(unsafe_out_of_place, path, text), expected, "{text}");
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Source, assert_none, check_all, line_of, rust_sources, segments_used, words};
+use super::{Source, assert_none, check_all, rust_sources, segments_used, uses};
 
 /// Returns the top-level modules of the crate in `directory` that import themselves through other modules. Test code does
 /// not count.
@@ -49,12 +49,6 @@ fn modules_in_cycles(sources: &[Source], directory: &str) -> Vec<String> {
         )
     };
     imports.keys().filter(reaches_itself).map(report).collect()
-}
-
-/// Reports each use of `word` in a source file.
-fn uses(source: &Source, word: &str, rule: &str) -> Vec<String> {
-    let report = |at| format!("{}:{}: {rule}", source.path, line_of(&source.code, at));
-    words(&source.code, word).into_iter().map(report).collect()
 }
 
 fn path_attributes(source: &Source) -> Vec<String> {
