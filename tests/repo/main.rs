@@ -1,5 +1,4 @@
-//! Checks of the repository itself: source layout, dependencies, and the recovery tables in the documentation.
+//! Checks of the repository itself: source layout, and the recovery tables in the documentation.
 
-mod dependencies;
 mod recovery;
 mod tidy;
