@@ -173,14 +173,18 @@ fn builder(settings: &Settings) -> Result<ClientBuilder, String> {
         builder = builder.tls_config(tls_client::config(ca)?);
     }
     let credentials = Credentials::new(settings.user.clone(), settings.password.clone());
-    Ok(
-        match SaslMechanism::try_from(settings.sasl).unwrap_or_default() {
-            SaslMechanism::None => builder,
-            SaslMechanism::Plain => builder.sasl_config(SaslConfig::Plain(credentials)),
-            SaslMechanism::ScramSha256 => builder.sasl_config(SaslConfig::ScramSha256(credentials)),
-            SaslMechanism::ScramSha512 => builder.sasl_config(SaslConfig::ScramSha512(credentials)),
-        },
-    )
+    let mechanism = SaslMechanism::try_from(settings.sasl).map_err(|_| {
+        format!(
+            "this node does not know the SASL mechanism {}: upgrade it",
+            settings.sasl
+        )
+    })?;
+    Ok(match mechanism {
+        SaslMechanism::None => builder,
+        SaslMechanism::Plain => builder.sasl_config(SaslConfig::Plain(credentials)),
+        SaslMechanism::ScramSha256 => builder.sasl_config(SaslConfig::ScramSha256(credentials)),
+        SaslMechanism::ScramSha512 => builder.sasl_config(SaslConfig::ScramSha512(credentials)),
+    })
 }
 
 /// Writes a batch to all partitions at the same time.

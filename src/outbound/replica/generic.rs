@@ -26,22 +26,32 @@ struct Object {
 }
 
 impl Object {
-    fn of(headers: &HeaderMap) -> Object {
+    /// Reads the response to a HEAD. A guess at its size or time could have a newer object replaced.
+    fn of(headers: &HeaderMap) -> Result<Object> {
         let text = |name| header(headers, name).unwrap_or_default();
-        Object {
+        let size = text("content-length").parse().ok();
+        let modified_s = parse_http_date(text("last-modified").as_bytes());
+        let (Some(size), Some(modified_s)) = (size, modified_s) else {
+            return Err(Failure::Invalid(
+                "the replica has described an object without a valid Content-Length or \
+                 Last-Modified: check any proxy in front of it"
+                    .to_owned(),
+            ));
+        };
+        Ok(Object {
             version: Version {
                 id: header(headers, "x-amz-version-id")
                     .unwrap_or(NULL)
                     .to_owned(),
-                modified_ms: parse_http_date(text("last-modified").as_bytes()).unwrap_or(0) * 1000,
-                size: text("content-length").parse().unwrap_or(0),
+                modified_ms: modified_s * 1000,
+                size,
                 etag: text("etag").trim_matches('"').to_owned(),
                 ..Version::default()
             },
             original: Bytes16::from_hex(text(ORIGINAL_ID_HEADER)),
             lacks_encryption: headers.contains_key(ENCRYPTED_HEADER)
                 && !headers.contains_key(ENCRYPTION),
-        }
+        })
     }
 
     fn is_copy_of(&self, original: &VersionSummary) -> bool {
@@ -57,9 +67,9 @@ impl Object {
 }
 
 /// Whether the headers of an object of the replica are those of a version's copy.
-pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> bool {
-    let object = Object::of(headers);
-    object.is_copy_of(original) || object.has_bytes_of(original)
+pub(super) fn describes_copy(headers: &HeaderMap, original: &VersionSummary) -> Result<bool> {
+    let object = Object::of(headers)?;
+    Ok(object.is_copy_of(original) || object.has_bytes_of(original))
 }
 
 /// The end of a key's history at the replica.
@@ -93,7 +103,7 @@ impl Key<'_> {
         };
         Ok(Object {
             version: version.clone(),
-            ..Object::of(&headers)
+            ..Object::of(&headers)?
         })
     }
 
@@ -101,7 +111,7 @@ impl Key<'_> {
     fn top(&self, absence: Absence) -> Result<Top> {
         match self.replica.head(self.key, None, absence)? {
             Head::Object(headers) => {
-                let object = Some(Object::of(&headers));
+                let object = Some(Object::of(&headers)?);
                 return Ok(Top {
                     object,
                     marker: None,
@@ -242,4 +252,26 @@ pub(super) fn delete(
         replica.delete((key.key, copy), None)?;
     }
     Ok(!copies.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_needs_a_size_and_a_time() {
+        let mut headers = HeaderMap::new();
+        headers.insert("content-length", "7".parse().unwrap());
+        headers.insert(
+            "last-modified",
+            "Thu, 01 Jan 1970 00:00:05 GMT".parse().unwrap(),
+        );
+        let version = Object::of(&headers).unwrap().version;
+        assert_eq!((version.size, version.modified_ms), (7, 5000));
+        for name in ["content-length", "last-modified"] {
+            let mut incomplete = headers.clone();
+            incomplete.remove(name);
+            assert!(Object::of(&incomplete).is_err(), "{name}");
+        }
+    }
 }

@@ -184,7 +184,7 @@ impl Site for S3Site {
                     header(&headers, "x-amz-version-id") == Some(&version.public_id())
                 }
                 ReplicaKind::Versioned | ReplicaKind::Unversioned => {
-                    generic::describes_copy(&headers, &version)
+                    generic::describes_copy(&headers, &version)?
                 }
             })
         })
