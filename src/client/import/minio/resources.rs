@@ -24,8 +24,18 @@ impl Resources {
         }
     }
 
+    /// Returns the resources that match one of the patterns; `None` if there are none.
+    pub(super) fn matching(patterns: BTreeSet<String>) -> Option<Resources> {
+        Resources::new(patterns, false)
+    }
+
+    /// Returns the resources that match none of the patterns; `None` if there are none.
+    pub(super) fn except(patterns: BTreeSet<String>) -> Option<Resources> {
+        Resources::new(patterns, true)
+    }
+
     /// Returns these resources in a form that a policy can state; `None` if there are none.
-    pub(super) fn new(patterns: BTreeSet<String>, is_negated: bool) -> Option<Resources> {
+    fn new(patterns: BTreeSet<String>, is_negated: bool) -> Option<Resources> {
         let matches_all = patterns.contains("*");
         if !matches_all && !patterns.is_empty() {
             return Some(Resources {

@@ -194,8 +194,7 @@ impl Rights {
         for scope in allows.iter().filter(|scope| scope.is_plain()) {
             patterns.extend(scope.resources.patterns.iter().cloned());
         }
-        let is_negated = true;
-        let Some(outside) = Resources::new(patterns, is_negated) else {
+        let Some(outside) = Resources::except(patterns) else {
             return;
         };
         self.denies
@@ -360,8 +359,7 @@ fn merge(scopes: &[Scope]) -> BTreeSet<Scope> {
         }
     }
     for (conditions, patterns) in patterns_by_conditions {
-        let is_negated = false;
-        merged.extend(Resources::new(patterns, is_negated).map(|resources| Scope {
+        merged.extend(Resources::matching(patterns).map(|resources| Scope {
             conditions: conditions.clone(),
             resources,
         }));
