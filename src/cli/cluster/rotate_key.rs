@@ -33,7 +33,7 @@ pub fn run(connection: &Connection, out: Out<'_>) -> Result<()> {
             print_line(
                 out,
                 format_args!(
-                    "{pending_blobs} blobs still needed the old key {} at the last scan",
+                    "{pending_blobs} objects and parts still needed the old key {} at the last scan",
                     state.retiring_key
                 ),
             )?;

@@ -1,6 +1,6 @@
 //! Copies one version. A multipart object is copied with the same parts, which gives it the same ETag.
 //!
-//! The bytes are compared with the source's ETag before the commit. An encrypted object's ETag is no digest of its bytes: then
+//! The bytes are compared with the source's ETag before the commit. An encrypted object's ETag is not a digest of its bytes: then
 //! only their length is compared with the source, and their MD5 with the one that the target computes. If an ETag only
 //! looks like a digest, two reads of the source must agree.
 
@@ -59,7 +59,7 @@ const EXPECT_BYTES: u64 = 256 << 10;
 /// A transfer reads at most this many bytes at a time, so that each of many transfers keeps moving under a limit on bandwidth.
 const PIECE_BYTES: usize = 64 << 10;
 
-const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is no digest of its bytes: either the source computes none, as \
+const OPAQUE_ETAG: &str = "two reads of it agree, but its ETag is not a digest of its bytes: either the source computes none, as \
                            MinIO with --no-compat, or the object is damaged there";
 
 /// Splits an ETag into its digest and its number of parts.

@@ -1,5 +1,5 @@
 //! A bucket of an S3 server: its requests, its open uploads, and a second read of a version, which tells bytes that were
-//! damaged on their way from an ETag that is no digest of them.
+//! damaged on their way from an ETag that is not a digest of them.
 
 use std::io::Read;
 use std::ops::Range;

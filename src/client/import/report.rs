@@ -16,7 +16,7 @@ pub enum Event {
     CountEnded,
     /// The work on a key has ended. It has this many versions, and this many of their bytes were not sent.
     KeyEnded { versions: u64, unsent_bytes: u64 },
-    /// Something that the operator should know, but that is no difference.
+    /// Something that the operator should know, but that is not a difference.
     Note(String),
     /// A server has given a definite response.
     Responded,

@@ -1,4 +1,4 @@
-//! Keeps an import from harming a bucket of Hamster that has a life of its own, and from being harmed by it.
+//! Keeps an import from harming a destination bucket that is already in use, and from being harmed by it.
 //!
 //! Such a bucket's policy could publish the copies, and its lifecycle rules expire them at once, because they keep their age.
 //! Its own objects could be replaced, or come under the source's settings. The import keeps no state, so it takes a bucket for

@@ -141,7 +141,7 @@ pub trait Sink {
     /// Delivers messages in order, and ends when the receiver has accepted all of them.
     fn deliver(&self, messages: Vec<Message>) -> BoxedLocal<Result<(), SinkError>>;
 
-    /// Delivers a document that is no notification.
+    /// Delivers a document that is not a notification.
     fn deliver_test(&self, document: String) -> BoxedLocal<Result<(), SinkError>>;
 }
 

@@ -85,7 +85,7 @@ impl Job for Trim {
             match self.trim(&state).await {
                 Ok(true) => next = Next::Continue,
                 Ok(false) => {}
-                // An election or a lost quorum is no fault of this job, and health reports it.
+                // An election or a lost quorum is not this job's fault, and health reports it.
                 Err(
                     error @ (raft::Error::Unavailable(_)
                     | raft::Error::OutcomeUnknown

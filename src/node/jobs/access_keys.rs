@@ -206,7 +206,7 @@ impl Job for KeyUse {
                 .collect();
             match self.record(&names).await {
                 Ok(()) => {}
-                // An election or a lost quorum is no fault of this job, and health reports it. The names stay pending.
+                // An election or a lost quorum is not this job's fault, and health reports it. The names stay pending.
                 Err(
                     error @ (raft::Error::Unavailable(_)
                     | raft::Error::OutcomeUnknown

@@ -129,7 +129,7 @@ impl Job for IdentityUpdater {
         if !state.is_requested {
             return Ok(Next::Idle);
         }
-        // `status` reports a lost quorum, so it is no error of this job.
+        // `status` reports a lost quorum, so it is not an error of this job.
         if metadata.read_barrier().await.is_err() {
             return Ok(Next::Wait);
         }

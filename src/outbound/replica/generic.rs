@@ -206,7 +206,7 @@ pub(super) fn copy(task: &CopyTask<'_>) -> Result<bool> {
     Ok(true)
 }
 
-/// Like [`CopyTask::update`], but a server without tags is no failure.
+/// Like [`CopyTask::update`], but a server without tags is not a failure.
 fn update(task: &CopyTask<'_>, copy: &Object) -> Result<bool> {
     let is_changed = match task.update(&copy.version) {
         Err(failure) if failure.status() == Some(501) && task.record.lock.is_none() => false,

@@ -199,7 +199,7 @@ impl Server {
     fn settings(&self) -> Result<&S3Server, String> {
         match &self.target.record.server {
             Some(TargetServer::S3(settings)) => Ok(settings),
-            _ => Err("the target is no S3 server".to_owned()),
+            _ => Err("the target is not an S3 server".to_owned()),
         }
     }
 

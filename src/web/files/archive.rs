@@ -251,7 +251,7 @@ impl Source {
         match response.status() {
             StatusCode::OK => Ok(Ok(response)),
             status if status.is_client_error() => {
-                // A key that has been revoked is no reason to go on without the object.
+                // The archive must not go on without the object because its key was revoked.
                 self.app
                     .verify_login(&self.original, self.login.clone())
                     .await?;

@@ -412,7 +412,7 @@ def test_etags_that_are_no_digests_are_reported_once(lab):
         s3.upload_fileobj(io.BytesIO(body), BUCKET, key)
     target.does("tune", "--default-cors", "*")
     _, findings = run_import(minio, target)
-    assert {it["key"] for it in findings if "is no digest" in it["reason"]} == set(objects)
+    assert {it["key"] for it in findings if "is not a digest" in it["reason"]} == set(objects)
     target.check(objects)
     totals, findings = run_import(minio, target)
     assert (totals["unchanged"], findings) == (4, [])

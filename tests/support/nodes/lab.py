@@ -212,7 +212,7 @@ class Member(Server):
         return self.log_path.read_text(errors="replace")
 
     def import_user(self):
-        """Gives a new cluster the restricted key: it is no administrator, and its policy allows the S3 actions."""
+        """Gives a new cluster the restricted key: it is a non-admin key, and its policy allows the S3 actions."""
         access_key, secret_key = USER_CREDENTIALS
         with tempfile.TemporaryDirectory() as folder:
             secret_file = pathlib.Path(folder, "secret")

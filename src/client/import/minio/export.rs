@@ -106,7 +106,7 @@ impl Export {
     /// Reads the archive. Its policies will name the renamed buckets by their new names.
     ///
     /// # Errors
-    /// It is no ZIP archive, or one of its files is missing or cannot be parsed.
+    /// It is not a ZIP archive, or one of its files is missing or cannot be parsed.
     pub fn read(archive: impl Read + Seek, renames: Vec<Rename>) -> Result<Export, String> {
         let mut archive = ZipArchive::new(archive).map_err(|error| error.to_string())?;
         Ok(Export {

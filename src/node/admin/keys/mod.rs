@@ -466,7 +466,7 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
     }
     if key.pairs.len() > KEY_PAIRS_MAX {
         return Err(invalid(format!(
-            "the key has reached the limit of {KEY_PAIRS_MAX} working pairs: wait until a grace \
+            "the key has reached the limit of {KEY_PAIRS_MAX} working secrets: wait until a grace \
              period ends, or omit --grace"
         )));
     }

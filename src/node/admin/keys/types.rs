@@ -156,7 +156,7 @@ pub struct KeyReport {
     /// The policy that `read` and `write` stand for.
     #[prost(string, optional, tag = "12")]
     pub shorthand_policy: Option<String>,
-    /// The key's earlier pairs that still work, newest first.
+    /// The key's earlier credentials that still work, newest first.
     #[prost(message, repeated, tag = "13")]
     pub previous: Vec<PreviousPair>,
     /// The issuer of a role.
@@ -186,10 +186,10 @@ pub struct KeyReport {
 /// Credentials in their grace period.
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
 pub struct PreviousPair {
-    /// Their access key id.
+    /// The access key id.
     #[prost(string, tag = "1")]
     pub access_key_id: String,
-    /// When they stop working, ISO 8601.
+    /// When the credentials stop working, ISO 8601.
     #[prost(string, tag = "2")]
     pub expires: String,
 }

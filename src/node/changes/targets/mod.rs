@@ -39,7 +39,7 @@ pub struct TargetRequest {
     /// The CA certificates for the server's TLS, PEM; empty for those of the system.
     #[prost(string, optional, tag = "6")]
     pub ca: Option<String>,
-    /// The buckets whose notifications may be sent here by keys that are no administrators; `*` stands for all.
+    /// The buckets whose notifications may be sent here by non-admin keys; `*` stands for all.
     #[prost(string, repeated, tag = "7")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub open_to: Vec<String>,
