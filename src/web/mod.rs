@@ -66,7 +66,6 @@ const CONTENT_SECURITY_POLICY: &str = "\
 
 /// The inputs of [`start`].
 pub(crate) struct Port {
-    /// The addresses of the node's ports.
     pub addresses: Addresses,
     /// TLS of the admin port, if it is on.
     pub tls: Option<Arc<FileTls>>,

@@ -101,8 +101,8 @@ pub struct Joined {
 
 /// A validated join request that has not been committed yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct Candidate {
-    /// Its id.
     pub node: NodeId,
     /// Its public key (Ed25519).
     pub key: Vec<u8>,
@@ -118,13 +118,10 @@ pub struct Candidate {
     pub force: bool,
     /// The address that other nodes connect to.
     pub address: String,
-    /// Its name.
     pub name: String,
     /// Its host label.
     pub host: String,
-    /// Its zone.
     pub zone: String,
-    /// Its capacity.
     pub capacity_bytes: u64,
     /// Whether the node is already a member and asks to be readmitted.
     pub readmit: bool,

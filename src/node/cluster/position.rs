@@ -12,11 +12,10 @@ use raft::state::record::{RecoveryRecord, SettingsRecord};
 
 /// Identifies an entry of the Raft log. Later entries compare as greater. Field numbers are frozen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct LogEntry {
-    /// Its term.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Its index.
     #[prost(uint64, tag = "2")]
     pub index: u64,
 }

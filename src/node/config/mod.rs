@@ -41,6 +41,7 @@ pub const REGION: &str = "us-east-1";
 
 /// The options of `serve`. The default is `serve` without flags.
 #[derive(Debug, Clone)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct Config {
     /// The node's data directory.
     pub data_dir: PathBuf,
@@ -78,9 +79,7 @@ pub struct Config {
     pub website_tls: Option<TlsFiles>,
     /// Certificate and key of the admin port.
     pub admin_tls: Option<TlsFiles>,
-    /// The event log.
     pub event_log: event_log::Settings,
-    /// The access log.
     pub access_log: AccessLog,
     /// The repair rate in bytes per second while the cluster sets none; `None` derives it from the number of cores.
     pub repair_rate: Option<u64>,

@@ -55,6 +55,7 @@ const ID_BYTES_MAX: usize = 128;
 
 /// One finished request.
 #[derive(Clone, Debug)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct Entry<'a> {
     /// When it finished, milliseconds since 1970.
     pub unix_ms: u64,
@@ -70,9 +71,7 @@ pub struct Entry<'a> {
     pub query: &'a [u8],
     /// The S3 operation, once it is known.
     pub operation: Option<&'a str>,
-    /// The bucket.
     pub bucket: Option<&'a str>,
-    /// The key.
     pub key: Option<&'a str>,
     /// The HTTP status of the reply.
     pub status: u16,
@@ -84,7 +83,6 @@ pub struct Entry<'a> {
     pub bytes_out: u64,
     /// The time from the head to the last byte of the reply.
     pub duration: Duration,
-    /// The user agent.
     pub user_agent: Option<&'a str>,
     /// The access key id that signed, once it is verified.
     pub access_key_id: Option<&'a str>,
@@ -96,7 +94,6 @@ pub struct Entry<'a> {
     pub version_id: Option<&'a str>,
     /// The source of a copy, as `bucket/key`.
     pub copy_source: Option<&'a str>,
-    /// The version of that source.
     pub copy_source_version_id: Option<&'a str>,
     /// Whether the request asked to bypass retentions in governance mode.
     pub bypasses_governance: bool,

@@ -81,14 +81,13 @@ pub enum Omission {
 }
 
 /// The key that replaces an account.
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct PlannedKey {
-    /// Its secret.
     pub secret: Zeroizing<String>,
     /// Whether it is an admin key, which then has no policy.
     pub is_admin: bool,
     /// Its policy, if it has any rights.
     pub policy: Option<String>,
-    /// Whether it is disabled.
     pub is_disabled: bool,
     /// When it expires, milliseconds since 1970.
     pub expires_ms: Option<u64>,

@@ -13,6 +13,7 @@ use super::{JobStats, StatsRegistry};
 
 /// The cluster's health as this node sees it without asking its peers.
 #[derive(Clone, Debug, Default)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
 pub struct ClusterStats {
     /// The verdict: 0 for OK, 1 for WARN, 2 for ERROR.
     pub health: i32,
@@ -20,13 +21,11 @@ pub struct ClusterStats {
     pub checks: BTreeMap<String, i32>,
     /// The tolerated failures, by domain.
     pub tolerates: Vec<(&'static str, u32)>,
-    /// This node's drives.
     pub drives: Vec<DriveStats>,
     /// When this node last completed a scrub pass, milliseconds since 1970.
     pub scrub_finished_ms: Option<u64>,
     /// The time that a pass of the continuous scrub should take.
     pub scrub_interval: Duration,
-    /// The cluster's generation.
     pub generation: u32,
     /// The number of members.
     pub members: usize,
