@@ -497,7 +497,7 @@ def test_status_names_the_cause_first_and_suits_its_terminal(lab):
     node.shows(lambda status: [finding["status"] for finding in status["health"]["findings"]].count("ERROR") == 1)
     assert f"{node.name}/1 " in node.does("status", "--cores") and f"{node.name}/1 " not in node.does("status")
     assert f"{node.name}/1 " not in node.does("status", "--cores", lab.leader().name)
-    assert node.verb("status", "--cores", "nobody")[0] == 2
+    assert node.run_command("status", "--cores", "nobody")[0] == 2
     assert "\x1b[1;31mERROR\x1b[0m" in in_terminal(node, "status", until_text="tolerates")
     assert "\x1b" not in in_terminal(node, "status", until_text="tolerates", NO_COLOR="1")
     frame = in_terminal(node, "status", "--watch", until_text="\x1b[J", rows=20, columns=60)
