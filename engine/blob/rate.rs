@@ -1,8 +1,9 @@
 //! Limits the bandwidth of a background job, across all cores of a node.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::io::{self, Instant};
 
@@ -77,7 +78,10 @@ impl RateLimiter {
 
     /// Waits until `bytes` more may be transferred. The bytes count even if the future is dropped.
     pub async fn acquire(&self, bytes: usize) {
-        let ticket = self.queue().join(bytes, self.positive_rate(), io::now());
+        let ticket = self
+            .queue
+            .lock()
+            .join(bytes, self.positive_rate(), io::now());
         while let Some(delay) = self.delay(ticket) {
             io::sleep(delay.clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
         }
@@ -88,7 +92,10 @@ impl RateLimiter {
         if self.rate() == 0 {
             return;
         }
-        let ticket = self.queue().join(bytes, self.positive_rate(), io::now());
+        let ticket = self
+            .queue
+            .lock()
+            .join(bytes, self.positive_rate(), io::now());
         while self.rate() > 0
             && let Some(delay) = self.delay(ticket)
         {
@@ -97,15 +104,13 @@ impl RateLimiter {
     }
 
     fn delay(&self, ticket: f64) -> Option<Duration> {
-        self.queue().delay(ticket, self.positive_rate(), io::now())
+        self.queue
+            .lock()
+            .delay(ticket, self.positive_rate(), io::now())
     }
 
     fn positive_rate(&self) -> f64 {
         self.rate().max(1) as f64
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

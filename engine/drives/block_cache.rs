@@ -8,10 +8,11 @@
 
 use std::hash::BuildHasher;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crossbeam::utils::CachePadded;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::FixedState;
 use crate::frame::blocks_of;
@@ -133,7 +134,7 @@ impl BlockCache {
 
     fn section(&self, hash: u64) -> MutexGuard<'_, Section> {
         let section = &self.sections[(hash >> 32) as usize % self.sections.len()];
-        section.lock().unwrap_or_else(PoisonError::into_inner)
+        section.lock()
     }
 }
 

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::ids::{DataId, FixedState};
 use crate::io::{Instant, now};
@@ -27,10 +27,6 @@ pub struct UnconfirmedShard {
     pub data_id: DataId,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// For each shard, its partition and the time at which its write ended.
 type Table = HashMap<(DriveId, DataId), (Partition, Option<Instant>), FixedState>;
 
@@ -41,7 +37,7 @@ pub struct Arrivals([Mutex<Table>; TABLES]);
 
 impl Arrivals {
     fn table(&self, data_id: DataId) -> MutexGuard<'_, Table> {
-        lock(&self.0[(FixedState.hash_one(data_id.0) >> 32) as usize % TABLES])
+        self.0[(FixedState.hash_one(data_id.0) >> 32) as usize % TABLES].lock()
     }
 
     /// Adds a shard that is about to be stored. Returns false if the table is full.
@@ -80,7 +76,7 @@ impl Arrivals {
         let mut shards = Vec::new();
         let now = now();
         for table in &self.0 {
-            for (&(drive, data_id), &(partition, ended)) in lock(table).iter() {
+            for (&(drive, data_id), &(partition, ended)) in table.lock().iter() {
                 if ended.is_some_and(|ended| now - ended >= age) {
                     shards.push(UnconfirmedShard {
                         drive,
@@ -103,7 +99,7 @@ pub struct Suspects(Mutex<BTreeMap<DriveId, BTreeSet<UnconfirmedShard>>>);
 impl Suspects {
     /// Adds a shard. Returns false if its drive's queue is full.
     pub fn add(&self, shard: UnconfirmedShard) -> bool {
-        let mut queues = lock(&self.0);
+        let mut queues = self.0.lock();
         let queue = queues.entry(shard.drive).or_default();
         let has_room = queue.len() < MAX_SUSPECTS;
         if has_room {
@@ -120,7 +116,7 @@ impl Suspects {
         after: Option<UnconfirmedShard>,
         count: usize,
     ) -> Vec<UnconfirmedShard> {
-        let queues = lock(&self.0);
+        let queues = self.0.lock();
         let Some(queue) = queues.get(&drive) else {
             return Vec::new();
         };
@@ -137,7 +133,7 @@ impl Suspects {
 
     /// Removes a shard whose state is known.
     pub fn remove(&self, shard: &UnconfirmedShard) {
-        if let Some(queue) = lock(&self.0).get_mut(&shard.drive) {
+        if let Some(queue) = self.0.lock().get_mut(&shard.drive) {
             queue.remove(shard);
         }
     }
@@ -145,7 +141,7 @@ impl Suspects {
     /// Removes and returns all shards.
     #[cfg(test)]
     pub(crate) fn take_all(&self) -> Vec<UnconfirmedShard> {
-        std::mem::take(&mut *lock(&self.0))
+        std::mem::take(&mut *self.0.lock())
             .into_values()
             .flatten()
             .collect()
@@ -153,7 +149,7 @@ impl Suspects {
 
     /// The number of shards of a drive that are waiting for verification.
     pub fn waiting_on(&self, drive: DriveId) -> usize {
-        lock(&self.0).get(&drive).map_or(0, BTreeSet::len)
+        self.0.lock().get(&drive).map_or(0, BTreeSet::len)
     }
 }
 

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::io::{Instant, now};
 use crate::placement::DriveId;
@@ -26,10 +27,7 @@ impl RecentErrors {
     /// Records that a write to a drive has returned an error.
     pub(crate) fn add(&self, drive: DriveId) {
         let expiry = now() + AVOID_FOR;
-        self.expiries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(drive, expiry);
+        self.expiries.lock().insert(drive, expiry);
         self.last_expiry.fetch_max(expiry.0, Ordering::Relaxed);
     }
 
@@ -39,7 +37,7 @@ impl RecentErrors {
         if self.last_expiry.load(Ordering::Relaxed) <= time.0 {
             return Vec::new();
         }
-        let mut expiries = self.expiries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut expiries = self.expiries.lock();
         expiries.retain(|_, expiry| *expiry > time);
         expiries.keys().copied().collect()
     }

@@ -2,7 +2,8 @@
 //! does not provide. No fallback weakens durability.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A substitute for a feature of the kernel or the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +23,7 @@ pub enum Fallback {
 /// Locks the map of enabled fallbacks. Each value gives the cause and the remedy.
 fn in_use() -> MutexGuard<'static, BTreeMap<Fallback, String>> {
     static IN_USE: Mutex<BTreeMap<Fallback, String>> = Mutex::new(BTreeMap::new());
-    IN_USE.lock().unwrap_or_else(PoisonError::into_inner)
+    IN_USE.lock()
 }
 
 impl Fallback {

@@ -5,11 +5,12 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use crossbeam::queue::ArrayQueue;
+use parking_lot::Mutex;
 
 struct Mailbox<T> {
     queue: ArrayQueue<T>,
@@ -50,18 +51,12 @@ pub fn mailboxes<T: Send>(cores: usize, capacity: usize) -> (Vec<Sender<T>>, Vec
     (0..cores).map(|_| mailbox(capacity)).unzip()
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
 impl<T> Mailbox<T> {
     fn wake_receiver(&self) {
         // Pairs with the fence in poll_recv: either we see that the receiver sleeps, or it sees our message.
         std::sync::atomic::fence(Ordering::SeqCst);
         if self.receiver_sleeps.swap(false, Ordering::SeqCst) {
-            let waker = locked(&self.receiver).take();
+            let waker = self.receiver.lock().take();
             if let Some(waker) = waker {
                 waker.wake();
             }
@@ -73,7 +68,7 @@ impl<T> Mailbox<T> {
             return;
         }
         let wakers = {
-            let mut blocked = locked(&self.blocked);
+            let mut blocked = self.blocked.lock();
             self.blocked_count.store(0, Ordering::SeqCst);
             std::mem::take(&mut *blocked)
         };
@@ -118,7 +113,7 @@ impl<T> Sender<T> {
                 Err(message) => *unsent = Some(message),
             }
             if !registered {
-                let mut blocked = locked(&self.0.blocked);
+                let mut blocked = self.0.blocked.lock();
                 blocked.push_back(cx.waker().clone());
                 self.0.blocked_count.store(blocked.len(), Ordering::SeqCst);
             }
@@ -166,7 +161,7 @@ impl<T> Receiver<T> {
         if let Some(message) = self.try_recv() {
             return Poll::Ready(Some(message));
         }
-        *locked(&self.0.receiver) = Some(cx.waker().clone());
+        *self.0.receiver.lock() = Some(cx.waker().clone());
         self.0.receiver_sleeps.store(true, Ordering::SeqCst);
         std::sync::atomic::fence(Ordering::SeqCst);
         if let Some(message) = self.try_recv() {

@@ -12,11 +12,12 @@
 //! arrived, don't count: they may never produce a record.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam::utils::CachePadded;
+use parking_lot::Mutex;
 
 use super::{Event, Instant, requests_in_flight};
 
@@ -57,9 +58,7 @@ impl Writers {
 
     fn add_to(all: Arc<Mutex<Vec<Counter>>>) -> Writers {
         let own = Counter::default();
-        all.lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(own.clone());
+        all.lock().push(own.clone());
         Writers { own, all }
     }
 
@@ -70,7 +69,7 @@ impl Writers {
     }
 
     fn count(&self) -> usize {
-        let all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.all.lock();
         all.iter()
             .map(|counter| counter.load(Ordering::Relaxed))
             .sum()

@@ -92,17 +92,17 @@ fn a_semaphore_serves_in_order_and_survives_an_abandoned_wait() {
 #[test]
 fn a_mailbox_carries_every_message_between_cores_in_order() {
     let (sender, receiver) = mailbox::<u64>(8);
-    let ends = std::sync::Arc::new(std::sync::Mutex::new((Some(sender), Some(receiver))));
+    let ends = std::sync::Arc::new(parking_lot::Mutex::new((Some(sender), Some(receiver))));
     run_executors(2, move |core| {
         let ends = ends.clone();
         async move {
             if core == 0 {
-                let sender = ends.lock().expect("lock").0.take().expect("one sender");
+                let sender = ends.lock().0.take().expect("one sender");
                 for number in 0..10_000 {
                     sender.send(number).await.expect("receiver lives");
                 }
             } else {
-                let mut receiver = ends.lock().expect("lock").1.take().expect("one receiver");
+                let mut receiver = ends.lock().1.take().expect("one receiver");
                 for number in 0..10_000 {
                     assert_eq!(receiver.recv().await, Some(number));
                 }
@@ -137,13 +137,13 @@ fn a_stream_echoes_over_loopback() {
 #[test]
 fn an_accepted_connection_is_served_by_the_core_that_it_is_handed_to() {
     let (sender, receiver) = mailbox::<Accepted>(1);
-    let receiver = std::sync::Mutex::new(Some(receiver));
+    let receiver = parking_lot::Mutex::new(Some(receiver));
     let shared = std::sync::Arc::new((sender, receiver));
     run_executors(2, move |core| {
         let shared = shared.clone();
         async move {
             if core == 1 {
-                let receiver = shared.1.lock().expect("lock").take();
+                let receiver = shared.1.lock().take();
                 let accepted = receiver
                     .expect("one core receives")
                     .recv()

@@ -4,8 +4,10 @@
 //! judged by what happens to its links while they carry real work.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::breaker::{BreakerState, CircuitBreaker, Probe};
 use crate::io::{Instant, now};
@@ -28,12 +30,7 @@ pub struct PeerHealthTable(Arc<Mutex<BTreeMap<u16, Arc<PeerHealth>>>>);
 impl PeerHealthTable {
     /// Returns the health of the links to a node.
     pub fn of(&self, node: u16) -> Arc<PeerHealth> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(node)
-            .or_default()
-            .clone()
+        self.0.lock().entry(node).or_default().clone()
     }
 }
 
@@ -60,7 +57,7 @@ struct Record {
 
 impl PeerHealth {
     fn update<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = self.record.lock();
         let result = change(&mut record);
         let state = record.breaker.state();
         let probation_end = record.breaker.probation_end().map_or(0, Instant::as_nanos);

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// The signals of the logs that have readers on this node.
@@ -30,7 +31,7 @@ pub struct LogSignal {
 impl LogSignals {
     /// Returns a signal for the changes of a bucket's log from now on.
     pub fn subscribe(&self, bucket: &str) -> LogSignal {
-        let mut signals = self.signals();
+        let mut signals = self.0.lock();
         if !signals.contains_key(bucket) {
             signals.retain(|_, signal| Arc::strong_count(signal) > 1);
             signals.insert(bucket.to_owned(), Arc::default());
@@ -43,7 +44,7 @@ impl LogSignals {
     /// Wakes the readers of these buckets' logs. Call it once the changes are visible in the store.
     pub(crate) fn raise(&self, buckets: &[String]) {
         for bucket in buckets {
-            if let Some(signal) = self.signals().get(bucket) {
+            if let Some(signal) = self.0.lock().get(bucket) {
                 signal.raise();
             }
         }
@@ -51,13 +52,9 @@ impl LogSignals {
 
     /// Wakes all readers, after a snapshot has replaced the rows.
     pub(crate) fn raise_all(&self) {
-        for signal in self.signals().values() {
+        for signal in self.0.lock().values() {
             signal.raise();
         }
-    }
-
-    fn signals(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Signal>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use engine::FixedState;
 use engine::io::{preemption_point, spawn_worker};
 use hashbrown::HashMap;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::proposal::{Commands, Proposal};
 use super::types::{Entry, Payload};
@@ -134,7 +135,7 @@ impl Prefetcher {
     }
 
     fn started(&self) -> MutexGuard<'_, BTreeMap<u64, flume::Receiver<Chunk>>> {
-        self.started.lock().unwrap_or_else(PoisonError::into_inner)
+        self.started.lock()
     }
 }
 

@@ -7,8 +7,9 @@
 //! unknown generation, so it never applies a command, or writes a record, with fields that it does not know.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use smallvec::SmallVec;
@@ -207,10 +208,7 @@ impl Proposal {
     }
 
     fn decoded(&self) -> MutexGuard<'_, Option<Commands>> {
-        self.0
-            .decoded
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.0.decoded.lock()
     }
 
     /// Wraps an encoded entry from the log or from a peer.

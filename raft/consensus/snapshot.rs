@@ -287,7 +287,9 @@ impl Iterator for Rows<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
+
+    use parking_lot::Mutex;
 
     use super::*;
     use crate::state::key::APPLIED;
@@ -297,7 +299,7 @@ mod tests {
 
     impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().expect("lock").write(bytes)
+            self.0.lock().write(bytes)
         }
         fn flush(&mut self) -> std::io::Result<()> {
             Ok(())
@@ -317,7 +319,7 @@ mod tests {
     fn exported(kv: &MemoryKv) -> Vec<u8> {
         let shared = SharedBuffer::default();
         export(&kv.snapshot(), Box::new(shared.clone())).expect("exports");
-        std::mem::take(&mut *shared.0.lock().expect("lock"))
+        std::mem::take(&mut *shared.0.lock())
     }
 
     fn rows(kv: &MemoryKv) -> Vec<(Vec<u8>, Vec<u8>)> {

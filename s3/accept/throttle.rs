@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use std::hash::BuildHasher;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::FixedState;
 use engine::io::{self, Instant};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Port, Slot, network};
 use crate::auth::sigv4::{AuthType, Signature};
@@ -218,7 +218,7 @@ impl Throttle {
     }
 
     fn tables(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tables.lock()
     }
 
     /// Gives an attempt the next turn in its queue; `None` if that is too far away. An attempt that has to wait counts as a failure

@@ -19,11 +19,12 @@
 //! the same time would otherwise all pick the same one.
 
 use std::cell::Cell;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::io::{Accepted, Receiver, Sender, mailboxes};
 use engine::placement::is_raft_core_reserved;
+use parking_lot::Mutex;
 
 use super::Port;
 use crate::limits::{CLOSING_CONNECTIONS, HANDED_CONNECTIONS};
@@ -64,10 +65,7 @@ impl Loads {
         self: &Arc<Self>,
         choose: impl FnOnce(&[ConnectionCounts]) -> Option<usize>,
     ) -> Option<ConnectionPermit> {
-        let _guard = self
-            .assign_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.assign_lock.lock();
         let loads: Vec<_> = self.cores.iter().map(Load::current).collect();
         let core = choose(&loads)?;
         self.cores[core].active.fetch_add(1, Ordering::Relaxed);

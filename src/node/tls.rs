@@ -3,9 +3,10 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::ServerConfig;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
@@ -67,7 +68,7 @@ impl FileTls {
 
     /// The configuration for the next connection.
     pub fn current(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.lock().config)
+        Arc::clone(&self.current.lock().config)
     }
 
     /// Starts a thread that reloads the files when they change, so that a hung mount blocks no core. If the files
@@ -108,19 +109,15 @@ impl FileTls {
     /// Reloads the files if they changed; returns whether they did.
     fn reload(&self) -> Result<bool> {
         let stamp = stamp(&self.files)?;
-        if self.lock().stamp == stamp {
+        if self.current.lock().stamp == stamp {
             return Ok(false);
         }
         // Certificate and key are replaced one after the other: in between they don't match, and the next check
         // tries again.
         let config = read_config(&self.files)?;
-        *self.lock() = Loaded { config, stamp };
+        *self.current.lock() = Loaded { config, stamp };
         tracing::info!(path = %self.files.certificate.display(), "loaded a new certificate");
         Ok(true)
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Loaded> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,12 +1,11 @@
 //! One semaphore for each key that is in use.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use super::lock;
 
 /// Limits the concurrent work of each key. It forgets a key that has neither holders nor waiters.
 pub(super) struct KeyedSemaphore<K> {
@@ -35,7 +34,7 @@ impl<K: Ord> KeyedSemaphore<K> {
     }
 
     fn semaphore_of(&self, key: K) -> Arc<Semaphore> {
-        let mut semaphores = lock(&self.semaphores);
+        let mut semaphores = self.semaphores.lock();
         if let Some(semaphore) = semaphores.get(&key).and_then(Weak::upgrade) {
             return semaphore;
         }
@@ -47,6 +46,6 @@ impl<K: Ord> KeyedSemaphore<K> {
 
     #[cfg(test)]
     pub(super) fn key_count(&self) -> usize {
-        lock(&self.semaphores).len()
+        self.semaphores.lock().len()
     }
 }

@@ -27,7 +27,7 @@ mod keyed_semaphore;
 mod listener;
 mod session;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use api::openapi;
 use axum::Router;
@@ -48,6 +48,7 @@ use hamster_node::telemetry::metrics::StatsRegistry;
 use hamster_node::tls::FileTls;
 use keyed_semaphore::KeyedSemaphore;
 use listener::{Connection, Listener};
+use parking_lot::Mutex;
 use s3::accept::Throttle;
 use s3::service::Settings;
 use session::{auth, rights, sso};
@@ -94,10 +95,6 @@ struct App {
     /// Limit the zip files that are being sent, in all and by [`auth::Caller::account`].
     archives: Arc<Semaphore>,
     account_archives: KeyedSemaphore<String>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Binds the admin port and the metrics port, and serves them until the process ends.

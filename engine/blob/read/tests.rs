@@ -1,6 +1,7 @@
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use proptest::prelude::*;
 
 use super::*;
@@ -285,9 +286,7 @@ fn blobs_of_other_cores_are_written_and_read_through_local_handles() {
     let done = Arc::new(AtomicUsize::new(0));
     let counted = done.clone();
     let executors = run_executors(2, move |core| {
-        let init = inits.lock().expect("not poisoned")[core]
-            .take()
-            .expect("once");
+        let init = inits.lock()[core].take().expect("once");
         let drives = drives.clone();
         let done = counted.clone();
         async move {

@@ -11,13 +11,14 @@ mod history;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
 use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
+use parking_lot::Mutex;
 
 use super::Disk;
 use crate::breaker::Probe;
@@ -183,10 +184,6 @@ pub fn probe_page(count: u64) -> Buf {
     page
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Counts an operation as in flight until dropped.
 struct InFlight<'a> {
     counters: &'a Counts,
@@ -245,12 +242,12 @@ impl Disk {
 
     /// Returns the drive's lifetime fault counts.
     pub fn history(&self) -> DriveHistory {
-        *lock(&self.health.history)
+        *self.health.history.lock()
     }
 
     /// Changes the drive's history, and logs any change of its integrity.
     pub fn update_history(&self, change: impl FnOnce(&mut DriveHistory)) {
-        let mut history = lock(&self.health.history);
+        let mut history = self.health.history.lock();
         let before = history.integrity();
         change(&mut history);
         let after = history.integrity();
@@ -287,7 +284,7 @@ impl Disk {
 
     /// Returns whether a trial is due. If so, the caller must run one and call [`Disk::end_trial`].
     pub(crate) fn begin_trial(&self) -> bool {
-        let mut trial = lock(&self.health.trial);
+        let mut trial = self.health.trial.lock();
         let is_due = *trial == Trial::Due;
         if is_due {
             *trial = Trial::None;
@@ -297,12 +294,12 @@ impl Disk {
 
     /// Records the result of a trial.
     pub(crate) fn end_trial(&self, probe: Probe) {
-        *lock(&self.health.trial) = Trial::Ended(probe);
+        *self.health.trial.lock() = Trial::Ended(probe);
     }
 
     /// Takes the result of a trial that has ended.
     fn take_trial_result(&self) -> Option<Probe> {
-        let mut trial = lock(&self.health.trial);
+        let mut trial = self.health.trial.lock();
         let Trial::Ended(probe) = *trial else {
             return None;
         };
@@ -525,7 +522,7 @@ impl Disk {
             self.add_to_history(&samples, verdict);
             self.set_fault(verdict.fault);
             if verdict.begins_trial {
-                *lock(&self.health.trial) = Trial::Due;
+                *self.health.trial.lock() = Trial::Due;
             }
             let path = self.path().display();
             let was_unstable = self.health.is_unstable.swap(verdict.is_unstable, Relaxed);

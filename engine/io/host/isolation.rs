@@ -5,7 +5,9 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, LazyLock, Weak};
+
+use parking_lot::{Mutex, RwLock};
 
 use super::thread_pool::ThreadPool;
 use crate::io::WritePath;
@@ -41,10 +43,7 @@ impl Workers {
 
     /// Notes the write path of a file that was just opened.
     pub fn note_write_path(&self, path: WritePath) {
-        *self
-            .write_path
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some(path);
+        *self.write_path.lock() = Some(path);
     }
 }
 
@@ -63,7 +62,7 @@ impl std::fmt::Debug for Isolation {
 /// Gives the files under `directory` threads of their own. Paths are compared as they are written, without asking the disk.
 pub fn isolate(directory: &Path) -> Isolation {
     let workers = Workers::new();
-    let mut isolated = ISOLATED.write().unwrap_or_else(PoisonError::into_inner);
+    let mut isolated = ISOLATED.write();
     isolated.retain(|(_, workers)| workers.strong_count() > 0);
     isolated.push((directory.to_owned(), Arc::downgrade(&workers)));
     Isolation { _workers: workers }
@@ -71,7 +70,7 @@ pub fn isolate(directory: &Path) -> Isolation {
 
 /// Returns the threads that serve a path.
 pub fn workers_of(path: &Path) -> Arc<Workers> {
-    let isolated = ISOLATED.read().unwrap_or_else(PoisonError::into_inner);
+    let isolated = ISOLATED.read();
     let enclosing = isolated
         .iter()
         .filter(|(directory, _)| path.starts_with(directory));
@@ -85,10 +84,7 @@ pub fn workers_of(path: &Path) -> Arc<Workers> {
 /// Returns how the files of an [`isolate`]d directory are written; `None` until one has been opened for writing.
 pub fn write_path_of(directory: &Path) -> Option<WritePath> {
     let workers = workers_of(directory);
-    *workers
-        .write_path
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
+    *workers.write_path.lock()
 }
 
 /// Runs a call that changes the file system of `path` on one of its threads, and waits for the result.

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::spawn_thread;
 
@@ -17,7 +19,7 @@ type Lookups = BTreeMap<String, Vec<flume::Sender<Resolved>>>;
 /// The lookups in progress, with their callers.
 fn lookups() -> MutexGuard<'static, Lookups> {
     static LOOKUPS: Mutex<Lookups> = Mutex::new(BTreeMap::new());
-    LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner)
+    LOOKUPS.lock()
 }
 
 /// Resolves `HOST:PORT`, where the host is a name or an IP address. The caller must apply its own timeout.

@@ -3,8 +3,10 @@
 use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::spawn_thread;
 
@@ -115,16 +117,14 @@ fn panicked() -> io::Error {
 
 impl PoolInner {
     fn lock(&self) -> MutexGuard<'_, PoolState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn work(&self) {
         let mut state = self.lock();
         loop {
-            let waited = self
-                .queued
-                .wait_timeout_while(state, IDLE_TIMEOUT, |state| state.calls.is_empty());
-            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+            self.queued
+                .wait_while_for(&mut state, |state| state.calls.is_empty(), IDLE_TIMEOUT);
             state.idle -= 1;
             let Some(call) = state.calls.pop_front() else {
                 state.threads -= 1;

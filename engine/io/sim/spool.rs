@@ -2,7 +2,9 @@
 
 use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::{File, preemption_point, remove_file, rename};
 use crate::buf::Buf;
@@ -33,7 +35,7 @@ impl Spool {
 
     /// Writes the contents to the simulated disk, with zeros up to the end of a page. The caller syncs the directory.
     pub async fn save(&self, path: &Path) -> io::Result<()> {
-        let bytes = self.lock().get_ref().clone();
+        let bytes = self.0.lock().get_ref().clone();
         let draft = path.with_file_name("spool.tmp");
         let file = File::create(&draft).await?;
         let written = async {
@@ -52,19 +54,15 @@ impl Spool {
         rename(&draft, path).await
     }
 
-    fn lock(&self) -> MutexGuard<'_, Cursor<Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the length in bytes.
     pub async fn len(&self) -> io::Result<u64> {
-        Ok(self.lock().get_ref().len() as u64)
+        Ok(self.0.lock().get_ref().len() as u64)
     }
 
     /// Reads up to `len` bytes from `offset` on; fewer only at the end.
     pub async fn read_at(&self, offset: u64, len: usize) -> io::Result<Vec<u8>> {
         preemption_point().await;
-        let file = self.lock();
+        let file = self.0.lock();
         let from = file.get_ref().len().min(offset as usize);
         let to = file.get_ref().len().min(from + len);
         Ok(file.get_ref()[from..to].to_vec())
@@ -73,7 +71,7 @@ impl Spool {
     /// Writes `bytes` at `offset`.
     pub async fn write_at(&self, offset: u64, bytes: Vec<u8>) -> io::Result<()> {
         preemption_point().await;
-        let mut file = self.lock();
+        let mut file = self.0.lock();
         file.set_position(offset);
         file.write_all(&bytes)
     }
@@ -81,13 +79,13 @@ impl Spool {
 
 impl Read for Spool {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.lock().read(buf)
+        self.0.lock().read(buf)
     }
 }
 
 impl Write for Spool {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.lock().write(bytes)
+        self.0.lock().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -97,6 +95,6 @@ impl Write for Spool {
 
 impl Seek for Spool {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
-        self.lock().seek(to)
+        self.0.lock().seek(to)
     }
 }

@@ -1,6 +1,7 @@
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::blob::read::read_to_vec;
@@ -28,9 +29,7 @@ fn on_node(
         let drives = drives.clone();
         async move {
             let (inits, test, done, passed) = &*shared;
-            let init = inits.lock().expect("not poisoned")[core]
-                .take()
-                .expect("once");
+            let init = inits.lock()[core].take().expect("once");
             let shards = open(init, drives).await;
             if core == cores - 1 {
                 let _ends = Ends(done);

@@ -1,5 +1,7 @@
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+
+use parking_lot::Mutex;
 
 use super::*;
 use crate::io::run_executors;
@@ -18,9 +20,7 @@ fn on_cores<F: Future<Output = ()> + 'static>(
     let count = Arc::new(AtomicU64::new(0));
     let counted = count.clone();
     let executors = run_executors(cores, move |core| {
-        let init = inits.lock().expect("not poisoned")[core]
-            .take()
-            .expect("once per core");
+        let init = inits.lock()[core].take().expect("once per core");
         main(init, counted.clone())
     });
     executors.expect("executors").join().expect("join");

@@ -5,10 +5,10 @@
 //! replica stops at every start.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use engine::hash::crc32c;
 use engine::ids::mix64;
+use parking_lot::Mutex;
 
 use super::{Evidence, Verdict, judge};
 use crate::state::kv::Reader;
@@ -24,20 +24,16 @@ const MAX_DIGESTS: usize = 1024;
 pub struct Digests(Mutex<VecDeque<DigestRecord>>);
 
 impl Digests {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<DigestRecord>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Resumes from the hash saved in the store.
     pub fn load(&self, rows: &impl Reader) -> Result<()> {
         let stored = read::record::<DigestRecord>(rows, key::DIGEST)?;
-        *self.lock() = stored.into_iter().collect();
+        *self.0.lock() = stored.into_iter().collect();
         Ok(())
     }
 
     /// Returns the hash of all entries applied so far.
     pub fn latest(&self) -> Option<DigestRecord> {
-        self.lock().back().copied()
+        self.0.lock().back().copied()
     }
 
     /// Hashes the entry at `index`. `leader` is the hash in its stamp.
@@ -46,7 +42,7 @@ impl Digests {
     /// [`Error::Refused`] if this replica has diverged from the leader.
     pub fn add(&self, index: u64, entry: &[u8], leader: Option<DigestRecord>) -> Result<()> {
         let checksum = u64::from(crc32c(entry));
-        let mut digests = self.lock();
+        let mut digests = self.0.lock();
         if let Some(leader) = leader
             && let Some(&own) = digests.iter().rfind(|digest| digest.index <= leader.index)
             && let Verdict::Stale(cause) = judge(Evidence::Digests { own, leader })

@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use engine::drives::Disk;
 use engine::io::{block_on, run_executors};
 use engine::shard::ShardStore;
 use openraft::BasicNode;
 use openraft::storage::IOFlushed;
+use parking_lot::Mutex;
 
 use super::*;
 use crate::assemble;
@@ -139,7 +140,7 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
         let result = result.clone();
         let drives = drives.clone();
         async move {
-            let (node, metadata) = inits.lock().expect("lock").take().expect("one core");
+            let (node, metadata) = inits.lock().take().expect("one core");
             let mesh = engine::shard::mesh_inits(1).remove(0);
             let shards = ShardStore::open(mesh, drives, |config| config)
                 .await
@@ -164,12 +165,12 @@ fn start(dir: &Path, kv: &Arc<MemoryKv>, create: u8, may_found: bool) -> Result<
                     node.stop().await.map(|()| buckets)
                 }
             };
-            *result.lock().expect("lock") = Some(ended);
+            *result.lock() = Some(ended);
             shards.close().await;
         }
     });
     executors.expect("starts").join().expect("no core fails");
-    let result = outcome.lock().expect("lock").take();
+    let result = outcome.lock().take();
     result.expect("the core has ended")
 }
 

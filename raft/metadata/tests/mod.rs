@@ -1,10 +1,10 @@
 //! Tests of a complete single node over the in-memory store: on-disk log, Raft group, apply thread and cores.
 
 use std::path::Path;
-use std::sync::Mutex;
 
 use engine::drives::Disk;
 use engine::io::{Receiver, now, run_executors};
+use parking_lot::Mutex;
 
 mod buckets;
 mod index;
@@ -127,16 +127,14 @@ fn on_a_node_with_late_cores<F>(
         let drives = drives.clone();
         let late = late.clone();
         async move {
-            let (mut seed, mesh) = shared.lock().expect("lock").1[core]
-                .take()
-                .expect("one seed a core");
+            let (mut seed, mesh) = shared.lock().1[core].take().expect("one seed a core");
             seed.0.feed = delayed(seed.0.feed, late(core));
             let shards = ShardStore::open(mesh, drives, |config| config)
                 .await
                 .expect("store");
             let metadata = seed.start(&shards);
             let node = if core == 0 {
-                shared.lock().expect("lock").0.take()
+                shared.lock().0.take()
             } else {
                 None
             };

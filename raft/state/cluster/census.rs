@@ -6,10 +6,10 @@
 //! number of rows that depends on the groups, not on the blobs.
 
 use std::ops::{ControlFlow, Range};
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::{DriveId, PARTITIONS, Partition};
+use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use super::group_counts::GroupCounts;
@@ -207,12 +207,8 @@ pub struct CensusVersions {
 }
 
 impl SharedCensus {
-    fn read(&self) -> RwLockReadGuard<'_, Published> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn replace(&self, census: Census) {
-        let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.0.write();
         let old = published.versions;
         let versions = CensusVersions {
             groups: old.groups + 1,
@@ -227,7 +223,7 @@ impl SharedCensus {
     }
 
     pub(crate) fn update(&self, totals: Totals, changed: impl Iterator<Item = (Group, BlobCount)>) {
-        let mut published = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.0.write();
         published.totals = totals;
         for (group, count) in changed {
             published.versions.groups += u64::from(published.groups.set(group, count));
@@ -237,22 +233,18 @@ impl SharedCensus {
 
     pub(crate) fn count_moves(&self, moves: u64) {
         if moves > 0 {
-            self.0
-                .write()
-                .unwrap_or_else(PoisonError::into_inner)
-                .versions
-                .moves += moves;
+            self.0.write().versions.moves += moves;
         }
     }
 
     /// The buckets and objects.
     pub fn totals(&self) -> Totals {
-        self.read().totals
+        self.0.read().totals
     }
 
     /// Counters that change with the census.
     pub fn versions(&self) -> CensusVersions {
-        self.read().versions
+        self.0.read().versions
     }
 
     /// Calls `visit` with every group of the included partitions and its count, yielding to other
@@ -279,7 +271,7 @@ impl SharedCensus {
         partitions: &mut Range<Partition>,
         includes_partition: impl Fn(Partition) -> bool,
     ) -> Vec<(Group, BlobCount)> {
-        let published = self.read();
+        let published = self.0.read();
         let mut groups = Vec::new();
         while groups.len() < GROUPS_PER_TURN
             && let Some(partition) = partitions.next()

@@ -11,11 +11,12 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::hash::BuildHasher;
 use std::ops::{ControlFlow, Range};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock};
 
 use engine::FixedState;
 use engine::io::preemption_point;
 use hashbrown::HashSet;
+use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 use tokio::sync::Notify;
 
@@ -183,19 +184,19 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Returns why the store is closed, if it is.
     pub fn damage(&self) -> Option<Error> {
-        self.read().damage.get().cloned()
+        self.staged.read().damage.get().cloned()
     }
 
     /// Makes all reads and writes fail. Blocks until no write is in flight.
     pub fn close(&self, cause: Error) {
-        self.read().damage.get_or_init(|| cause);
+        self.staged.read().damage.get_or_init(|| cause);
         self.written.notify_waiters();
         drop(self.writing.lock());
     }
 
     /// Discards the staged batches, and serves the rows that the store has now.
     pub fn reopen(&self) {
-        let mut staged = self.write();
+        let mut staged = self.staged.write();
         staged.layers = Arc::default();
         staged.damage = Arc::default();
         staged.sequence += 1;
@@ -205,7 +206,7 @@ impl<K: Kv> WriteBehind<K> {
 
     fn layers_over(&self, base: impl FnOnce(&K) -> K::Snapshot) -> LayeredSnapshot<K::Snapshot> {
         // The lock keeps the store from getting a batch that is newer than these layers.
-        let staged = self.read();
+        let staged = self.staged.read();
         LayeredSnapshot {
             rows: Layers {
                 base: base(&self.store),
@@ -219,7 +220,7 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Returns a number that grows by one with each staged batch, and with each replacement of the rows.
     pub fn sequence(&self) -> u64 {
-        self.read().sequence
+        self.staged.read().sequence
     }
 
     /// Waits until another batch may be staged.
@@ -240,7 +241,7 @@ impl<K: Kv> WriteBehind<K> {
         #[cfg(sim)]
         self.store.note_staged(&batch);
         let layer = Arc::new(Layer::of(batch));
-        let mut staged = self.write();
+        let mut staged = self.staged.write();
         for (key, value) in &layer.changes {
             if value.is_some() {
                 staged.note_row(key);
@@ -252,7 +253,7 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Whether enough is staged to be worth a wake-up of the writing thread. It is true well before staging has to wait.
     pub fn is_write_due(&self) -> bool {
-        let staged = self.read();
+        let staged = self.staged.read();
         staged.layers.len() > STAGED_BATCHES / 2 || staged.bytes() >= STORE_WRITE_BYTES
     }
 
@@ -266,12 +267,12 @@ impl<K: Kv> WriteBehind<K> {
             self.written.notify_waiters();
             return Err(CLOSED);
         }
-        let layers = self.read().layers.clone();
+        let layers = self.staged.read().layers.clone();
         if layers.is_empty() {
             return Ok(());
         }
         let result = self.store.write(merge(&layers));
-        let mut staged = self.write();
+        let mut staged = self.staged.write();
         match &result {
             Ok(()) => drop(Arc::make_mut(&mut staged.layers).drain(..layers.len())),
             Err(error) => {
@@ -296,7 +297,7 @@ impl<K: Kv> WriteBehind<K> {
     /// The store fails.
     pub async fn persist(&self, sequence: u64) -> Result<()> {
         self.flush(sequence).await?;
-        let damage = self.read().damage.clone();
+        let damage = self.staged.read().damage.clone();
         guarded(&damage, || self.store.persist())
     }
 
@@ -307,10 +308,10 @@ impl<K: Kv> WriteBehind<K> {
     /// The store or `replace` fails.
     pub async fn replace_with<T>(&self, replace: impl FnOnce(&K) -> Result<T>) -> Result<T> {
         self.flush(self.sequence()).await?;
-        self.write().measurement = Measurement::Forbidden;
-        Arc::make_mut(&mut self.write().gaps).clear();
+        self.staged.write().measurement = Measurement::Forbidden;
+        Arc::make_mut(&mut self.staged.write().gaps).clear();
         let result = replace(&self.store);
-        let mut staged = self.write();
+        let mut staged = self.staged.write();
         staged.sequence += 1;
         staged.measurement = Measurement::Idle;
         result
@@ -341,7 +342,7 @@ impl<K: Kv> WriteBehind<K> {
 
     /// Returns the view in which to measure the run of tombstones at `start`.
     fn begin_measurement(&self, start: &Slice) -> Option<LayeredSnapshot<K::Snapshot>> {
-        match &mut self.write().measurement {
+        match &mut self.staged.write().measurement {
             Measurement::Forbidden => return None,
             measurement => *measurement = Measurement::Running(start.clone()..END_OF_KEYS.into()),
         }
@@ -368,7 +369,7 @@ impl<K: Kv> WriteBehind<K> {
             .gaps
             .scan(&snapshot.rows, start, &END_OF_KEYS, |_| (), &mut visit)?;
         let end = key_after(&last_tombstone);
-        let mut staged = self.write();
+        let mut staged = self.staged.write();
         let Measurement::Running(unwritten) = &staged.measurement else {
             return Ok(None);
         };
@@ -382,22 +383,14 @@ impl<K: Kv> WriteBehind<K> {
     async fn wait_until(&self, is_reached: impl Fn(&Staged) -> bool) -> Result<()> {
         loop {
             let written = self.written.notified();
-            if self.read().damage.get().is_some() {
+            if self.staged.read().damage.get().is_some() {
                 return Err(CLOSED);
             }
-            if is_reached(&self.read()) {
+            if is_reached(&self.staged.read()) {
                 return Ok(());
             }
             written.await;
         }
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, Staged> {
-        self.staged.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Staged> {
-        self.staged.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

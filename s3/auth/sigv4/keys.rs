@@ -8,10 +8,11 @@
 //! returns is verified against the old table.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use hmac::{Hmac, KeyInit, Mac};
+use parking_lot::Mutex;
 use sha2::Sha256;
 use subtle::ConstantTimeEq;
 use zeroize::Zeroizing;
@@ -101,14 +102,14 @@ impl Credentials {
             .into_iter()
             .map(|(key, secret)| (Arc::from(key), secret))
             .collect();
-        let mut current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.table.lock();
         *current = Arc::new(CredentialTable(table));
         self.0.version.fetch_add(1, Ordering::SeqCst);
     }
 
     /// Returns a snapshot of the current table.
     pub fn snapshot(&self) -> Snapshot {
-        let current = self.0.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.0.table.lock();
         Snapshot {
             version: self.0.version.load(Ordering::SeqCst),
             table: current.clone(),

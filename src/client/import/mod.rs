@@ -16,12 +16,13 @@ mod target;
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::iter::Peekable;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 
 use engine::FixedState;
 use hamster_node::changes::versions::{History, Version};
 use hamster_node::error::Error;
+use parking_lot::Mutex;
 pub use report::{Event, Summary};
 use report::{Finding, Severity};
 
@@ -209,10 +210,7 @@ impl Importer {
 
     /// Returns true the first time that it is called with a sentence.
     fn is_first_mention(&self, sentence: &'static str) -> bool {
-        self.said
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(sentence)
+        self.said.lock().insert(sentence)
     }
 
     fn note_once(&self, sentence: &'static str) {

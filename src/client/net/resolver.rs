@@ -1,10 +1,10 @@
 //! Resolves the names of outgoing HTTP. ureq resolves before every request, on a new thread, even if it then uses a connection
 //! that it has. So the last result is kept for a short time.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use engine::io::{Instant, now};
+use parking_lot::Mutex;
 use ureq::config::Config;
 use ureq::http::Uri;
 use ureq::http::uri::{Authority, Scheme};
@@ -29,7 +29,7 @@ impl Resolver for CachingResolver {
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let origin = (uri.scheme().cloned(), uri.authority().cloned());
-        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = || self.last.lock();
         if let Some((known, addresses, resolved_at)) = &*last()
             && *known == origin
             && resolved_at.elapsed() < TTL

@@ -1,10 +1,10 @@
 //! What keeps this node from being ready, and what else is wrong with it.
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use engine::drives::DiskFault;
 use engine::io::Fallback;
+use parking_lot::Mutex;
 use raft::Unavailable;
 
 use super::report::Wait;
@@ -267,7 +267,7 @@ struct Latest {
 impl NodeHealth {
     /// Whether the node can serve S3.
     pub fn is_ready(&self) -> bool {
-        let latest = self.latest();
+        let latest = self.0.lock();
         latest.stage == Stage::Serving && latest.problems.needs.is_empty()
     }
 
@@ -282,7 +282,7 @@ impl NodeHealth {
 
     /// Returns what the node waits for; empty if it is ready.
     pub fn needs(&self) -> Vec<Need> {
-        let latest = self.latest();
+        let latest = self.0.lock();
         [latest.stage.needs(), &latest.problems.needs].concat()
     }
 
@@ -293,20 +293,16 @@ impl NodeHealth {
 
     /// Returns the problems that do not keep the node from serving.
     pub fn warnings(&self) -> Vec<Warning> {
-        self.latest().problems.warnings.clone()
+        self.0.lock().problems.warnings.clone()
     }
 
     /// Records a step of the node's start or shutdown.
     pub fn set_stage(&self, stage: Stage) {
-        self.latest().stage = stage;
+        self.0.lock().stage = stage;
     }
 
     pub(super) fn set_problems(&self, problems: Problems) {
-        self.latest().problems = problems;
-    }
-
-    fn latest(&self) -> MutexGuard<'_, Latest> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().problems = problems;
     }
 }
 

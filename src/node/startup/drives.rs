@@ -2,10 +2,11 @@
 //! of them. Everything here blocks.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use engine::drives::{Disk, DriveConfig, NodeDrives};
 use engine::segment::core_dir;
+use parking_lot::Mutex;
 use raft::state::kv::Reader;
 use raft::state::read;
 use raft::state::record::{DriveRecord, DriveState};
@@ -36,10 +37,6 @@ struct HostDrives {
     /// Held for the whole of each operation. It owns the locks of the directories.
     drives: Mutex<Drives>,
     notes: Mutex<DriveNotes>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Opens the drives. `rows` is this node's metadata, which may lag behind the cluster's.
@@ -170,7 +167,7 @@ impl HostDrives {
         removed: &[u32],
         origin: Origin,
     ) -> Result<FoundDrive> {
-        let mut drives = lock(&self.drives);
+        let mut drives = self.drives.lock();
         if drives.all.len() >= DRIVES_MAX && !drives.all.iter().any(|drive| drive.path == path) {
             return Err(Error::usage(format!(
                 "a node can have at most {DRIVES_MAX} drives"
@@ -219,7 +216,7 @@ impl HostDrives {
     }
 
     fn update_notes(&self, drives: &Drives) {
-        *lock(&self.notes) = DriveNotes {
+        *self.notes.lock() = DriveNotes {
             shared_disks: drives.notes(),
             skipped: drives.skipped.clone(),
         };
@@ -228,7 +225,9 @@ impl HostDrives {
 
 impl DriveSource for HostDrives {
     fn is_mounted(&self, old: &DriveConfig) -> bool {
-        let marker = lock(&self.drives)
+        let marker = self
+            .drives
+            .lock()
             .all
             .iter()
             .find(|drive| drive.number == old.number)
@@ -265,7 +264,9 @@ impl DriveSource for HostDrives {
     fn inspect(&self, path: &Path) -> Result<FileSystem> {
         let (volume, space) = volume_and_space(path)
             .map_err(|cause| Error::refused(format!("cannot use {}: {cause}", path.display())))?;
-        let mut sharer = lock(&self.drives)
+        let mut sharer = self
+            .drives
+            .lock()
             .all
             .iter()
             .filter(|drive| drive.marker.is_some())
@@ -296,7 +297,7 @@ impl DriveSource for HostDrives {
     }
 
     fn reinstate(&self, number: u16) -> Result<Vec<DriveRecord>> {
-        let mut drives = lock(&self.drives);
+        let mut drives = self.drives.lock();
         self.data.reinstate_drive(number)?;
         for drive in drives.all.iter_mut().filter(|drive| drive.number == number) {
             drive.is_retired = false;
@@ -306,7 +307,7 @@ impl DriveSource for HostDrives {
     }
 
     fn release(&self, number: u16, is_removed: bool) {
-        let mut drives = lock(&self.drives);
+        let mut drives = self.drives.lock();
         let Some(index) = drives.all.iter().position(|drive| drive.number == number) else {
             return;
         };
@@ -326,7 +327,7 @@ impl DriveSource for HostDrives {
     }
 
     fn notes(&self) -> DriveNotes {
-        lock(&self.notes).clone()
+        self.notes.lock().clone()
     }
 }
 

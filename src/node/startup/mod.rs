@@ -11,8 +11,8 @@ mod stats;
 mod store;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
@@ -20,6 +20,7 @@ use engine::drives::NodeDrives;
 use engine::io::run_executors;
 use engine::segment::Sizes;
 use engine::shard;
+use parking_lot::Mutex;
 use raft::state::kv::Kv;
 use raft::state::record::{MemberRecord, SigningRecord};
 use raft::{GroupConfig, MetadataInit, NodeInit, OnFatal};
@@ -153,10 +154,7 @@ impl Launch {
     }
 
     fn take_ready(&self) -> Option<Ready> {
-        self.ready
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.ready.lock().take()
     }
 }
 
@@ -305,10 +303,7 @@ impl NodeContext {
 
     /// Takes a core's components; `None` if they have already been taken.
     pub fn take_parts(&self, core: usize) -> Option<CoreParts> {
-        self.parts[core]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.parts[core].lock().take()
     }
 
     /// Records that a core has opened its segments, and found `entries` index entries.

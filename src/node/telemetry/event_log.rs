@@ -9,11 +9,12 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::io::Write;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use engine::io::{Instant, now, spawn_thread, unix_ms};
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use tracing::field::Field;
 use tracing::{Event, Level, Subscriber};
@@ -246,7 +247,7 @@ impl RateLimiter {
 
 impl EventLog {
     fn state(&self) -> MutexGuard<'_, Accounting> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     fn render(

@@ -2,11 +2,12 @@
 //! request only reads one flag.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine::io::{Instant, now, unix_ms};
+use parking_lot::{Mutex, MutexGuard};
 use s3::service::RequestRecord;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -141,7 +142,7 @@ pub struct Tracer {
 impl Tracer {
     /// Returns the traces that have not ended.
     fn traces(&self) -> MutexGuard<'_, BTreeMap<u64, Trace>> {
-        let mut traces = self.traces.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut traces = self.traces.lock();
         traces.retain(|_, trace| trace.polled_at.elapsed() < POLL_TIMEOUT);
         if traces.is_empty() {
             self.is_active.store(false, Ordering::Relaxed);

@@ -6,13 +6,14 @@
 mod process;
 mod producer;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{spawn_thread, timeout};
 use futures_lite::future::BoxedLocal;
 use hamster_client::net::replies;
 use hamster_node::changes::destination::{Message, Sink, SinkError, Target};
+use parking_lot::{Mutex, MutexGuard};
 use raft::state::record::KafkaServer;
 
 use self::process::Process;
@@ -44,7 +45,7 @@ struct Idle {
 }
 
 fn idle() -> MutexGuard<'static, Vec<Idle>> {
-    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+    IDLE.lock()
 }
 
 /// The client of one topic.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::io::{self, Write};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
@@ -16,6 +16,7 @@ use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use hamster_client::net::http::s3_target;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use s3::http::uri::{Plus, decode_str};
 use s3::name::{BucketName, KEY_BYTES_MAX};
 use schemars::JsonSchema;
@@ -27,10 +28,10 @@ use zip::write::{SimpleFileOptions, StreamWriter};
 use zip::{CompressionMethod, ZipWriter};
 
 use super::objects::{exchange, make_inert, s3_failed};
+use crate::web::App;
 use crate::web::error::{ApiError, ApiResult};
 use crate::web::session::Login;
 use crate::web::session::auth::Caller;
-use crate::web::{App, lock};
 
 /// The maximum number of archives that are sent at a time, in all and to one key or person.
 pub(crate) const ARCHIVES_MAX: usize = 8;
@@ -117,7 +118,7 @@ struct Output(Arc<Mutex<Vec<u8>>>);
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        lock(&self.0).extend_from_slice(bytes);
+        self.0.lock().extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -491,7 +492,7 @@ fn browser_gone() -> ApiError {
 }
 
 async fn send_output(output: &Output, pieces: &flume::Sender<io::Result<Bytes>>) -> ApiResult<()> {
-    let piece = std::mem::take(&mut *lock(&output.0));
+    let piece = std::mem::take(&mut *output.0.lock());
     match timeout(STEP_TIMEOUT, pieces.send_async(Ok(piece.into()))).await {
         Ok(Ok(())) => Ok(()),
         _ => Err(browser_gone()),

@@ -17,10 +17,10 @@ use serde::Deserialize;
 
 use super::archive::{self, ArchiveRequest};
 use super::objects::{Link, ObjectName, parameters, send};
+use crate::web::App;
 use crate::web::api::json;
 use crate::web::error::{ApiError, ApiResult};
 use crate::web::session::auth::{bearer, read_json};
-use crate::web::{App, lock};
 
 pub(crate) const DOWNLOAD: &str = "/api/console/download";
 pub(crate) const PREVIEW: &str = "/api/console/preview";
@@ -137,7 +137,10 @@ async fn issue_ticket<T: serde::de::DeserializeOwned>(
     if matches!(target, Target::Archive(_)) {
         drop(archive::admit(app, &caller).await?);
     }
-    let ticket = lock(&app.sessions).issue_ticket(bearer(&request).unwrap_or_default(), target);
+    let ticket = app
+        .sessions
+        .lock()
+        .issue_ticket(bearer(&request).unwrap_or_default(), target);
     let ticket = ticket.ok_or_else(ApiError::session_ended)?;
     Ok(json(&Link {
         url: format!("{DOWNLOAD}?ticket={ticket}"),
@@ -150,7 +153,7 @@ pub(crate) async fn redeem(State(app): State<Arc<App>>, request: Parts) -> ApiRe
         .into_iter()
         .find(|(name, _)| name == "ticket");
     let (login, target) = ticket
-        .and_then(|(_, ticket)| lock(&app.sessions).redeem(&ticket))
+        .and_then(|(_, ticket)| app.sessions.lock().redeem(&ticket))
         .ok_or_else(|| {
             ApiError::unauthenticated("the link was used or has expired: start the download again")
         })?;

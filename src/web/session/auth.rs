@@ -34,10 +34,10 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::Login;
+use crate::web::App;
 use crate::web::error::{ApiError, ApiResult};
 use crate::web::gateway::Backend;
 use crate::web::listener::{Connection, values};
-use crate::web::{App, lock};
 
 /// The time limit of receiving a body that is not an object.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -194,7 +194,7 @@ impl App {
     /// Verifies a request's session, and returns its credentials and its holder.
     pub(crate) async fn session(&self, request: &Parts) -> ApiResult<(Login, Caller)> {
         let login = bearer(request)
-            .and_then(|token| lock(&self.sessions).find(token))
+            .and_then(|token| self.sessions.lock().find(token))
             .ok_or_else(ApiError::session_ended)?;
         let caller = self.verify_login(request, login.clone()).await?;
         Ok((login, caller))

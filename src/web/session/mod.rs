@@ -23,10 +23,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::App;
 use super::api::json;
 use super::error::{ApiError, ApiResult};
 use super::files::downloads::Target;
-use super::{App, lock};
 
 pub(super) const SIGN_IN: &str = "/api/console/sign-in";
 pub(super) const SIGN_OUT: &str = "/api/console/sign-out";
@@ -282,7 +282,7 @@ pub(super) fn begin(app: &App, request: &Parts, login: Login, caller: Caller) ->
         address = %app.address_of(request),
         "console sign-in"
     );
-    let token = lock(&app.sessions).open(login.clone(), caller.account());
+    let token = app.sessions.lock().open(login.clone(), caller.account());
     SessionReport {
         token: Some(token),
         ..report(app, &login, caller)
@@ -314,7 +314,7 @@ pub(super) async fn describe(State(app): State<Arc<App>>, request: Parts) -> Api
 pub(super) async fn sign_out(State(app): State<Arc<App>>, request: Parts) -> ApiResult<StatusCode> {
     // The key is not verified, so that a session can end without a quorum.
     let token = bearer(&request).map(hash);
-    let sessions = &mut lock(&app.sessions).0;
+    let sessions = &mut app.sessions.lock().0;
     let index = sessions
         .iter()
         .position(|session| Some(session.token) == token);

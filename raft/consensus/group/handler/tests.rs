@@ -1,12 +1,13 @@
 //! Tests of the RPC handler on a real node, with its log and apply thread, including randomly generated messages.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use engine::drives::Disk;
 use engine::ids::{Origin, mix64};
 use engine::io::{run_executors, sleep};
 use futures_lite::future::{BoxedLocal, poll_once, zip};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::assemble;
@@ -39,7 +40,7 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
     let directory = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).expect("temporary directory");
     let fatal = Arc::new(Mutex::new(Vec::new()));
     let reported = fatal.clone();
-    let on_fatal = Arc::new(move |why: &str| reported.lock().expect("lock").push(why.to_owned()));
+    let on_fatal = Arc::new(move |why: &str| reported.lock().push(why.to_owned()));
     let mut config = GroupConfig::new(
         id,
         directory.path().join("raft"),
@@ -55,7 +56,7 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
             .0,
     )));
     let executors = run_executors(1, move |_| {
-        let init = init.lock().expect("lock").take().expect("one core");
+        let init = init.lock().take().expect("one core");
         let test = test.clone();
         async move {
             let peers = Rc::new(peers());
@@ -78,7 +79,7 @@ fn on_node_with_peers<P: Peers + 'static, F: Future<Output = ()> + 'static>(
     executors.expect("starts").join().expect("no core fails");
     // A follower rightly stops if the leader contradicts committed entries, or sends it a later generation as it starts.
     let is_right = |why: &String| why.contains("diverged") || why.contains("later version");
-    let fatal = fatal.lock().expect("lock");
+    let fatal = fatal.lock();
     assert!(fatal.iter().all(is_right), "{fatal:?}");
     fatal.clone()
 }

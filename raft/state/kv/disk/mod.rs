@@ -19,10 +19,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use engine::hash::crc32c;
 use lsm_tree::Cache;
+use parking_lot::RwLock;
 pub use tree::DiskSnapshot;
 use tree::Tree;
 
@@ -109,7 +110,7 @@ impl DiskKv {
             remove_tree(&path);
         }
         let tree = checksums::verify(&path).and_then(|()| kv.open_tree(&path));
-        *kv.tree.write().unwrap_or_else(PoisonError::into_inner) = tree;
+        *kv.tree.write() = tree;
         Ok(kv)
     }
 
@@ -134,7 +135,7 @@ impl DiskKv {
     }
 
     fn tree(&self) -> Result<Arc<Tree>> {
-        let tree = self.tree.read().unwrap_or_else(PoisonError::into_inner);
+        let tree = self.tree.read();
         tree.clone()
     }
 
@@ -186,7 +187,7 @@ impl Kv for DiskKv {
     type Snapshot = DiskSnapshot;
 
     fn snapshot(&self) -> DiskSnapshot {
-        match &*self.tree.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.tree.read() {
             Ok(tree) => tree.snapshot(),
             Err(error) => DiskSnapshot::failed(error.clone()),
         }
@@ -229,7 +230,7 @@ impl Kv for DiskKv {
             new.remove_when_unused();
             return Err(error);
         }
-        let mut tree = self.tree.write().unwrap_or_else(PoisonError::into_inner);
+        let mut tree = self.tree.write();
         let old = std::mem::replace(&mut *tree, Ok(new));
         drop(tree);
         match old {

@@ -9,7 +9,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{JoinHandle, park, park_timeout};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use lsm_tree::{
     AbstractTree, AnyTree, Cache, CompressionType, Config, DescriptorTable, Guard, InternalValue,
     Memtable, SeqNo, SequenceNumberCounter,
 };
+use parking_lot::{Mutex, RwLock};
 
 use super::{MIB, checksums, io_error, remove_tree};
 use crate::state::kv::{Batch, Reader, Slice, Visit};
@@ -90,10 +91,6 @@ impl Drop for Directory {
 struct View {
     files: Arc<Files>,
     seqno: SeqNo,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn tree_error(error: lsm_tree::Error) -> Error {
@@ -213,8 +210,7 @@ impl Tree {
         if let Err(error) = self.state.files.check() {
             return DiskSnapshot::failed(error);
         }
-        let latest = self.state.latest.read();
-        let view = latest.unwrap_or_else(PoisonError::into_inner).clone();
+        let view = self.state.latest.read().clone();
         DiskSnapshot(Rows::Attached(view))
     }
 
@@ -222,7 +218,7 @@ impl Tree {
         let state = &self.state;
         let tree = &state.files.tree;
         state.files.check()?;
-        let mut views = lock(&state.views);
+        let mut views = state.views.lock();
         let seqno = state.seqno.next();
         let buffer = tree.active_memtable();
         for (key, value) in batch.changes {
@@ -273,7 +269,7 @@ impl Tree {
             ingestion.write(key, value).map_err(tree_error)?;
         }
         ingestion.finish().map_err(tree_error)?;
-        self.state.publish(&mut lock(&self.state.views));
+        self.state.publish(&mut self.state.views.lock());
         self.wake_threads();
         Ok(())
     }
@@ -313,21 +309,21 @@ impl State {
             seqno: self.seqno.get(),
         });
         views.push_back(Arc::downgrade(&view));
-        *self.latest.write().unwrap_or_else(PoisonError::into_inner) = view;
+        *self.latest.write() = view;
         views.retain(|view| view.strong_count() > 0);
     }
 
     /// Returns the sequence number of the oldest view in use.
     fn watermark(&self) -> SeqNo {
-        let mut views = lock(&self.views);
+        let mut views = self.views.lock();
         self.publish(&mut views);
         let oldest = views.iter().find_map(Weak::upgrade);
         oldest.map_or(0, |view| view.seqno)
     }
 
     fn seal(&self) {
-        let _between_batches = lock(&self.views);
-        lock(&self.sealed).extend(self.files.tree.rotate_memtable());
+        let _between_batches = self.views.lock();
+        self.sealed.lock().extend(self.files.tree.rotate_memtable());
     }
 
     fn flush(&self) -> Result<()> {
@@ -336,7 +332,7 @@ impl State {
         if tree.sealed_memtable_count() == 0 {
             return Ok(());
         }
-        let bytes = lock(&self.sealed).iter().map(|buffer| buffer.size()).sum();
+        let bytes = self.sealed.lock().iter().map(|buffer| buffer.size()).sum();
         self.write_tables(bytes, || tree.flush(&flushing, self.watermark()).map(drop))
     }
 
@@ -383,7 +379,9 @@ impl State {
         let mut versions = files.tree.get_version_history_lock();
         let released = versions.maintenance(&files.directory.path, watermark);
         drop(versions);
-        let unused: Vec<_> = lock(&self.sealed)
+        let unused: Vec<_> = self
+            .sealed
+            .lock()
             .extract_if(.., |buffer| Arc::strong_count(buffer) == 1)
             .collect();
         drop(unused);

@@ -3,10 +3,11 @@
 //! A certificate names its node by id. A joining node has no certificate yet, and verifies the CA by its fingerprint.
 
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use engine::ids::NodeId;
 use engine::io::Stream;
+use parking_lot::{Mutex, RwLock};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls13_signature};
@@ -61,10 +62,7 @@ impl ClusterKeys {
     }
 
     fn current(&self) -> Configs {
-        self.current
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.current.read().clone()
     }
 
     /// The identity.
@@ -91,10 +89,10 @@ impl ClusterKeys {
         let save = self
             .save
             .try_lock()
-            .map_err(|_| Error::failed("cannot save the identity: the disk hangs"))?;
+            .ok_or_else(|| Error::failed("cannot save the identity: the disk hangs"))?;
         let configs = Configs::new(change(&self.identity())?)?;
         save(&configs.identity)?;
-        *self.current.write().unwrap_or_else(PoisonError::into_inner) = configs;
+        *self.current.write() = configs;
         Ok(())
     }
 }

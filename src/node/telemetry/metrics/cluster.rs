@@ -74,7 +74,7 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     let cluster = registry.cluster();
     health(out, cluster.as_ref());
     blobs(out, registry);
-    buckets(out, &super::lock(&registry.buckets).clone());
+    buckets(out, &registry.buckets.lock().clone());
     drives(out, cluster.as_ref().map_or(&[], |cluster| &cluster.drives));
     jobs(out, &registry.jobs());
     let help = "When this node last completed a scrub pass, in seconds since 1970";

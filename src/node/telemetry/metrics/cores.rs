@@ -4,15 +4,14 @@
 //! `WINDOW_SAMPLES` retained snapshots.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::budget::Shortages;
 use engine::io::Instant;
 use engine::transport::link_pool::Peer;
 use hdrhistogram::Histogram;
-
-use super::lock;
+use parking_lot::Mutex;
 
 /// How often a snapshot is retained, to become the start of a window.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
@@ -173,7 +172,7 @@ impl CoreSnapshots {
     /// Publishes a core's snapshot.
     pub fn publish(&self, core: u16, stats: CoreStats) {
         let stats = Arc::new(stats);
-        let mut window = lock(&self.0[usize::from(core)]);
+        let mut window = self.0[usize::from(core)].lock();
         let newest = window.samples.back();
         if newest.is_none_or(|sample| stats.at - sample.at >= SAMPLE_INTERVAL) {
             window.samples.push_back(Arc::clone(&stats));
@@ -186,7 +185,7 @@ impl CoreSnapshots {
 
     /// A core's window; `None` before its first snapshot.
     pub fn window(&self, core: u16) -> Option<StatsWindow> {
-        let window = lock(&self.0[usize::from(core)]);
+        let window = self.0[usize::from(core)].lock();
         let latest = window.latest.clone()?;
         let oldest = window.samples.front();
         let earlier = oldest.filter(|sample| sample.at < latest.at).cloned();

@@ -2,13 +2,12 @@
 
 use std::collections::VecDeque;
 use std::fmt::Display;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::io::{Instant, now, unix_ms};
 use engine::placement::group::BlobCount;
-
-use super::lock;
+use parking_lot::Mutex;
 
 /// A job's rate covers about this much time.
 const RATE_WINDOW: Duration = Duration::from_secs(10);
@@ -58,7 +57,7 @@ pub struct Busy {
 
 impl Drop for Busy {
     fn drop(&mut self) {
-        lock(&self.progress.tally).busy -= 1;
+        self.progress.tally.lock().busy -= 1;
     }
 }
 
@@ -77,7 +76,7 @@ impl JobProgress {
 
     /// Shows the job as busy until the result is dropped.
     pub fn busy(self: &Arc<Self>) -> Busy {
-        lock(&self.tally).busy += 1;
+        self.tally.lock().busy += 1;
         Busy {
             progress: self.clone(),
         }
@@ -85,7 +84,7 @@ impl JobProgress {
 
     /// Counts completed work.
     pub fn add(&self, done: BlobCount) {
-        let state = &mut *lock(&self.tally);
+        let state = &mut *self.tally.lock();
         let now = now();
         if state
             .samples
@@ -102,19 +101,19 @@ impl JobProgress {
 
     /// Counts bytes of shards that were read and written.
     pub fn add_traffic(&self, read_bytes: u64, written_bytes: u64) {
-        let stats = &mut lock(&self.tally).stats;
+        let stats = &mut self.tally.lock().stats;
         stats.read_bytes += read_bytes;
         stats.written_bytes += written_bytes;
     }
 
     /// Sets the completed part of the current pass.
     pub fn set_fraction(&self, fraction: Option<f64>) {
-        lock(&self.tally).stats.fraction = fraction;
+        self.tally.lock().stats.fraction = fraction;
     }
 
     /// Logs and counts an error.
     pub fn fail(&self, error: &dyn Display) {
-        let mut state = lock(&self.tally);
+        let mut state = self.tally.lock();
         state.stats.errors += 1;
         state.stats.last_error = Some((error.to_string(), unix_ms()));
         let job = state.stats.name;
@@ -124,7 +123,7 @@ impl JobProgress {
 
     /// Returns a snapshot.
     pub fn stats(&self) -> JobStats {
-        let state = lock(&self.tally);
+        let state = self.tally.lock();
         let now = now();
         let oldest = state
             .samples

@@ -18,9 +18,11 @@ mod monitoring_tests;
 mod prometheus;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 pub use cluster::{ClusterStats, DriveStats};
 #[cfg(test)]
@@ -97,57 +99,58 @@ impl StatsRegistry {
 
     /// Publishes the Raft group's state.
     pub fn publish_raft(&self, stats: raft::consensus::node::Stats) {
-        *lock(&self.raft) = stats;
+        *self.raft.lock() = stats;
     }
 
     /// Publishes the disk and memory usage.
     pub fn publish_system(&self, system: SystemStats) {
-        *lock(&self.system) = system;
+        *self.system.lock() = system;
     }
 
     /// Publishes the state of the master keys.
     pub fn publish_keys(&self, keys: KeyStats) {
-        *lock(&self.keys) = keys;
+        *self.keys.lock() = keys;
     }
 
     /// Publishes the redundancy of the stored blobs.
     pub fn publish_redundancy(&self, redundancy: Redundancy) {
-        *lock(&self.redundancy) = Arc::new(redundancy);
+        *self.redundancy.lock() = Arc::new(redundancy);
     }
 
     /// The redundancy of the stored blobs, about a second ago.
     pub fn redundancy(&self) -> Arc<Redundancy> {
-        lock(&self.redundancy).clone()
+        self.redundancy.lock().clone()
     }
 
     /// Publishes the usage of the buckets that have metrics.
     pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
-        *lock(&self.buckets) = buckets;
+        *self.buckets.lock() = buckets;
     }
 
     /// Publishes the consumers of all change logs.
     pub fn publish_consumers(&self, consumers: Vec<ConsumerState>) {
-        *lock(&self.consumers) = Arc::new(consumers);
+        *self.consumers.lock() = Arc::new(consumers);
     }
 
     /// The consumers of all change logs, a few seconds ago at most.
     pub fn consumers(&self) -> Arc<Vec<ConsumerState>> {
-        lock(&self.consumers).clone()
+        self.consumers.lock().clone()
     }
 
     /// Publishes the cluster's health.
     pub fn publish_cluster(&self, cluster: ClusterStats) {
-        *lock(&self.cluster) = Some(cluster);
+        *self.cluster.lock() = Some(cluster);
     }
 
     /// The cluster's health; `None` until it was first published.
     pub fn cluster(&self) -> Option<ClusterStats> {
-        lock(&self.cluster).clone()
+        self.cluster.lock().clone()
     }
 
     /// Returns where the job with this name reports its progress.
     pub fn job(&self, name: &'static str) -> Arc<JobProgress> {
-        lock(&self.jobs)
+        self.jobs
+            .lock()
             .entry(name)
             .or_insert_with(|| Arc::new(JobProgress::new(name)))
             .clone()
@@ -155,22 +158,22 @@ impl StatsRegistry {
 
     /// Returns a snapshot of each job that has run, by name.
     pub fn jobs(&self) -> Vec<JobStats> {
-        lock(&self.jobs).values().map(|job| job.stats()).collect()
+        self.jobs.lock().values().map(|job| job.stats()).collect()
     }
 
     /// The Raft group's state.
     pub fn raft(&self) -> raft::consensus::node::Stats {
-        lock(&self.raft).clone()
+        self.raft.lock().clone()
     }
 
     /// The disk and memory usage.
     pub fn system(&self) -> SystemStats {
-        *lock(&self.system)
+        *self.system.lock()
     }
 
     /// The state of the master keys.
     pub fn keys(&self) -> KeyStats {
-        lock(&self.keys).clone()
+        self.keys.lock().clone()
     }
 
     /// Time since the process started.
@@ -187,8 +190,4 @@ impl StatsRegistry {
     pub fn access_log_dropped(&self) -> u64 {
         self.access_log_dropped.load(Ordering::Relaxed)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

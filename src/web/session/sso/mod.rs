@@ -12,7 +12,7 @@ mod flow;
 mod roles;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
@@ -24,6 +24,7 @@ use hamster_client::net::oidc::{Discovery, Provider, Redemption};
 use hamster_node::config::sso::SsoConfig;
 use hamster_node::limits::ISSUER_FETCH_TIMEOUT;
 use hamster_node::telemetry::event_log::AUDIT;
+use parking_lot::Mutex;
 use raft::state::record::WebIdentity;
 use s3::accept::{fingerprint, network};
 use s3::auth::web_identity::Claims;
@@ -40,7 +41,7 @@ use crate::web::api::json;
 use crate::web::error::{ApiError, ApiResult};
 use crate::web::keyed_semaphore::KeyedSemaphore;
 use crate::web::listener::values;
-use crate::web::{App, lock, session};
+use crate::web::{App, session};
 
 pub(crate) const SSO: &str = "/api/console/sso";
 pub(crate) const START: &str = "/api/console/sso/start";
@@ -239,7 +240,10 @@ impl Sso {
 
     /// Verifies the provider's response, and uses its flow up.
     async fn identify(&self, client: Client, response: SsoFinish) -> ApiResult<Identified> {
-        let flow = lock(&self.flows).resume(&response.flow, &response.state, now())?;
+        let flow = self
+            .flows
+            .lock()
+            .resume(&response.flow, &response.state, now())?;
         let issuer = self.config.issuer.as_str();
         if response.iss.is_some_and(|named| named != issuer) {
             return Err(refused("the response comes from another provider"));
@@ -249,7 +253,7 @@ impl Sso {
         if !(1..=CODE_BYTES_MAX).contains(&response.code.len()) || !is_printable {
             return Err(refused("its code is malformed"));
         }
-        lock(&self.flows).attempt(&flow)?;
+        self.flows.lock().attempt(&flow)?;
         let (id_token, keys) = self.redeem(client, &flow, response.code).await?;
         let provider = WebIdentity {
             issuer: issuer.to_owned(),
@@ -263,7 +267,7 @@ impl Sso {
         if claims.text("nonce") != Some(&flow.nonce) {
             return Err(refused("the ID token belongs to another sign-in"));
         }
-        lock(&self.flows).finish(&flow, now())?;
+        self.flows.lock().finish(&flow, now())?;
         Ok(Identified {
             provider,
             id_token,
@@ -295,7 +299,7 @@ impl Sso {
 
     /// Remembers a person who has to choose a role, in place of any earlier choice of theirs. Returns the choice's token.
     fn await_choice(&self, person: Identified) -> ApiResult<String> {
-        let mut choices = lock(&self.choices);
+        let mut choices = self.choices.lock();
         choices.retain(|_, choice| {
             choice.began.elapsed() < FLOW_LIFETIME
                 && choice.person.claims.subject() != person.claims.subject()
@@ -338,7 +342,7 @@ pub(crate) async fn describe(State(app): State<Arc<App>>) -> Response {
 pub(crate) async fn start(State(app): State<Arc<App>>) -> ApiResult<Response> {
     let sso = app.sso()?;
     let discovery = sso.discovery().await?;
-    let flow = lock(&sso.flows).begin(now());
+    let flow = sso.flows.lock().begin(now());
     let registration = &sso.config.registration;
     let url = discovery.authorisation_url(&[
         ("response_type", "code"),
@@ -376,7 +380,7 @@ pub(crate) async fn choose(State(app): State<Arc<App>>, request: Request) -> Api
     let sso = app.sso()?;
     let (request, body) = request.into_parts();
     let SsoChoice { choice, role } = read_sign_in(&request, body).await?;
-    let choice = lock(&sso.choices).remove(&session::hash(&choice));
+    let choice = sso.choices.lock().remove(&session::hash(&choice));
     let Some(choice) = choice.filter(|choice| choice.began.elapsed() < FLOW_LIFETIME) else {
         return Err(refused("no role was chosen in time"));
     };
