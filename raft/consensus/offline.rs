@@ -10,7 +10,7 @@ use openraft::BasicNode;
 use super::applied_state::AppliedState;
 use super::durability::rebuild::{rebuild, replay};
 pub use super::durability::roster::Roster;
-pub use super::durability::survey::DriveSurvey;
+pub use super::durability::survey::{DriveMetadata, DriveSurvey};
 use super::durability::{checkpoint, log_error};
 pub use super::freshness::history::FILE_NAME as HISTORY_FILE;
 use super::freshness::history::History;

@@ -15,7 +15,7 @@ use engine::io::sim::{Fault, Random};
 use engine::io::{now, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
 use hamster_node::admin::api::{JobAction, JobRequest, ProgressState, Scrub};
-use raft::offline::{self, DriveSurvey, Sources, Terms};
+use raft::offline::{self, DriveMetadata, DriveSurvey, Sources, Terms};
 use raft::state::key;
 use raft::state::kv::{Batch, Kv, MemoryKv};
 
@@ -189,13 +189,18 @@ async fn wait_for_a_moment(random: &mut Random) {
 async fn restore(machine: &Machine, random: &mut Random) -> Result<Option<String>, String> {
     control::record_fault(Fault::Crash, "the data directory is lost");
     let drives = machine.drives().into_iter();
-    let paths = drives
+    let paths: BTreeMap<u32, _> = drives
         .map(|drive| (drive.id.number().into(), drive::path(drive.id)))
         .collect();
     let kv = Arc::new(MemoryKv::new());
     let target = kv.clone();
     let salvage = async move {
-        let survey = DriveSurvey::read(paths).await;
+        let mut survey = DriveSurvey::default();
+        for (number, path) in paths {
+            if let Ok(Ok(metadata)) = timeout(DISK_TIMEOUT, DriveMetadata::read(&path)).await {
+                survey.add(number, path, metadata);
+            }
+        }
         let roster = survey.roster.clone().unwrap_or_default();
         let sources = Sources {
             directories: survey

@@ -1,13 +1,29 @@
 //! Reads what the drives of a stopped node say about its metadata, and judges whether they hold all of it.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-
-use engine::io::timeout;
-use engine::limits::DISK_TIMEOUT;
+use std::io;
+use std::path::{Path, PathBuf};
 
 use super::roster::{self, Roster};
 use crate::consensus::salvage::Findings;
+
+/// The roster and the copies on one drive.
+pub struct DriveMetadata {
+    roster: Option<Roster>,
+    lineages: Vec<u64>,
+}
+
+impl DriveMetadata {
+    /// Reads the drive with this directory. The caller must set a deadline, because the drive may hang.
+    ///
+    /// # Errors
+    /// The copies cannot be listed.
+    pub async fn read(path: &Path) -> io::Result<DriveMetadata> {
+        let roster = Roster::read(path).await;
+        let lineages = roster::lineages(path).await?;
+        Ok(DriveMetadata { roster, lineages })
+    }
+}
 
 /// The rosters and the copies on a node's drives.
 #[derive(Default)]
@@ -21,26 +37,17 @@ pub struct DriveSurvey {
 }
 
 impl DriveSurvey {
-    /// Reads the drives with these numbers and directories. One that cannot be read counts as absent.
-    pub async fn read(drives: BTreeMap<u32, PathBuf>) -> DriveSurvey {
-        let mut survey = DriveSurvey::default();
-        for (number, path) in drives {
-            let read = async { (Roster::read(&path).await, roster::lineages(&path).await) };
-            let Ok((roster, Ok(lineages))) = timeout(DISK_TIMEOUT, read).await else {
-                tracing::warn!("cannot read the metadata on {}", path.display());
-                continue;
-            };
-            for lineage in lineages {
-                let copy = (number, roster::copy_directory(&path, lineage));
-                survey.copies.entry(lineage).or_default().push(copy);
-            }
-            if roster.is_some() {
-                survey.witnesses.insert(number, path);
-            }
-            let both = [survey.roster.take(), roster].into_iter().flatten();
-            survey.roster = both.max_by_key(|roster| roster.number);
+    /// Adds the drive with this number and directory. A drive that is never added counts as absent.
+    pub fn add(&mut self, number: u32, path: PathBuf, metadata: DriveMetadata) {
+        for lineage in metadata.lineages {
+            let copy = (number, roster::copy_directory(&path, lineage));
+            self.copies.entry(lineage).or_default().push(copy);
         }
-        survey
+        if metadata.roster.is_some() {
+            self.witnesses.insert(number, path);
+        }
+        let both = [self.roster.take(), metadata.roster].into_iter().flatten();
+        self.roster = both.max_by_key(|roster| roster.number);
     }
 
     /// Returns the directories of the copies, current or not, by lineage.

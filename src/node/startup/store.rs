@@ -36,7 +36,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
         if data.unclaimed_drives().is_empty() {
             drives.extend_from_slice(&plan.config.drives);
         }
-        epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node)?;
+        epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node);
     }
     let mut has_late_drive = false;
     opened = opened.and_then(|kv| {

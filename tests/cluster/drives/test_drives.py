@@ -302,6 +302,28 @@ def test_a_shutdown_gives_up_on_a_hung_drive(lab):
     node.check(objects)
 
 
+@pytest.mark.root
+def test_a_node_starts_without_a_drive_whose_reads_hang(lab):
+    """Regression: it waited for ever for the copy of the metadata, because the drive's marker was in the page cache."""
+    hardware = disk.mounted(1600)
+    point = disk.mounted(1400, on=hardware)
+    node = lab.node(drives=2)
+    node.drives.append(point)
+    node.start()
+    node.set_up()
+    objects = mixed(node, "before")
+    assert node.stop() == 0
+    with disk.frozen(hardware):
+        # The loop device serves one request at a time, so reads queue behind this write.
+        writer = subprocess.Popen(["dd", "if=/dev/zero", f"of={point}/blocker", "count=1", "conv=fsync"])
+        node.spawn()
+        node.wait_ready(120)
+        assert "cannot read the metadata on" in node.log()
+        assert "is missing" in node.checks()["drive_fault"]
+        node.check(objects)
+    writer.wait()
+
+
 def test_an_older_copy_of_the_data_directory_is_refused(lab):
     node = lab.add(drives=3)
     old, current = node.data_dir.with_name("old"), node.data_dir.with_name("current")

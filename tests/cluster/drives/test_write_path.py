@@ -96,8 +96,8 @@ def test_a_restart_does_not_use_a_drive_on_which_a_killed_process_has_writes_in_
         killed.kill()
         node.spawn()
         # If the kernel also holds a thread of the killed process, the data directory stays locked.
-        until(lambda: not node.alive() or "cannot open its segments" in node.log(), 90)
-        assert node.process.poll() in (None, 3)
+        until(lambda: not node.alive() or node.log().count("ready: s3") == 2, 120)
+        assert node.process.poll() == 3 or "is missing" in node.checks()["drive_fault"]
     killed.wait()
     node.kill()
     node.start()

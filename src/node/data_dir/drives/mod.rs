@@ -27,7 +27,7 @@ use matcher::{
     Decision, Finding, MatchOptions, Matching, Presence, match_drives, paths_to_examine,
     removed_cause,
 };
-pub use probe::{MARKER_FILE, volume_and_space, with_deadline};
+pub use probe::{MARKER_FILE, for_each, volume_and_space, with_deadline};
 use probe::{Marker, Opened};
 pub use source::{DriveNotes, DriveSource, FileSystem, FoundDrive};
 pub use volume::Volume;

@@ -34,7 +34,7 @@ pub fn restore_if_lost(config: &Config) -> Result<()> {
         return Ok(());
     };
     checks::choose_io(config.io, 1)?;
-    if epoch_of_copies(&config.drives, &node)?.is_none() {
+    if epoch_of_copies(&config.drives, &node).is_none() {
         return Ok(());
     }
     user::refuse_root(&config.data_dir, &config.drives)?;
@@ -50,7 +50,7 @@ fn resume(config: &Config) -> Result<()> {
     let data = DataDir::lock(&config.data_dir)?;
     let paths = [&config.drives[..], &data.drive_paths()].concat();
     let node = drives::owner(&paths)?.unwrap_or_default();
-    let roster = sources::survey(&paths, &node)?.roster;
+    let roster = sources::survey(&paths, &node).roster;
     let options = RecoveryOptions {
         drives: &config.drives,
         history: roster.map(|roster| roster.lineage),
@@ -60,11 +60,9 @@ fn resume(config: &Config) -> Result<()> {
 }
 
 /// Returns the epoch of the metadata on these drives, if the node with this id kept every acknowledged write on them.
-pub fn epoch_of_copies(paths: &[PathBuf], node: &[u8]) -> Result<Option<u32>> {
-    let roster = sources::survey(paths, node)?.roster;
-    Ok(roster
-        .filter(|roster| roster.is_only_voter)
-        .map(|roster| roster.epoch))
+pub fn epoch_of_copies(paths: &[PathBuf], node: &[u8]) -> Option<u32> {
+    let roster = sources::survey(paths, node).roster?;
+    roster.is_only_voter.then_some(roster.epoch)
 }
 
 /// Returns one of `paths` that holds a drive which was absent when the node restored itself. It may have other metadata.

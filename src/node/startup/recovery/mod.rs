@@ -265,7 +265,7 @@ impl<'a> Recovery<'a> {
         let drive_locks = drives::lock_all(&paths)?;
         let identity = identity::salvage(data.path())?;
         let id = node_id(identity.as_ref(), options.drives)?.unwrap_or_default();
-        let survey = sources::survey(&paths, &id)?;
+        let survey = sources::survey(&paths, &id);
         let node = identity.as_ref().map(|identity| identity.record.clone());
         let node = node
             .or_else(|| sources::node_record(&survey))

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use engine::io::block_on;
 use prost::Message;
-use raft::offline::{self, DriveSurvey, Findings, Sources};
+use raft::offline::{self, DriveMetadata, DriveSurvey, Findings, Sources};
 use raft::state::kv::{DiskKv, Kv, legacy};
 
 use super::{RecoveryOptions, Summary, failed};
@@ -19,13 +20,23 @@ use crate::startup::store::offline_work;
 /// The directory in which stores are built.
 const SCRATCH_DIR: &str = "recovery.tmp";
 
-/// Reads those of the directories that are drives of the node with this id.
-pub fn survey(paths: &[PathBuf], node: &[u8]) -> Result<DriveSurvey> {
+/// Reads those of the directories that are drives of the node with this id. One that cannot be read counts as absent.
+pub fn survey(paths: &[PathBuf], node: &[u8]) -> DriveSurvey {
+    // An executor cannot end while a read hangs, so each drive gets its own, on a thread that can be left behind.
+    let read = |path: &Path| {
+        let result = block_on(DriveMetadata::read(path)).flatten();
+        result.map_err(|error| error.to_string())
+    };
     let drives = drives::of_node(paths, node);
-    if drives.is_empty() {
-        return Ok(DriveSurvey::default());
+    let results = drives::for_each(drives.values().cloned().collect(), read);
+    let mut survey = DriveSurvey::default();
+    for ((number, path), result) in drives.into_iter().zip(results) {
+        match result {
+            Ok(metadata) => survey.add(number, path, metadata),
+            Err(cause) => tracing::warn!("cannot read the metadata on {}: {cause}", path.display()),
+        }
     }
-    offline_work(async { Ok(DriveSurvey::read(drives).await) })
+    survey
 }
 
 /// Returns the node's description of itself in its newest roster.
