@@ -75,7 +75,9 @@ def test_the_book_builds_and_its_links_and_anchors_exist(tmp_path):
         "CONTRIBUTING.md",
         "CHANGELOG.md",
         "SECURITY.md",
+        "packaging/RELEASING.md",
         "perf/README.md",
+        "tests/README.md",
         "benches/README.md",
         "tests/sim/README.md",
     )

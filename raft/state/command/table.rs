@@ -12,7 +12,11 @@
 //! | description | `described` if its method `describe` says what was asked for; `undescribed` for the cluster's own housekeeping. |
 //! | apply | The call that executes it. |
 //!
-//! The message and its methods are defined in the module of the command's topic.
+//! To add a command:
+//! 1. Define its message and its method of `Transaction` in the module of its topic, and re-export the message in `mod.rs`.
+//! 2. Add a row with the next free tag, and add that tag to the frozen ones in `tests.rs`.
+//! 3. Say in `s3/pipeline/write_checks.rs` what an S3 request that makes the command must be permitted to do.
+//! 4. Add the variant to `tests/fuzz/fuzz_targets/command.rs`.
 
 use super::*;
 use crate::Result;

@@ -10,6 +10,13 @@
 //!    [`Finding`] per cause.
 //! 4. `hamster status` and the console show the verdict. The cluster monitor exports it as metrics,
 //!    and logs each change.
+//!
+//! To add a check:
+//! 1. Add a variant to [`CheckKind`], and report it with a message and a next step from a rule in `rules/`. In the next step,
+//!    write `--node NODE`, `--drive DRIVE` or `TARGET` instead of the name.
+//! 2. If it results from another check, add an arm to `rules/causes.rs`. If it is an error, give it a headline in the console's
+//!    `overview.js`.
+//! 3. Test it in `rules/tests.rs`, and describe it in `docs/reference/health.md`.
 
 mod check;
 mod cluster_monitor;

@@ -3,6 +3,7 @@
 //! `startup/jobs.rs` lists them, with the core on which each runs.
 //!
 //! A job works in bounded steps. The runner repeats them, backs off after errors, and logs and counts each error.
+//! To add one, implement [`Job`] and start it in that list. `usage.rs` is a short example.
 
 pub(crate) mod access_keys;
 pub(crate) mod drives;
