@@ -396,11 +396,7 @@ fn a_node_starts_answers_and_drains_and_one_directory_has_one_node() {
         3,
         &["cannot connect to the node", "hamster serve"],
     );
-    refused(
-        &serve(&data, &["--cores", "2"]).output().unwrap(),
-        2,
-        &["--cores"],
-    );
+    rejected(&["serve", "--cores", "1", "--cores", "2"], &["--cores"]);
 }
 
 #[test]

@@ -478,7 +478,8 @@ fn the_code_map_names_every_directory() {
         .expect("the document has a code map");
     let dirs = all_files()
         .iter()
-        .filter(|p| !p.ends_with("tests.rs"))
+        // A module with only its tests beside it counts as a file.
+        .filter(|p| !p.ends_with("tests.rs") && !p.ends_with("mod.rs"))
         .filter_map(|p| relative(p).rsplit_once('/').map(|(f, _)| f.to_owned()))
         .collect();
     assert_none(unmapped_dirs(map, &dirs));
