@@ -525,7 +525,7 @@ impl ReadWindow {
             self.start = io::align_down(offset);
             let read_bytes = (MAX_BATCH_BYTES as u64).max(io::align_up(end) - self.start);
             let read_bytes = read_bytes.min(self.end.saturating_sub(self.start)) as usize;
-            self.range = read_range::read(file, self.start, read_bytes).await;
+            self.range = read_range::read(file, self.start, read_bytes).await?;
         }
         let mut unreadable = self.range.unreadable.iter();
         if unreadable.any(|page| *page < end && offset < page + PAGE_BYTES as u64) {

@@ -31,7 +31,7 @@ pub(super) async fn identify(
     id: u32,
     file_bytes: u64,
 ) -> Result<Identity> {
-    let first_page = read(file, 0, PAGE_BYTES).await;
+    let first_page = read(file, 0, PAGE_BYTES).await?;
     let cause = match SegmentHeader::decode(&first_page.bytes) {
         Ok(header) if header.core as usize != core => {
             return Err(Corrupt::Field("segment id").into());
@@ -55,10 +55,10 @@ pub(super) async fn identify(
         return Err(cause.into());
     }
     let mut salt = salt_at_end(file, length)
-        .await
+        .await?
         .filter(|salt| salt.segment == id);
     if salt.is_none() {
-        salt = salt_in_damaged_header(file, id, &first_page.bytes).await;
+        salt = salt_in_damaged_header(file, id, &first_page.bytes).await?;
     }
     Ok(Identity {
         salt: salt.ok_or(cause)?,
@@ -68,30 +68,28 @@ pub(super) async fn identify(
 }
 
 /// Returns the salt in the last page, which may be that of an earlier use of the file.
-pub(super) async fn salt_at_end(file: &File, length: u64) -> Option<Salt> {
+pub(super) async fn salt_at_end(file: &File, length: u64) -> Result<Option<Salt>> {
     let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES)
-        .await
+        .await?
         .bytes;
     if let Ok(copy) = SegmentHeader::decode(&page) {
-        return Some(copy.salt());
+        return Ok(Some(copy.salt()));
     }
-    let salt = FooterTrailer::unverified_salt(&page)?;
-    FooterTrailer::decode(&page, salt, length)
-        .is_ok()
-        .then_some(salt)
+    let salt = FooterTrailer::unverified_salt(&page);
+    Ok(salt.filter(|salt| FooterTrailer::decode(&page, *salt, length).is_ok()))
 }
 
 /// Returns the salt in a damaged header, with at most one bit corrected, if the first record confirms it. This serves the unsealed
 /// logs of version 0.3, which wrote no copy of the header.
-async fn salt_in_damaged_header(file: &File, id: u32, header: &[u8]) -> Option<Salt> {
-    let generation = SegmentHeader::unverified_generation(header)?;
-    let record = read(file, PAGE_BYTES as u64, PAGE_BYTES).await.bytes;
+async fn salt_in_damaged_header(file: &File, id: u32, header: &[u8]) -> Result<Option<Salt>> {
+    let Some(generation) = SegmentHeader::unverified_generation(header) else {
+        return Ok(None);
+    };
+    let record = read(file, PAGE_BYTES as u64, PAGE_BYTES).await?.bytes;
     let corrected = (0..u32::BITS).map(|bit| generation ^ (1 << bit));
-    corrected
-        .chain([generation])
-        .map(|generation| Salt {
-            segment: id,
-            generation,
-        })
-        .find(|salt| RecordHeader::decode(&record, *salt).is_ok())
+    let mut candidates = corrected.chain([generation]).map(|generation| Salt {
+        segment: id,
+        generation,
+    });
+    Ok(candidates.find(|salt| RecordHeader::decode(&record, *salt).is_ok()))
 }

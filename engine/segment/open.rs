@@ -326,7 +326,7 @@ impl Replay<'_> {
             entries: loaded.entries,
         };
         if stage == Stage::Unsealed {
-            if segment.batch > 0 && salt_at_end(&segment.file, length).await != Some(salt) {
+            if segment.batch > 0 && salt_at_end(&segment.file, length).await? != Some(salt) {
                 self.missing_headers.push(MissingHeader {
                     file: segment.file.clone(),
                     salt,
@@ -463,7 +463,7 @@ async fn resume(
 
 /// Loads a segment's entries from its footer or, failing that, by scanning its batches.
 pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
-    let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await;
+    let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await?;
     let trailer = if page.unreadable.is_empty() {
         FooterTrailer::decode(&page.bytes, salt, length)
     } else {
@@ -522,7 +522,7 @@ async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<Segment
     while bytes.len() < footer_bytes {
         let piece = (footer_bytes - bytes.len()).min(ZERO_FILL_BYTES);
         let offset = trailer.offset + bytes.len() as u64;
-        let range = read(file, offset, piece.next_multiple_of(PAGE_BYTES)).await;
+        let range = read(file, offset, piece.next_multiple_of(PAGE_BYTES)).await?;
         if !range.unreadable.is_empty() {
             return Err(Corrupt::Unreadable.into());
         }
@@ -553,7 +553,7 @@ async fn scan(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
                 batch_offset,
                 SCAN_BYTES.min((length - batch_offset) as usize),
             )
-            .await;
+            .await?;
             window_start = batch_offset;
             for &offset in &window.unreadable {
                 loaded.bad.push(Damage {
@@ -633,7 +633,7 @@ async fn find_later_batch(
     };
     while offset < length {
         let bytes = read(file, offset, SCAN_BYTES.min((length - offset) as usize))
-            .await
+            .await?
             .bytes;
         if bytes.is_empty() {
             break;

@@ -1,8 +1,10 @@
 //! Reads a range of a log segment, so that a page that the disk cannot read costs only that page.
 
 use crate::buf::Buf;
+use crate::error::{Error, Result};
 use crate::format::PAGE_BYTES;
-use crate::io::File;
+use crate::io::{File, timeout};
+use crate::limits::DISK_TIMEOUT;
 
 /// Attempts to read a page before it counts as unreadable.
 const PAGE_READS: usize = 3;
@@ -19,39 +21,50 @@ pub(super) struct ReadRange {
 thread_local! {
     /// Fault injection: reads that cover this offset fail, in every file.
     pub(super) static UNREADABLE: std::cell::Cell<Option<u64>> = const { std::cell::Cell::new(None) };
+    /// Fault injection: all reads time out.
+    pub(super) static IS_STALLED: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
 }
 
-async fn try_read(file: &File, start: u64, length: usize) -> std::io::Result<Buf> {
+/// The outer error is a timeout, which says nothing about the data. The inner one is the disk's.
+async fn try_read(file: &File, start: u64, length: usize) -> Result<std::io::Result<Buf>> {
+    #[cfg(test)]
+    if IS_STALLED.get() {
+        return Err(Error::DiskStalled);
+    }
     #[cfg(test)]
     if UNREADABLE
         .get()
         .is_some_and(|offset| (start..start + length as u64).contains(&offset))
     {
-        return Err(std::io::ErrorKind::Other.into());
+        return Ok(Err(std::io::ErrorKind::Other.into()));
     }
-    file.read_at(start, length).await
+    let read = timeout(DISK_TIMEOUT, file.read_at(start, length)).await;
+    read.map_err(|_| Error::DiskStalled)
 }
 
 /// Reads a range; page by page if it can't be read as a whole.
-pub(super) async fn read(file: &File, start: u64, length: usize) -> ReadRange {
+///
+/// # Errors
+/// [`Error::DiskStalled`] if a read hangs.
+pub(super) async fn read(file: &File, start: u64, length: usize) -> Result<ReadRange> {
     if length == 0 {
-        return ReadRange::default();
+        return Ok(ReadRange::default());
     }
-    if let Ok(bytes) = try_read(file, start, length).await {
-        return ReadRange {
+    if let Ok(bytes) = try_read(file, start, length).await? {
+        return Ok(ReadRange {
             bytes,
             unreadable: Vec::new(),
-        };
+        });
     }
     let mut range = ReadRange {
         bytes: Buf::with_capacity(length),
         unreadable: Vec::new(),
     };
     for offset in (start..start + length as u64).step_by(PAGE_BYTES) {
-        let mut page = try_read(file, offset, PAGE_BYTES).await;
+        let mut page = try_read(file, offset, PAGE_BYTES).await?;
         for _ in 1..PAGE_READS {
             if page.is_err() {
-                page = try_read(file, offset, PAGE_BYTES).await;
+                page = try_read(file, offset, PAGE_BYTES).await?;
             }
         }
         match page {
@@ -64,5 +77,5 @@ pub(super) async fn read(file: &File, start: u64, length: usize) -> ReadRange {
             }
         }
     }
-    range
+    Ok(range)
 }

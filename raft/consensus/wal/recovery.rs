@@ -246,7 +246,8 @@ impl Window {
             let file = self.file.clone();
             let read = file.read_at(end, READ_BYTES);
             let part = if !self.skips_bad_sectors {
-                read.await?
+                let read = timeout(DISK_TIMEOUT, read).await;
+                read.map_err(|_| io::ErrorKind::TimedOut)??
             } else if let Ok(Ok(part)) = timeout(DISK_TIMEOUT, read).await {
                 part
             } else {

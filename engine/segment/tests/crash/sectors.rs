@@ -44,6 +44,25 @@ impl Fault {
     }
 }
 
+/// Regression: a start waited for ever for a read that hung, if the drive's probes succeeded.
+#[test]
+fn a_read_that_hangs_fails_the_opening_and_is_not_taken_for_damage() {
+    run(async |data| {
+        let store = open(data).await;
+        fill(&store, 0..80).await;
+        store.shutdown().await;
+        drop(store);
+        read_range::IS_STALLED.set(true);
+        let opened = Store::open(config(data)).await;
+        read_range::IS_STALLED.set(false);
+        assert!(matches!(opened, Err(crate::Error::DiskStalled)));
+        let store = open(data).await;
+        assert_eq!(store.report().damaged, 0);
+        expect_all(&store, 0..80).await;
+        store.shutdown().await;
+    });
+}
+
 /// S5: the first page does not verify. That used to lose every record of the segment, whether it was sealed or active.
 #[test]
 fn a_damaged_header_costs_nothing_and_is_restored() {

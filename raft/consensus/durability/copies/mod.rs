@@ -149,8 +149,9 @@ impl Copies {
                 if let Some(vote) = copy.vote().filter(|vote| Some(*vote) > self.primary.vote()) {
                     self.primary.save_vote(vote).await.map_err(log_error)?;
                 }
-                copy_entries(&copy, &self.primary)
-                    .await
+                let copied = timeout(DISK_TIMEOUT, copy_entries(&copy, &self.primary)).await;
+                copied
+                    .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
                     .map_err(log_error)?;
             }
             unless_faulty(&drive.disk, copy.release()).await;
