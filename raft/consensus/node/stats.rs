@@ -43,6 +43,8 @@ pub struct Stats {
     pub purged: u64,
     /// The log.
     pub wal: WalStats,
+    /// Whether the log takes no entries until it is purged.
+    pub is_log_full: bool,
     /// The checks and the copies.
     pub durability: DurabilityStats,
     /// Entries proposed to the group.
@@ -108,6 +110,7 @@ impl Node {
             snapshot: metrics.snapshot.map_or(0, |id| id.index),
             purged: metrics.purged.map_or(0, |id| id.index),
             wal: self.0.wal.stats(),
+            is_log_full: self.0.wal.is_full(),
             proposals: proposals.entries,
             commands: proposals.commands,
             refused: proposals.refused,

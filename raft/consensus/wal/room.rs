@@ -2,7 +2,7 @@
 //!
 //! On a full disk the log goes on by recycling its segments. But a purge frees a segment only once its own record is written,
 //! behind all earlier entries. If those had filled the last segment, the log would wait for ever. So an entry claims its room
-//! before Raft gets it, and some room stays for purges, votes and the entries of a start.
+//! before Raft gets it, and some room stays for purges and votes.
 
 use engine::io::{ALIGNMENT, align_up};
 
@@ -32,6 +32,11 @@ impl Wal {
     /// Whether the log is full, and relies on a purge.
     pub fn awaits_purge(&self) -> bool {
         self.0.expects_purges.get() && self.0.disk_full.get()
+    }
+
+    /// Whether even the smallest entry would have to wait for a purge.
+    pub fn is_full(&self) -> bool {
+        self.claim_room(1).is_none()
     }
 
     /// Claims room for a batch of entries. Returns `None` if they must wait for a purge.

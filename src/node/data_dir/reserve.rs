@@ -2,15 +2,15 @@
 //! node starts even if another program has filled the disk.
 //!
 //! A start on a full disk frees half of the file, because that program may take the freed space too.
-//! A start with enough room fills it up again. Its contents mean nothing. The node works without it,
-//! so failures are only logged.
+//! A running node draws on it when its Raft log cannot be purged. A start with enough room fills it up
+//! again. Its contents mean nothing. The node works without it, so failures are only logged.
 
 use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use engine::io::{fill_random, free_bytes};
+use engine::io::{File, fill_random, free_bytes};
 
 use super::files;
 use super::space::Space;
@@ -25,6 +25,28 @@ const START_BYTES: u64 = 1 << 20;
 pub(super) fn draw(data_dir: &Path) {
     match try_draw(data_dir) {
         Err(error) if error.kind() != ErrorKind::NotFound => warn("shrink", data_dir, &error),
+        _ => {}
+    }
+}
+
+/// Frees a part of the reserve, so that the metadata store can be persisted and the log purged. Keeps enough for a start.
+pub(crate) async fn draw_for_log(data_dir: PathBuf) {
+    let path = data_dir.join(RESERVE_FILE);
+    let shrink = async {
+        let file = File::open(&path).await?;
+        let length = file.len().await?;
+        if length >= 2 * START_BYTES {
+            file.truncate(length - START_BYTES).await?;
+            file.sync_data().await?;
+            tracing::warn!(
+                "the Raft log is full, so a part of {} was freed",
+                path.display()
+            );
+        }
+        file.close().await
+    };
+    match shrink.await {
+        Err(error) if error.kind() != ErrorKind::NotFound => warn("shrink", &data_dir, &error),
         _ => {}
     }
 }

@@ -164,6 +164,8 @@ pub enum Warning {
     CredentialDiffers(Vec<String>),
     /// The disk of the data directory is full.
     DataDirFull,
+    /// That disk is too full to purge the Raft log.
+    LogFull,
     /// A `--drive` or `--replaces-drive` flag is ignored, for the reason that this sentence gives.
     IgnoredDriveFlag(String),
     /// The node uses a slower way of doing I/O.
@@ -185,6 +187,7 @@ impl Warning {
             | Warning::OldCredentialAccepted
             | Warning::CredentialDiffers(_)
             | Warning::DataDirFull
+            | Warning::LogFull
             | Warning::IgnoredDriveFlag(_) => CheckKind::NodeWarning,
         };
         Check::new(kind, self.problem(), self.next_step())
@@ -213,6 +216,11 @@ impl Warning {
                 )
             }
             Warning::DataDirFull => "the disk of the data directory is full".to_owned(),
+            Warning::LogFull => {
+                "the disk of the data directory is too full for the Raft log, so deletes and \
+                                 the starts of other nodes may have to wait"
+                    .to_owned()
+            }
             Warning::IgnoredDriveFlag(reason) => reason.clone(),
             Warning::Fallback { fallback, .. } => fallback.effect().to_owned(),
         }
@@ -229,6 +237,7 @@ impl Warning {
                 "restart all nodes with the same credentials before clients use them"
             }
             Warning::DataDirFull => FREE_DATA_DIR,
+            Warning::LogFull => "delete other files on that disk, or enlarge it",
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
             Warning::Fallback { advice, .. } => advice,
         }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use engine::crypto::KeyRing;
 use engine::drives::Disk;
-use engine::io::{Fallback, Instant, now, sleep, timeout, unix_ms};
+use engine::io::{Fallback, Instant, now, sleep, spawn, timeout, unix_ms};
 use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
 use raft::Metadata;
@@ -21,6 +21,7 @@ use super::node::Problems;
 use super::{Need, NodeHealth, Warning};
 use crate::cluster::peer_pool::PeerPool;
 use crate::data_dir::drives::DriveSource;
+use crate::data_dir::reserve;
 use crate::limits::HEALTH_INTERVAL;
 use crate::telemetry::metrics::StatsRegistry;
 
@@ -29,6 +30,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long after the monitor starts, a missing quorum and members that are not up yet are
 /// not logged.
 const START_GRACE: Duration = Duration::from_secs(3);
+/// A purge frees a full Raft log within this time, unless the disk has no room to persist the store.
+const PURGE_WAIT: Duration = Duration::from_secs(4);
 /// The clock skew or jump above which a warning is logged, milliseconds.
 const SKEW_WARNING_MS: u64 = 2000;
 /// The clock skew above which a node refuses every valid signature (`RequestTimeTooSkewed`),
@@ -68,6 +71,14 @@ pub struct NodeMonitor {
     signing: Option<SigningRecord>,
     logged: Logged,
     started: Instant,
+    full_log: Option<FullLog>,
+}
+
+/// A period in which the Raft log takes no entries.
+struct FullLog {
+    since: Instant,
+    /// When to draw on the reserve.
+    draw_at: Instant,
 }
 
 /// The state that was last logged.
@@ -99,6 +110,7 @@ impl NodeMonitor {
             signing: None,
             logged: Logged::default(),
             started: now(),
+            full_log: None,
         }
     }
 
@@ -118,6 +130,7 @@ impl NodeMonitor {
             .store(self.has_wrong_credential(), Ordering::Relaxed);
         self.peer_pool.evict_guests();
         let stats = self.node.stats();
+        self.watch_log(&stats);
         let problems = Problems {
             needs: self.needs(&stats),
             warnings: self.warnings(&stats),
@@ -130,6 +143,24 @@ impl NodeMonitor {
         }
         self.setup.registry.publish_raft(stats);
         self.setup.health.set_problems(problems);
+    }
+
+    /// Draws on the reserve while the Raft log stays full.
+    fn watch_log(&mut self, stats: &Stats) {
+        if !stats.is_log_full {
+            self.full_log = None;
+            return;
+        }
+        let full_log = self.full_log.get_or_insert_with(|| FullLog {
+            since: now(),
+            draw_at: now() + PURGE_WAIT,
+        });
+        if now() >= full_log.draw_at {
+            full_log.draw_at = now() + PURGE_WAIT;
+            spawn(reserve::draw_for_log(
+                self.setup.system_disk.path().to_owned(),
+            ));
+        }
     }
 
     /// Reads the signing record again if the members have changed. After a failure the old members
@@ -219,7 +250,10 @@ impl NodeMonitor {
             warnings.push(Warning::CredentialDiffers(differing));
         }
         let disk = &self.setup.system_disk;
-        if disk.room_bytes() < LEAST_ROOM_BYTES || disk.lacks_metadata_space() {
+        let is_stuck = |log: &FullLog| log.since.elapsed() > 2 * PURGE_WAIT;
+        if self.full_log.as_ref().is_some_and(is_stuck) {
+            warnings.push(Warning::LogFull);
+        } else if disk.room_bytes() < LEAST_ROOM_BYTES || disk.lacks_metadata_space() {
             warnings.push(Warning::DataDirFull);
         }
         for flag in self.setup.drive_source.notes().skipped {

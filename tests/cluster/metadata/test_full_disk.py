@@ -102,6 +102,31 @@ def test_deletes_that_outrun_the_purge_of_a_full_log_wait_for_it(lab, count):
     assert_reads_and_deletes(node, objects)
 
 
+def test_a_log_without_a_free_byte_draws_on_the_reserve_and_then_says_what_to_do(lab):
+    """Regression: deletes stopped for good after 900 entries, and status advised deleting objects."""
+    points = [add_on_own_disk(lab)[1] for _ in range(3)]
+    node = lab.nodes[0]
+    node.set_up()
+    lab.settle()
+    objects = node.fill("k", 10, 5000)
+    for point in points:
+        take_last_bytes(point)
+    report = load(node.user, "delete", bucket=BUCKET, connections=1, requests=2500, may_fail=True)
+    assert report["requests"] >= 2490
+    for member, point in zip(lab.nodes, points):
+        os.truncate(member.data_dir / "reserve", 0)
+        take_last_bytes(point)
+    with pytest.raises(ClientError, match="SlowDown"):
+        for number in range(3000):
+            node.s3().delete_object(Bucket=BUCKET, Key=f"absent{number}")
+    until(lambda: "too full for the Raft log" in node.run_command("status")[1])
+    node.check(objects)
+    for point in points:
+        (point / "ballast").unlink()
+    until(lambda: "too full for the Raft log" not in node.run_command("status")[1])
+    assert_reads_and_deletes(node, objects)
+
+
 def test_a_full_member_catches_up_on_more_entries_than_its_log_can_hold(lab):
     """Regression: it purged its log only once it had started."""
     first = lab.add()
