@@ -41,7 +41,9 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     write_write_paths(page, status);
     write_keys(page, status);
     let members = &status.members;
-    let member_rows = members.iter().map(|member| {
+    let mut by_name: Vec<&Member> = members.iter().collect();
+    by_name.sort_by_key(|member| (member.name.len(), &member.name));
+    let member_rows = by_name.into_iter().map(|member| {
         let is_faulty = !member.reachable || member.disk_fault.is_some();
         (
             node_row(status, member),
@@ -77,6 +79,13 @@ pub fn write_cores(page: &mut Page, status: &Status, members: &[&Member]) {
         rows.extend(cores.map(|core| core_row(member, core)));
     }
     page.table(CORE_HEADS, rows);
+    for member in members.iter().filter(|member| status.of(member).is_none()) {
+        let note = format!(
+            "{} did not respond, so its cores are not shown",
+            member.name
+        );
+        page.paragraph("note", &note);
+    }
 }
 
 fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
@@ -159,6 +168,17 @@ pub fn jobs(status: &Status, shows_idle: bool) -> String {
             let age = duration(Duration::from_millis(age_ms));
             page.paragraph("error", &format!("{}, {age} ago: {error}", job.name));
         }
+    }
+    if !status.data.is_current {
+        page.paragraph(
+            "note",
+            "jobs wait while this node has no quorum: see `hamster status`",
+        );
+    } else if status.data.stuck.blobs > 0 {
+        page.paragraph(
+            "note",
+            "some objects cannot be repaired or moved now: see `hamster status`",
+        );
     }
     for member in &status.members {
         if member.is_counted() && status.of(member).is_none() {
@@ -564,6 +584,7 @@ n3    h3    z3    voter   down    0 B   0 B       -      -          -
         let cores = "
 core  req/s  in/s   out/s    p50 ms  p99 ms  busy  conns  queued  live  dead
 n2/0  0.4    512 B  2.0 KiB  0.00    0.00    0 %   0      0       0 B   0 B
+note      n3 did not respond, so its cores are not shown
 ";
         assert_eq!(page.text, cores);
     }

@@ -1,6 +1,7 @@
 //! Predicts the consequences of a new layout. Does no I/O.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use engine::placement::group::{BlobCount, Group};
@@ -93,7 +94,21 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
             domains.join(", ")
         ));
     }
+    if count_nodes(before) > 2 && count_nodes(after) == 2 {
+        facts
+            .push("two nodes will be left, and requests then fail while either is down".to_owned());
+    }
     facts
+}
+
+/// Returns the number of nodes with a drive that is not draining.
+fn count_nodes(layout: &Layout) -> usize {
+    let staying = layout
+        .drives()
+        .iter()
+        .filter(|drive| drive.role != Role::Draining);
+    let nodes: BTreeSet<_> = staying.map(|drive| drive.id.node()).collect();
+    nodes.len()
 }
 
 /// Runs the planner on the groups, without moving anything, to learn what a drain writes and

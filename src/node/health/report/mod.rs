@@ -487,6 +487,12 @@ impl Status {
         self.members.iter().filter(|member| member.is_counted())
     }
 
+    /// Whether a node was admitted, and has not served yet.
+    pub(crate) fn has_joining_member(&self) -> bool {
+        let mut members = self.members.iter();
+        members.any(|member| member.state() == MemberState::Joining)
+    }
+
     /// Whether a cluster whose recovery is not confirmed waits for a member to be readmitted or
     /// removed. No shard is rebuilt or moved until then.
     pub fn awaits_readmission(&self) -> bool {

@@ -164,6 +164,12 @@ pub fn why_stuck(status: &Status) -> Obstacle {
             next_step: "add a drive or a node, or delete objects",
             reported_by: &[CheckKind::DriveFull],
         }
+    } else if status.has_joining_member() {
+        Obstacle {
+            cause: "the new node has not served yet".to_owned(),
+            next_step: "start the new node",
+            reported_by: &[],
+        }
     } else {
         Obstacle {
             cause: "no drive is left that may take the shards".to_owned(),

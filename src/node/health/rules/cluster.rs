@@ -145,7 +145,11 @@ pub(super) fn check_size(found: &mut Observations, status: &Status) {
         [_, _] => found.add(
             CheckKind::TwoNodes,
             "with two nodes, requests fail while either is down",
-            "add a third node",
+            if status.has_joining_member() {
+                "start the new node"
+            } else {
+                "add a third node"
+            },
         ),
         _ => {}
     }

@@ -68,8 +68,11 @@ fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
     let next_step = if !witnesses.is_empty() {
         message += &format!(", although {} can reach it", witnesses.join(", "));
         &format!("check the network between it and this node: {NETWORK_FAULTS}")
+    } else if status.data.is_current && member.state() == MemberState::Draining {
+        "start it; if it is lost, run `hamster remove --node NODE`"
     } else if status.data.is_current {
-        "start it; if it is lost, replace it, or drain it and run `hamster remove --node NODE`"
+        "start it; if it is lost, replace it with `hamster join --replaces`, or drain it and run \
+         `hamster remove --node NODE`"
     } else {
         "start the nodes that are down, and check the network. If most voters are permanently \
          lost, or another node was recovered, see `hamster help recover`"

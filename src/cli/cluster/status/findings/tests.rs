@@ -60,10 +60,31 @@ health    ERROR
   ERROR   n3 is down for 13s
           - critical: 21 objects or parts (21.0 MiB) with no redundancy left
           - nothing can be repaired or moved now: no other drive may take the missing shards
-          next: start it; if it is lost, replace it, or drain it and run `hamster remove --node n3`.
-                Do not stop another node
+          next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
+                run `hamster remove --node n3`. Do not stop another node
 ";
     assert_shows(&status, expected);
+}
+
+#[test]
+fn a_dead_node_that_is_drained_or_replaced_is_not_to_be_drained_again() {
+    let mut status = filled(3);
+    take_down(&mut status, 2);
+    drain(&mut status, 2);
+    let shown = text(&verdict(&status));
+    assert!(
+        shown.contains("if it is lost, run `hamster remove"),
+        "{shown}"
+    );
+
+    let mut status = filled(3);
+    take_down(&mut status, 2);
+    status.members[2].set_state(MemberState::Joining);
+    status.members[2].drives.clear();
+    status.data.stuck = ALL;
+    let shown = text(&verdict(&status));
+    assert!(shown.contains("next: start the new node"), "{shown}");
+    assert!(!shown.contains("add a "), "{shown}");
 }
 
 #[test]
@@ -96,8 +117,9 @@ health    ERROR
           - critical: 21 objects or parts (21.0 MiB) with no redundancy left
           - nothing can be repaired or moved now: missing shards are rebuilt elsewhere only after
             10m of downtime
-          next: for each of them: start it; if it is lost, replace it, or drain it and run `hamster
-                remove --node NODE`. Do not stop another node
+          next: for each of them: start it; if it is lost, replace it with `hamster join
+                --replaces`, or drain it and run `hamster remove --node NODE`. Do not stop another
+                node
 ";
     assert_shows(&status, expected);
 }
@@ -279,7 +301,8 @@ fn a_target_fails_while_a_node_is_dead() {
 health    WARN
   WARN    n6 is down for 13s
           - degraded: 21 objects or parts (21.0 MiB) with less than full redundancy
-          next: start it; if it is lost, replace it, or drain it and run `hamster remove --node n6`
+          next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
+                run `hamster remove --node n6`
   WARN    the target hook has been failing for 1m, with a backlog of 20 changes. For the bucket
           photos: connection refused
           next: fix the target, and it catches up by itself; `hamster target show hook` lists its
@@ -297,7 +320,8 @@ fn a_drive_fails_while_a_node_is_dead() {
     let expected = "\
 health    ERROR
   WARN    n6 is down for 13s
-          next: start it; if it is lost, replace it, or drain it and run `hamster remove --node n6`
+          next: start it; if it is lost, replace it with `hamster join --replaces`, or drain it and
+                run `hamster remove --node n6`
   WARN    drive 0 of n2 (/data) is failing or read-only
           next: check dmesg. If the drive is lost, replace it, or run `hamster drain --node n2
                 --drive 0` and remove it
