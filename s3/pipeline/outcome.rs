@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn retryable_errors_have_a_retryable_status() {
         let retryable = [
-            code_and_status(raft::Error::Unavailable("the group has no leader")),
+            code_and_status(raft::Error::Unavailable("the cluster has no leader")),
             code_and_status(raft::Error::OutcomeUnknown),
             code_and_status(engine::Error::Busy("too many requests")),
             code_and_status(engine::Error::DiskStalled),

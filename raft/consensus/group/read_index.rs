@@ -51,7 +51,7 @@ impl RaftHandle {
         };
         timeout(READ_INDEX_TIMEOUT, index).await.map_err(|_| {
             engine::reach!("read-without-a-leader");
-            Error::Unavailable("the group has no leader")
+            Error::Unavailable("the cluster has no leader")
         })
     }
 

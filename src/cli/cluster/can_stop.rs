@@ -15,10 +15,21 @@ pub struct Flags {
     /// Name, number or id of the node to stop [default: the node that is asked]
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
+    /// The same as --node
+    #[arg(value_name = "NODE", conflicts_with = "node")]
+    operand: Option<String>,
 }
 
 /// Prints YES or NO. Exit codes: 0 yes, 1 no, 2 wrong command line, 3 the node could not be asked.
-pub fn run(Flags { remote, node }: Flags, out: Out<'_>) -> Result<()> {
+pub fn run(
+    Flags {
+        remote,
+        node,
+        operand,
+    }: Flags,
+    out: Out<'_>,
+) -> Result<()> {
+    let node = node.or(operand);
     // Exit code 1 means NO, so a failure must exit with another code.
     let response = remote.connection.call::<CanStop>(&CanStopRequest { node });
     let verdict = response.map_err(|error| match error {

@@ -51,7 +51,11 @@ impl fmt::Display for Dependents {
         } else {
             ""
         };
-        write!(out, "{bound}{count} such as [{}]", examples.join(", "))
+        write!(out, "{bound}{count}")?;
+        if !examples.is_empty() {
+            write!(out, " such as {}", examples.join(" and "))?;
+        }
+        Ok(())
     }
 }
 

@@ -98,7 +98,8 @@ fn request_failed(address: SocketAddr, error: io::Error, effect: Effect) -> Erro
 
 fn cannot_connect(address: SocketAddr, error: io::Error) -> Error {
     Error::refused(format!(
-        "cannot connect to the node at {address} ({error}): start its service, or `hamster serve`"
+        "cannot connect to the node at {address} ({error}): start its service, or repeat the `hamster serve` \
+         command with which it was started"
     ))
 }
 

@@ -15,6 +15,7 @@ use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
 use raft::Metadata;
 use raft::consensus::node::Stats;
+use raft::state::generation::OLDEST_GENERATION;
 use raft::state::record::{Member, MemberState, SigningRecord};
 
 use super::node::Problems;
@@ -331,7 +332,7 @@ impl NodeMonitor {
         }
         let generation = self.metadata.generation();
         let earlier = self.logged.generation.replace(generation);
-        if earlier.is_some_and(|earlier| earlier < generation) {
+        if earlier.is_some_and(|earlier| (OLDEST_GENERATION..generation).contains(&earlier)) {
             tracing::info!("the cluster has reached generation {generation}");
         }
     }

@@ -225,7 +225,7 @@ pub fn port(flag: &str, address: SocketAddr) -> Result<FreePort> {
         Ok(bound) => Ok(bound),
         Err(error) => Err(match error.kind() {
             ErrorKind::AddrInUse => Error::refused(format!(
-                "{address} is taken: stop the process that listens there, or give another {flag}"
+                "{address} is taken: give another {flag}, or find the process that listens there with `ss -ltnp`"
             )),
             ErrorKind::PermissionDenied => Error::refused(format!(
                 "no permission to listen on {address}: give a port above 1023 with {flag}, or \
@@ -262,7 +262,7 @@ pub fn claim_port(flag: &str, address: SocketAddr) -> Result<Option<UnixListener
         }
     }
     Err(Error::refused(format!(
-        "{address} is taken by another hamster: stop it, or give another {flag}"
+        "{address} is taken by another hamster: give another {flag}"
     )))
 }
 

@@ -114,7 +114,10 @@ impl PeerPool {
             _ => return self.await_raft_link(&peer, hello.nonce).await,
         };
         reply.map_err(|error| {
-            tracing::warn!("refused a connection from node {}: \"{error}\"", peer.node);
+            tracing::warn!(
+                "refused a connection from node {}, and told it: \"{error}\"",
+                peer.node
+            );
             code.with(error.to_string())
         })
     }
