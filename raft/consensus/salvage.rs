@@ -119,7 +119,7 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     let bases = match sources.backup {
         Some(mut backup) => {
             let rows = snapshot::summary(&mut backup)?.snapshot();
-            let epochs = epochs(&sources.stores, &files).await;
+            let epochs = epochs(&sources.stores, &logs, &files).await;
             if !epochs.is_empty() && !epochs.contains(&read::settings(&rows)?.epoch) {
                 // A recovery lies between them, so equal entry ids prove nothing.
                 logs.clear();
@@ -173,11 +173,17 @@ pub async fn salvage<K: Kv>(sources: Sources, target: &Arc<K>) -> Result<Finding
     Ok(findings)
 }
 
-/// Returns the epochs of the intact stores that have rows, and of the intact checkpoints among `files`.
-async fn epochs(stores: &[Snapshot], files: &[PathBuf]) -> Vec<u32> {
+/// Returns the epochs of the intact stores that have rows, and of the intact checkpoints among `files`. A store that has
+/// fallen behind the start of the logs counts as lost, because it says nothing about their epoch.
+async fn epochs(stores: &[Snapshot], logs: &[SalvagedLog], files: &[PathBuf]) -> Vec<u32> {
+    let runs = logs.iter().flat_map(|log| &log.runs);
+    let log_end = runs.filter_map(Run::last).max();
+    let is_current = |last| last >= log_end || chain(logs, last).1 > last;
     let mut epochs = Vec::new();
     for rows in stores {
-        if AppliedState::read(rows).is_ok_and(|applied| applied.last.is_some()) {
+        if AppliedState::read(rows)
+            .is_ok_and(|applied| applied.last.is_some() && is_current(applied.last))
+        {
             epochs.extend(read::settings(rows).map(|settings| settings.epoch));
         }
     }

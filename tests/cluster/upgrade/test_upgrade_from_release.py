@@ -291,8 +291,9 @@ def form_cluster(lab, program):
     return kept
 
 
-@pytest.mark.parametrize("has_cut_journal", [False, True])
-def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab, has_cut_journal):
+@pytest.mark.parametrize("damaged_offset", [None, 4096, 8192, 20480])
+def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab, damaged_offset):
+    """Damage to the journal is either reported, or cuts it silently. A cut before the recovery used to discard the log."""
     node = lab.node(drives=3)
     node.binary = node.cli_binary = previous_release.build()
     node.start()
@@ -308,8 +309,8 @@ def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab
     objects |= node.fill("late", 5, 300_000)
     node.kill()
     node.binary = node.cli_binary = binary()
-    if has_cut_journal:
-        disk.rot(min(node.data_dir.glob("meta/*.jnl")), [8192])
+    if damaged_offset:
+        disk.rot(min(node.data_dir.glob("meta/*.jnl")), [damaged_offset])
         assert "hamster recover" in node.refusal()
         node.does("recover", "--force", "--from", backup)
     node.start()
