@@ -214,6 +214,7 @@ fn explain_findings(recovery: &Recovery<'_>) -> Vec<String> {
     }
     if let Some(own_position) = &recovery.own_position
         && own_position.recoveries != recovery.summary.recoveries
+        && recovery.summary.position().lacks_entries_of(own_position)
     {
         lines.push(
             "- WARNING: this node went through other recoveries than the backup. What it has written \

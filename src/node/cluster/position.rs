@@ -117,6 +117,12 @@ impl Position {
         if was_chosen && !self.is_unconfirmed() {
             return false;
         }
+        self.lacks_entries_of(other)
+    }
+
+    /// Whether `other` has entries that are not in this copy's history.
+    pub fn lacks_entries_of(&self, other: &Position) -> bool {
+        let forks = self.recoveries_since_parting(other);
         let has_own_fork = !other.recoveries_since_parting(self).is_empty();
         let last_kept = forks.first().map_or(self.end, LogEntry::kept_by);
         has_own_fork || other.end > last_kept
