@@ -38,25 +38,30 @@ pub struct StopVerdict {
 pub(super) async fn ask(admin: &Admin, request: CanStopRequest) -> RpcResult<StopVerdict> {
     admin.wait_for_start().await?;
     // Check the members first: that needs no quorum, so a NO does not wait for one.
-    let (node, mut reason) = check_members(admin, &request, &[]).await?;
-    if reason.is_none() {
+    let (node, mut risks) = check_members(admin, &request, &[]).await?;
+    if risks.is_empty() {
         let topology = admin.current_topology().await?;
-        reason = data_objection(admin, &topology, &node).await?;
-        if reason.is_none() {
+        risks.extend(data_objection(admin, &topology, &node).await?);
+        if risks.is_empty() {
             // The barrier may have brought changes of the members, and a node may have failed
             // meanwhile.
             let drives = topology.layout.drives().iter().map(|drive| drive.id);
             let verified_drives: Vec<DriveId> = drives
                 .filter(|drive| topology.is_verified(*drive))
                 .collect();
-            (_, reason) = check_members(admin, &request, &verified_drives).await?;
+            (_, risks) = check_members(admin, &request, &verified_drives).await?;
         }
     }
     Ok(StopVerdict {
-        can_stop: reason.is_none(),
+        can_stop: risks.is_empty(),
         node: node.name,
-        reason: reason.map_or_else(String::new, |risk| risk.to_string()),
+        reason: describe(&risks),
     })
+}
+
+fn describe(risks: &[Risk]) -> String {
+    let reasons: Vec<String> = risks.iter().map(Risk::to_string).collect();
+    reasons.join("; ")
 }
 
 /// Returns why objects could not be read or written without the drives of `node`; `None` if they
@@ -91,12 +96,12 @@ async fn data_objection(
     Ok(None)
 }
 
-/// Asks the peers. Returns the requested node, and the [`objection`] to stopping it.
+/// Asks the peers. Returns the requested node, and the [`objections`] to stopping it.
 async fn check_members(
     admin: &Admin,
     request: &CanStopRequest,
     verified_drives: &[DriveId],
-) -> RpcResult<(Member, Option<Risk>)> {
+) -> RpcResult<(Member, Vec<Risk>)> {
     let status = status::with_peers(admin).await;
     let node_selector = request
         .node
@@ -105,19 +110,18 @@ async fn check_members(
     let node = find_member(&node_selector, &status.members, |member| {
         (&member.name, member.number, member.node_id.parse().ok())
     })?;
-    Ok((node.clone(), objection(&status, node, verified_drives)))
+    Ok((node.clone(), objections(&status, node, verified_drives)))
 }
 
-/// Returns why the state of the other members does not allow stopping `node`; `None` if it does.
+/// Returns why the state of the other members does not allow stopping `node`; empty if it does.
 /// `verified_drives` are the drives whose shards [`data_objection`] counted as readable.
-fn objection(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Option<Risk> {
+fn objections(status: &Status, node: &Member, verified_drives: &[DriveId]) -> Vec<Risk> {
     let stops = |member: &Member| member.number == node.number;
     let mut members = status.members.iter();
     if members.all(|member| stops(member) || member.state() == MemberState::Joining) {
-        return Some(Risk::OnlyNode);
+        return vec![Risk::OnlyNode];
     }
-    let forecast = forecast::without(status, stops, verified_drives);
-    forecast.risks.into_iter().next()
+    forecast::without(status, stops, verified_drives).risks
 }
 
 #[cfg(test)]
@@ -130,8 +134,8 @@ mod tests {
     }
 
     fn objection_with(status: &Status, number: usize, verified_drives: &[DriveId]) -> String {
-        let risk = objection(status, &status.members[number - 1], verified_drives);
-        risk.map_or_else(String::new, |risk| risk.to_string())
+        let node = &status.members[number - 1];
+        describe(&objections(status, node, verified_drives))
     }
 
     #[test]
@@ -146,7 +150,10 @@ mod tests {
 
         let mut status = cluster(3);
         kill(&mut status, 2);
-        assert_eq!(objection_to(&status, 1), "n3 is down");
+        assert_eq!(
+            objection_to(&status, 1),
+            "n3 is down; 1 of 3 voters would be left, which is not a quorum"
+        );
         assert_eq!(objection_to(&status, 3), "", "it is down already");
         status.members[2].set_state(MemberState::Out);
         assert_eq!(
@@ -286,11 +293,11 @@ mod tests {
         };
         assert_eq!(
             after(|peer| peer.waits_for.push("metadata".into())),
-            "n2 is not ready: it waits for metadata"
+            "n2 is not ready: it waits for metadata; 1 of 3 voters would be left, which is not a quorum"
         );
-        assert_eq!(
-            after(|peer| peer.members[0].reachable = false),
-            "the link between n1 and n2 is faulty or down; see `hamster status`"
+        assert!(
+            after(|peer| peer.members[0].reachable = false)
+                .starts_with("the link between n1 and n2 is faulty or down")
         );
         assert_eq!(
             after(|peer| peer.members[2].reachable = false),
