@@ -31,6 +31,19 @@ pub fn size_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + 
     }
 }
 
+/// Parses bytes per second, with or without the `/s` that the output has.
+pub fn parse_rate(text: &str) -> Result<u64, String> {
+    parse_bytes(text.strip_suffix("/s").unwrap_or(text))
+}
+
+/// Parses a rate, or `default`, which the admin API takes as 0.
+pub fn parse_rate_or_default(text: &str) -> Result<u64, String> {
+    if text == "default" {
+        return Ok(0);
+    }
+    parse_rate(text)
+}
+
 /// Returns a parser of a positive number, or of `keyword`, which the admin API takes as 0.
 pub fn count_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| match text.parse() {
@@ -72,6 +85,13 @@ mod tests {
         for text in ["", "5", "-5s", "1mo"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_rate_can_be_given_as_it_is_shown() {
+        assert_eq!(parse_rate("20MiB/s"), Ok(20 << 20));
+        assert_eq!(parse_rate("20MiB"), Ok(20 << 20));
+        assert!(parse_rate("20MiB/m").is_err());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use hamster_node::text::{bytes, duration};
 
 use crate::cli::Out;
 use crate::cli::remote::Remote;
-use crate::cli::values::{count_or, parse_period_ms, parse_switch, size_or};
+use crate::cli::values::{count_or, parse_period_ms, parse_rate_or_default, parse_switch, size_or};
 
 /// The flags of `tune`.
 #[derive(clap::Args)]
@@ -17,10 +17,10 @@ pub struct Flags {
     #[command(flatten)]
     remote: Remote,
     /// Bytes per second that each node writes for repair, drain and rebalancing, such as 100MiB
-    #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate_or_default)]
     repair_rate: Option<u64>,
     /// Maximum bytes per second that each node's scrub reads [default: 200MiB]
-    #[arg(long, value_name = "SIZE", value_parser = size_or("default"))]
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate_or_default)]
     scrub_rate: Option<u64>,
     /// Time in which the continuous scrub reads every shard once [default: 14d]
     #[arg(long, value_name = "TIME", value_parser = parse_time_ms)]

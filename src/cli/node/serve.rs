@@ -28,6 +28,7 @@ use super::join::JoinFlags;
 use super::master_keys::KeyFlags;
 use super::sso::SsoFlags;
 use crate::cli::environment::environment;
+use crate::cli::values::parse_rate;
 use crate::cli::{Out, print_line};
 
 /// The flags of `serve` and `quickstart` that `-h` shows. `--help` shows all.
@@ -189,7 +190,7 @@ struct PerformanceFlags {
     io: IoMode,
     /// Bytes per second for repair, unless `hamster tune` sets a rate [default: 10MiB per core, at
     /// most 100MiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     repair_rate: Option<u64>,
 }
 
