@@ -12,6 +12,7 @@ use std::time::Duration;
 use engine::io::unix_ms;
 use hamster_node::admin::api;
 use hamster_node::error::{Error, Result};
+use hamster_node::health::Severity;
 use hamster_node::health::report::{Member, Status};
 use hamster_node::text::quoted;
 use s3::http::time::iso8601_string;
@@ -62,7 +63,14 @@ pub fn run(
         )));
     }
     if !watch {
-        let text = render(&status, Window::of_output(), ListedDrives::All, cores);
+        let mut text = render(&status, Window::of_output(), ListedDrives::All, cores);
+        if status.health.status() != Severity::Ok
+            && text.contains("`hamster")
+            && let Some(flag) = remote.connection.flag()
+        {
+            let table = text.trim_end();
+            text = format!("{table}\n\nTo run a suggested command at this node, add {flag}");
+        }
         return remote.print(out, &status, &text);
     }
     let mut latest = Ok(status);
