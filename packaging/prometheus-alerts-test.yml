@@ -105,7 +105,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, state: critical}
-            exp_annotations: {summary: 'a reports 7 blobs with no redundancy left', runbook_url: docs/reference/alerts.md#hamsternoredundancy}
+            exp_annotations: {summary: 'a reports 7 objects or parts with no redundancy left', runbook_url: docs/reference/alerts.md#hamsternoredundancy}
       - alertname: HamsterDamagedSegment
         eval_time: 20m
         exp_alerts:
@@ -232,7 +232,7 @@ tests:
         eval_time: 90m
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, state: lost}
-            exp_annotations: {summary: "a reports 3 blobs that are lost", runbook_url: docs/reference/alerts.md#hamsterunreadableblobs}
+            exp_annotations: {summary: "a reports 3 objects or parts that are lost", runbook_url: docs/reference/alerts.md#hamsterunreadableblobs}
       - alertname: HamsterWritesImpossible
         eval_time: 90m
         exp_alerts:
@@ -242,7 +242,7 @@ tests:
         eval_time: 90m
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, check: stuck}
-            exp_annotations: {summary: "a reports blobs that cannot be repaired or moved", runbook_url: docs/reference/alerts.md#hamsterrepairstuck}
+            exp_annotations: {summary: "a reports objects that cannot be repaired or moved", runbook_url: docs/reference/alerts.md#hamsterrepairstuck}
       - alertname: HamsterUnhealthy
         eval_time: 90m
         exp_alerts:

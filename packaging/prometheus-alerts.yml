@@ -94,14 +94,14 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reports {{ $value }} blobs with no redundancy left"
+          summary: "{{ $labels.instance }} reports {{ $value }} objects or parts with no redundancy left"
           runbook_url: docs/reference/alerts.md#hamsternoredundancy
       - alert: HamsterUnreadableBlobs
         expr: hamster_blobs{state=~"unavailable|lost"} > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} reports {{ $value }} blobs that are {{ $labels.state }}"
+          summary: "{{ $labels.instance }} reports {{ $value }} objects or parts that are {{ $labels.state }}"
           runbook_url: docs/reference/alerts.md#hamsterunreadableblobs
       - alert: HamsterWritesImpossible
         expr: hamster_health_check{check="writes_impossible"} > 0
@@ -115,7 +115,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} reports blobs that cannot be repaired or moved"
+          summary: "{{ $labels.instance }} reports objects that cannot be repaired or moved"
           runbook_url: docs/reference/alerts.md#hamsterrepairstuck
       - alert: HamsterUnhealthy
         expr: hamster_health_status > 0

@@ -145,7 +145,7 @@ impl Metadata {
             if !batch.is_empty()
                 && let Err(error) = self.reclaim(batch, &reclaimer).await
             {
-                tracing::warn!(%error, "cannot reclaim the space of deleted blobs; retrying");
+                tracing::warn!(%error, "cannot reclaim the space of deleted objects; retrying");
                 self.0.reclaim.more_in_store.set(true);
                 sleep(RETRY_DELAY).await;
             }

@@ -167,7 +167,7 @@ pub(super) async fn list(
                 }
                 let mut damage = damage;
                 if let Err(error) = &resolved {
-                    tracing::warn!(%error, "cannot examine a damaged blob");
+                    tracing::warn!(%error, "cannot examine a damaged object");
                 }
                 if let Ok((_, blob)) = &resolved
                     && group.damaged != 0

@@ -10,7 +10,6 @@ use std::time::Duration;
 use engine::drives::{DiskFault, DriveHistory};
 use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
-use engine::shard::ClusterView;
 use raft::Metadata;
 
 use super::report::{Drive, Status, json_name};
@@ -87,7 +86,7 @@ impl ClusterMonitor {
                 scrub_interval: self.metadata.settings().scrub_interval(),
                 ..cluster_stats(&status)
             });
-            log_drive_faults(cluster, &mut logged_faults);
+            log_drive_faults(&self.peers, &mut logged_faults);
             let severity = status.health.status();
             if severity == Severity::Ok {
                 healthy_at = now();
@@ -180,7 +179,8 @@ fn log_verdict(health: &Health, logged: &mut BTreeSet<String>) {
 }
 
 /// Logs each drive of a peer whose fault has changed since it was last logged.
-fn log_drive_faults(cluster: &ClusterView, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
+fn log_drive_faults(peers: &PeerPool, logged: &mut BTreeMap<DriveId, Option<DiskFault>>) {
+    let cluster = &peers.cluster;
     for id in cluster.layout().drives().iter().map(|drive| drive.id) {
         if id.node() == cluster.number() {
             continue;
@@ -195,13 +195,13 @@ fn log_drive_faults(cluster: &ClusterView, logged: &mut BTreeMap<DriveId, Option
         if logged.insert(id, status.fault).flatten() == status.fault {
             continue;
         }
-        let node = id.node();
+        let node = peers.name_of(id.node());
         let drive = id.number();
         match status.fault {
             Some(fault) => {
                 tracing::warn!(node, drive, "a peer's drive is down for writes: {fault}")
             }
-            None => tracing::info!(node, drive, "a peer's disk works again"),
+            None => tracing::info!(node, drive, "a peer's drive works again"),
         }
     }
 }

@@ -371,6 +371,7 @@ impl Job for Inventory {
         let _busy = progress.busy();
         tracing::info!(drives = due.len(), "inventory started");
         self.run(&due, &ended, progress).await?;
+        tracing::info!("inventory finished");
         Ok(Next::Continue)
     }
 }

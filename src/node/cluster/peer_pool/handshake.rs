@@ -282,7 +282,8 @@ impl PeerPool {
                 && self.data_links.link(member).is_none()
                 && let Err(error) = &dialled
             {
-                tracing::warn!("cannot open a data link to member {member} at {address}: {error}");
+                let name = self.name_of(member);
+                tracing::warn!("cannot open a data link to member {name} at {address}: {error}");
             }
             return dialled.map(|(stream, _)| stream);
         }
@@ -369,7 +370,7 @@ impl PeerPool {
     fn log_failure(&self, member: u16, address: &str, error: &io::Error) {
         let record = self.roster.borrow().members().get(&member).cloned();
         let record = record.unwrap_or_default();
-        let name = &record.name;
+        let name = self.name_of(member);
         // A node with --peer has the certificate of discovery until it has joined, and then reopens its port.
         let is_starting = matches!(
             error.kind(),
@@ -381,7 +382,7 @@ impl PeerPool {
         if record.state() == MemberState::Joining && is_starting {
             tracing::info!(%error, "the new member {name} does not serve at {address} yet");
         } else {
-            tracing::warn!("cannot connect to member {member} ({name}) at {address}: {error}");
+            tracing::warn!("cannot connect to member {name} at {address}: {error}");
         }
     }
 }

@@ -228,6 +228,14 @@ impl PeerPool {
         }
     }
 
+    /// Returns a member's name for the log, or its number while the name is unknown.
+    pub fn name_of(&self, member: u16) -> String {
+        match self.roster.borrow().members().get(&member) {
+            Some(record) if !record.name.is_empty() => record.name.clone(),
+            _ => member.to_string(),
+        }
+    }
+
     /// Returns the members that have not been removed.
     pub fn members(&self) -> Vec<Member> {
         self.members.borrow().clone()

@@ -191,7 +191,11 @@ pub fn remove_unreadable_probe(path: &Path) {
 fn open(path: &Path) -> Result<Opened, String> {
     let lock = File::open(path).map_err(|error| format!("it cannot be opened: {error}"))?;
     lock.try_lock().map_err(|error| match error {
-        TryLockError::WouldBlock => "another process uses it, or it was given twice".to_owned(),
+        // A thread that `for_each` has left behind still holds its lock.
+        TryLockError::WouldBlock => {
+            "another process uses it, it was given twice, or an earlier access to it still hangs"
+                .to_owned()
+        }
         TryLockError::Error(error) => format!("it cannot be locked: {error}"),
     })?;
     remove_unreadable_probe(path);

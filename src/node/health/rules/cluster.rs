@@ -139,7 +139,7 @@ pub(super) fn check_size(found: &mut Observations, status: &Status) {
         ),
         [_] => found.add(
             CheckKind::SingleDrive,
-            "this is a single node with one drive: it tolerates no failure",
+            "this is a single node with one drive, so it has no redundancy",
             "for redundancy, add drives with `hamster serve --drive`, or nodes with `hamster join`",
         ),
         [_, _] => found.add(

@@ -58,7 +58,7 @@ pub(super) fn check_state(found: &mut Observations, status: &Status, member: &Me
 
 fn report_outage(found: &mut Observations, status: &Status, member: &Member) {
     let mut message = format!("{} is down", member.name);
-    if let Some(ms) = member.last_contact_ms {
+    if let Some(ms) = member.last_contact_ms.filter(|ms| *ms >= 1000) {
         message += &format!(" for {}", duration(Duration::from_millis(ms)));
     }
     if member.state() == MemberState::Out {
