@@ -5,7 +5,7 @@
 //! upgraded, a newer binary must write and send only what the cluster's generation contains.
 //!
 //! To add a command, a field, a record, a file format or a peer message, or to change what apply or the repair planner does:
-//! 1. Raise [`GENERATION`], unless that was done since the last release.
+//! 1. Raise [`GENERATION`] in `raft/limits.rs`, unless the "Unreleased" part of the changelog names its present value.
 //! 2. Give it to every command that uses the addition, in `command/table.rs`. `Metadata` then refuses the command
 //!    until the upgrade is complete.
 //! 3. Make any other use depend on `Metadata::generation`, or in apply on [`SettingsRecord::generation`].

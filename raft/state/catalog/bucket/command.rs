@@ -132,7 +132,7 @@ pub enum Setting {
     /// The grants of its ACL.
     #[prost(uint32, tag = "13")]
     Grants(u32),
-    /// A setting that apply does not interpret. Create it with [`PlainSetting::into_change`].
+    /// A setting that apply does not interpret. Create it from a `PlainSetting`, with `into`.
     #[prost(message, tag = "14")]
     Plain(StoredSetting),
     /// The bucket's notification rules; none to delete the configuration.

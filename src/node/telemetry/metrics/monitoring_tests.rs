@@ -11,7 +11,7 @@ use super::{Readiness, StatsRegistry};
 use crate::generated_docs::{assert_current, escape};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
-const NOT_SHOWN: [(&str, &str); 10] = [
+const NOT_SHOWN: &[(&str, &str)] = &[
     (
         "hamster_tls_handshake_failures_total",
         "a public port always has some; explains clients that cannot connect",
@@ -319,7 +319,7 @@ fn every_metric_is_shown_or_listed_as_not_shown() {
         .filter_map(|name| metric(metrics.all(), name))
         .map(|family| family.name)
         .collect();
-    let listed: BTreeSet<&str> = NOT_SHOWN.into_iter().map(|(name, _)| name).collect();
+    let listed: BTreeSet<&str> = NOT_SHOWN.iter().map(|(name, _)| *name).collect();
     let all: BTreeSet<&str> = metrics.all().iter().map(|family| family.name).collect();
     let hidden: BTreeSet<&str> = all.difference(&shown).copied().collect();
     assert_eq!(
