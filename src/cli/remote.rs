@@ -81,14 +81,14 @@ impl Connection {
         })
     }
 
-    /// Returns the flag that another command needs to reach the same node; `None` if it needs none.
-    pub fn flag(&self) -> Option<String> {
-        if let Some(endpoint) = &self.endpoint {
-            return Some(format!("--endpoint {endpoint}"));
+    /// Returns the name of the flag that another command needs to reach the same node; `None` if it needs none.
+    pub fn required_flag(&self) -> Option<&'static str> {
+        if self.endpoint.is_some() {
+            return Some("--endpoint");
         }
         let default = environment("HAMSTER_DATA_DIR");
         let default = Path::new(default.as_deref().unwrap_or(config::DATA_DIR));
-        (self.data_dir != default).then(|| format!("--data-dir {}", self.data_dir.display()))
+        (self.data_dir != default).then_some("--data-dir")
     }
 
     /// Whether no process listens at the node's address.

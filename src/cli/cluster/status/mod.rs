@@ -66,10 +66,10 @@ pub fn run(
         let mut text = render(&status, Window::of_output(), ListedDrives::All, cores);
         if status.health.status() != Severity::Ok
             && text.contains("`hamster")
-            && let Some(flag) = remote.connection.flag()
+            && let Some(flag) = remote.connection.required_flag()
         {
             let table = text.trim_end();
-            text = format!("{table}\n\nTo run a suggested command at this node, add {flag}");
+            text = format!("{table}\n\nGive the suggested commands the same {flag}.");
         }
         return remote.print(out, &status, &text);
     }
