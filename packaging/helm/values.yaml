@@ -1,5 +1,5 @@
-# There is no published image: build packaging/container/Containerfile and push it to your registry.
 image:
+  # If this is empty, build packaging/container/Containerfile and push it to your registry.
   repository: ""
   # Defaults to the chart's appVersion.
   tag: ""
@@ -82,5 +82,12 @@ ingress:
   tlsSecret: ""
   # Most controllers need annotations to lift their limit on the size of a request, and to reach pods that serve HTTPS.
   annotations: {}
+
+serviceMonitor:
+  # Lets the Prometheus Operator scrape every pod. The operator must be installed.
+  enabled: false
+  interval: 15s
+  # The labels by which your Prometheus selects its monitors, such as release: prometheus.
+  labels: {}
 
 clusterDomain: cluster.local

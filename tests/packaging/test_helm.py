@@ -41,6 +41,8 @@ FEATURES = {
     "ingress.consoleHost": "console.example.com",
     "ingress.tlsSecret": "public",
     "ingress.className": "edge",
+    "serviceMonitor.enabled": "true",
+    "serviceMonitor.labels.release": "prometheus",
 }
 
 
@@ -128,6 +130,25 @@ def test_the_chart_passes_lint_and_its_selectors_match_its_pods(values):
     assert (
         (("Ingress", "s3-hamster") in objects) == (("Service", "s3-hamster-console") in objects) == (values is FEATURES)
     )
+
+
+def test_the_service_monitor_finds_each_pod_once_with_the_job_of_the_alerts():
+    assert ("ServiceMonitor", "s3-hamster") not in render(REQUIRED)
+    objects = render(FEATURES)
+    monitor = objects["ServiceMonitor", "s3-hamster"]
+    assert monitor["metadata"]["labels"]["release"] == "prometheus"
+    (endpoint,) = monitor["spec"]["endpoints"]
+    scraped = []
+    for (kind, _), service in objects.items():
+        if kind != "Service":
+            continue
+        is_selected = monitor["spec"]["selector"]["matchLabels"].items() <= service["metadata"]["labels"].items()
+        if is_selected and endpoint["port"] in (port["name"] for port in service["spec"]["ports"]):
+            scraped.append(service)
+    (service,) = scraped
+    assert service["spec"]["publishNotReadyAddresses"]
+    job = service["metadata"]["labels"][monitor["spec"]["jobLabel"]]
+    assert f'up{{job="{job}"}}' in (PACKAGING / "prometheus-alerts.yml").read_text()
 
 
 def test_the_chart_has_the_version_of_the_binary():
