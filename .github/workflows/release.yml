@@ -1,4 +1,4 @@
-# Builds the packages for a version tag, and attaches them to a draft release that a maintainer publishes.
+# Builds the packages for a version tag, and attaches them to a draft release that a maintainer publishes (see publish.yml).
 name: Release
 
 on:
@@ -30,6 +30,10 @@ jobs:
               exit 1
             fi
           done
+          grep --quiet --line-regexp --fixed-strings "version: ${GITHUB_REF_NAME#v}" packaging/helm/Chart.yaml || {
+            echo "the tag is $GITHUB_REF_NAME, but the chart has another version" >&2
+            exit 1
+          }
 
   tests:
     needs: version
