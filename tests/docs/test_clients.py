@@ -1,15 +1,18 @@
 """Follows the guides to clients and applications, with the real programs."""
 
+import json
 import pathlib
+import re
 import venv
 
 import pytest
 
-from support.book import Page
+from support.book import DOCS, Page
 from support.clients import sdk
 from support.clients.access import outcome
 from support.nodes.lab import until
 from support.nodes.server import target_dir
+from support.programs import PACKAGING
 from support.terminal import field
 from support.tools import require
 
@@ -125,3 +128,27 @@ def test_each_application_works_with_its_recipe(python, desk):
         terminal = machine_of(desk, page, *page.blocks("Read and write Parquet with PyArrow"))
         (program,) = page.blocks("Read and write Parquet with PyArrow", "python")
         assert terminal.check(program, terminal.run(f"{python} -", typed=terminal.text(program))) == "[20, 30]\n"
+
+
+def test_each_load_tool_runs_without_a_failed_request(desk):
+    require("warp", "s3-benchmark", "s3bench")
+    with Page("how-to/load-testing.md") as page:
+        desk.serve(page)
+        administrator = desk.administrator(page)
+        setup, variables = page.blocks("1. Create a bucket and a key")
+        terminal = machine_of(desk, page, setup)
+        terminal.run(variables)
+        for tool in ("warp", "s3-benchmark", "s3bench"):
+            terminal.follow(tool)
+        requests = administrator.run("hamster metrics | grep ^hamster_requests_total")
+        for operation in ("PutObject", "GetObject", "DeleteObject"):
+            statuses = set(re.findall(rf'operation="{operation}".*status="(\d+)"', requests))
+            assert statuses and statuses <= {"200", "204", "503"}, requests
+        assert "p99 ms" in administrator.follow("3. Watch the cores")
+        administrator.follow("4. Clean up")
+        assert client().list_buckets()["Buckets"] == []
+
+    dashboard = json.loads((PACKAGING / "grafana-dashboard.json").read_text())
+    rows = re.findall(r"^\|[^|(]+\(([^)]+)\) \|", (DOCS / page.name).read_text(), re.M)
+    panels = {panel for row in rows for panel in row.split(", ")}
+    assert panels and panels <= {panel["title"] for panel in dashboard["panels"]}
