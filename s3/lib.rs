@@ -50,5 +50,8 @@ pub const MILLISECONDS_PARAMETER: &str = "hamster-milliseconds";
 /// element `UserTags` and the encoding of a query, and its lock in `ObjectLock`. Import and replication compare them.
 pub const TAGS_PARAMETER: &str = "hamster-tags";
 
+/// MinIO's parameter that adds headers and tags to a listing; see `op/list/metadata.rs`.
+const METADATA_PARAMETER: &str = "metadata";
+
 /// AWS's message for a preflight to a bucket without CORS rules.
 pub const CORS_NOT_ENABLED: &str = "CORSResponse: CORS is not enabled for this bucket.";

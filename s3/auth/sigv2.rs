@@ -1,13 +1,10 @@
-//! Verifies Signature Version 2 presigned URLs, which boto3 and aws CLI 1.x still create by default
-//! in us-east-1.
+//! Verifies Signature Version 2 in presigned URLs, which boto3 and aws CLI 1.x still create by default
+//! in us-east-1, and in the Authorization header, which s3-benchmark, libs3 and git-annex send. Source:
+//! AWS, "Signing and authenticating REST requests" (version 2).
 //!
-//! Only query authentication is supported: [`super::sigv4`] rejects a version 2 Authorization
-//! header. Source: AWS, "Signing and authenticating REST requests" (version 2), "Query string
-//! request authentication alternative".
-//!
-//! The signature covers the method, the path, `x-amz-*` headers and a fixed list of parameters. An
-//! unlisted parameter that would select another operation is rejected, so that the holder of a URL
-//! cannot add it.
+//! The signature covers the method, the path, Content-MD5, Content-Type, `x-amz-*` headers and a fixed
+//! list of parameters. An unlisted parameter that would select another operation, or reveal more of
+//! each listed object, is rejected, so that the holder of a signed request cannot add it.
 //!
 //! The string to sign does not escape its separators. A value that contains a separator could
 //! therefore swallow the fields after it, which would then be signed but have no effect.
@@ -20,10 +17,11 @@ use smallvec::SmallVec;
 use subtle::ConstantTimeEq;
 
 use super::identities::Identities;
+use super::sigv4::header::{check_skew, no_valid_date};
 use super::sigv4::keys::Secret;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
-use crate::http::time::{LAST_SECOND, iso8601_string};
+use crate::http::time::{LAST_SECOND, iso8601_string, parse_amz_date, parse_http_date};
 use crate::http::uri::{self, Plus};
 use crate::iam::principal::Principal;
 use crate::request::checksum::base64_decode;
@@ -66,9 +64,12 @@ const SIGNED_PARAMETERS: [&str; 33] = [
     "website",
 ];
 
+/// The unsigned parameters that add tags or metadata to a listing.
+const REVEALING_PARAMETERS: [&str; 2] = [crate::METADATA_PARAMETER, crate::TAGS_PARAMETER];
+
 /// Verifies a presigned URL and returns its signer. `host_bucket` is the bucket of a virtual-hosted
 /// request: version 2 signs the path as if it began with the bucket.
-pub fn verify(
+pub fn verify_query(
     head: &RequestHead,
     host_bucket: Option<&str>,
     identities: &mut Identities,
@@ -88,19 +89,74 @@ pub fn verify(
             .field("Expires", iso8601_string(expires.min(LAST_SECOND) * 1000))
             .field("ServerTime", iso8601_string(now_s * 1000)));
     }
-    let mut unsigned =
-        route::selecting_parameters().filter(|name| !SIGNED_PARAMETERS.contains(name));
-    if let Some(name) = unsigned.find(|name| query.has(name)) {
-        return Err(Code::AccessDenied.with(format!(
-            "Signature Version 2 does not sign the parameter {name}: use a version 4 URL."
-        )));
-    }
+    refuse_unsigned_parameters(head)?;
     let signer = identities.find(&id, head.header("x-amz-security-token"), now_s)?;
-    let text = string_to_sign(head, host_bucket, expires_text.as_bytes())?;
+    let text = string_to_sign(head, host_bucket, head.path(), expires_text.as_bytes())?;
     if matches(&signer.secret, &text, &signature) {
         Ok(signer.principal)
     } else {
         Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", id.as_ref()))
+    }
+}
+
+/// Verifies a request by its Authorization header, of which `claim` is the part after `AWS `. Returns
+/// the signer, and the time of the signature in seconds since 1970.
+pub fn verify_header(
+    head: &RequestHead,
+    claim: &[u8],
+    host_bucket: Option<&str>,
+    identities: &mut Identities,
+    now_s: u64,
+) -> Result<(Principal, u64), S3Error> {
+    let (id, signature) = std::str::from_utf8(claim)
+        .ok()
+        .and_then(|claim| claim.rsplit_once(':'))
+        .ok_or_else(|| {
+            Code::InvalidArgument
+                .with("AWS authorization header is invalid. Expected AwsAccessKeyId:signature")
+                .field("ArgumentName", "Authorization")
+        })?;
+    // `x-amz-date` is signed among the other headers, and leaves the line of the time empty.
+    let (date, time_line) = match (head.header("x-amz-date"), head.header("date")) {
+        (Some(date), _) => (date, &b""[..]),
+        (None, Some(date)) => (date, date),
+        (None, None) => return Err(no_valid_date()),
+    };
+    // s3-benchmark writes the time as version 4 does.
+    let signed_s = parse_http_date(date)
+        .or_else(|| parse_amz_date(date))
+        .ok_or_else(no_valid_date)?;
+    check_skew(date, signed_s, now_s)?;
+    refuse_unsigned_parameters(head)?;
+    let signer = identities.find(id, head.header("x-amz-security-token"), now_s)?;
+    let is_signed = |path: &[u8]| {
+        let text = string_to_sign(head, host_bucket, path, time_line)?;
+        Ok::<_, S3Error>(matches(&signer.secret, &text, signature))
+    };
+    let path = head.path();
+    // botocore sends `/bucket` and signs `/bucket/`, which names the same resource.
+    let is_bare_bucket =
+        host_bucket.is_none() && matches!(path, [b'/', name @ ..] if !name.contains(&b'/'));
+    if is_signed(path)? || (is_bare_bucket && is_signed(&[path, b"/"].concat())?) {
+        Ok((signer.principal, signed_s))
+    } else {
+        Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", id))
+    }
+}
+
+fn refuse_unsigned_parameters(head: &RequestHead) -> Result<(), S3Error> {
+    let query = head.query();
+    if query.raw().is_empty() {
+        return Ok(());
+    }
+    let unsigned = route::selecting_parameters()
+        .chain(REVEALING_PARAMETERS)
+        .find(|name| query.has(name) && !SIGNED_PARAMETERS.contains(name));
+    match unsigned {
+        Some(name) => Err(Code::AccessDenied.with(format!(
+            "Signature Version 2 does not sign the parameter {name}: use version 4."
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -120,12 +176,13 @@ pub(super) fn matches(secret: &Secret, text: &[u8], signature: &str) -> bool {
     computed_mac.as_slice().ct_eq(&claimed_mac).into()
 }
 
-/// Builds the string to sign: method, Content-MD5, Content-Type, Expires, `x-amz-*` headers,
+/// Builds the string to sign: method, Content-MD5, Content-Type, time, `x-amz-*` headers,
 /// resource.
 fn string_to_sign(
     head: &RequestHead,
     host_bucket: Option<&str>,
-    expires: &[u8],
+    path: &[u8],
+    time: &[u8],
 ) -> Result<Vec<u8>, S3Error> {
     let mut out = Vec::with_capacity(256);
 
@@ -133,7 +190,7 @@ fn string_to_sign(
         head.method_text(),
         head.header("content-md5").unwrap_or_default(),
         head.header("content-type").unwrap_or_default(),
-        expires,
+        time,
     ] {
         out.extend_from_slice(part);
         out.push(b'\n');
@@ -162,7 +219,7 @@ fn string_to_sign(
         out.push(b'/');
         out.extend_from_slice(bucket.as_bytes());
     }
-    out.extend_from_slice(head.path());
+    out.extend_from_slice(path);
     let mut separator = b'?';
     for name in SIGNED_PARAMETERS.iter() {
         let Some(value) = head.query().get_raw(name) else {
@@ -175,7 +232,7 @@ fn string_to_sign(
         if contains_signed_parameter(&value) {
             return Err(Code::AccessDenied.with(format!(
                 "The value of {name} contains another parameter, which version 2 cannot sign \
-                 unambiguously: use a version 4 URL."
+                 unambiguously: use version 4."
             )));
         }
         if !value.is_empty() {
@@ -223,13 +280,19 @@ mod tests {
         let signed = "PUT\n4gJE4saaMU4BqNR0kLY+lw==\napplication/x-download\n1175024202\nx-amz-acl:public-read\n\
             x-amz-meta-checksumalgorithm:crc32\nx-amz-meta-filechecksum:0x02661779\n\
             x-amz-meta-reviewedby:joe@example.com,jane@example.com\n/static.example.com/db-backup.dat.gz";
-        let ours = string_to_sign(&upload, Some("static.example.com"), b"1175024202").unwrap();
+        let ours = string_to_sign(
+            &upload,
+            Some("static.example.com"),
+            upload.path(),
+            b"1175024202",
+        )
+        .unwrap();
         assert_eq!(String::from_utf8(ours).unwrap(), signed);
 
         let list = head(
             "GET /bucket?prefix=photos&max-keys=50&versions&uploadId=a%2Bb HTTP/1.1\r\nHost: s3",
         );
-        let ours = string_to_sign(&list, None, b"7").unwrap();
+        let ours = string_to_sign(&list, None, list.path(), b"7").unwrap();
         assert_eq!(
             String::from_utf8(ours).unwrap(),
             "GET\n\n\n7\n/bucket?uploadId=a+b&versions"
@@ -249,7 +312,7 @@ mod tests {
             "Expires=9&Signature=x",
         ] {
             let request = head(&format!("GET /bucket/key?{query} HTTP/1.1\r\nHost: s3"));
-            let refused = verify(&request, None, &mut known, 7).unwrap_err();
+            let refused = verify_query(&request, None, &mut known, 7).unwrap_err();
             assert_eq!(refused.code(), Code::AccessDenied, "{query}");
         }
     }

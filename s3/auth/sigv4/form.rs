@@ -1,7 +1,9 @@
 //! Verifies the signature of an upload form, which covers its policy (AWS, "Authenticating
 //! Requests: Browser-Based Uploads Using POST"). Versions 4 and 2 are accepted.
 
-use super::{ALGORITHM, AuthType, PayloadMode, Signature, Verified, Verifier, hex32, keys, scope};
+use super::{
+    ALGORITHM, AuthType, PayloadMode, Signature, Verified, Verifier, Version, hex32, keys, scope,
+};
 use crate::auth::sigv2;
 use crate::error::{Code, S3Result};
 use crate::http::form::{Fields, required};
@@ -45,7 +47,7 @@ impl Verifier {
         if !is_valid {
             return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", scope.access_key));
         }
-        Ok(signed_form(signer.principal, Some(signed_s)))
+        Ok(signed_form(signer.principal, Version::V4, Some(signed_s)))
     }
 
     fn verify_form_v2(&mut self, fields: &Fields, now_s: u64) -> S3Result<Verified> {
@@ -58,7 +60,7 @@ impl Verifier {
         if !sigv2::matches(&signer.secret, policy.as_bytes(), signature) {
             return Err(Code::SignatureDoesNotMatch.field("AWSAccessKeyId", access_key));
         }
-        Ok(signed_form(signer.principal, None))
+        Ok(signed_form(signer.principal, Version::V2, None))
     }
 }
 
@@ -71,12 +73,13 @@ fn session_token(fields: &Fields) -> Option<&[u8]> {
 }
 
 /// The result for a form with a valid signature, which does not cover the file.
-fn signed_form(principal: Principal, signed_s: Option<u64>) -> Verified {
+fn signed_form(principal: Principal, version: Version, signed_s: Option<u64>) -> Verified {
     Verified {
         principal,
         payload: PayloadMode::Unsigned,
         signature: Some(Signature {
             auth_type: AuthType::Form,
+            version,
             signed_s,
         }),
     }

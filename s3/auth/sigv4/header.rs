@@ -64,6 +64,13 @@ fn timestamp<'a>(
             (&buffer[..], unix_s)
         }
     };
+    check_skew(text, unix_s, now_s)?;
+    Ok((text, unix_s))
+}
+
+/// Checks the time of a request against the allowed clock skew. `text` is that time as the error shows it.
+#[inline]
+pub(in crate::auth) fn check_skew(text: &[u8], unix_s: u64, now_s: u64) -> Result<(), S3Error> {
     if unix_s.abs_diff(now_s) > SKEW_SECONDS_MAX {
         return Err(Code::RequestTimeTooSkewed
             .field("RequestTime", String::from_utf8_lossy(text))
@@ -73,10 +80,10 @@ fn timestamp<'a>(
                 (SKEW_SECONDS_MAX * 1000).to_string(),
             ));
     }
-    Ok((text, unix_s))
+    Ok(())
 }
 
-fn no_valid_date() -> S3Error {
+pub(in crate::auth) fn no_valid_date() -> S3Error {
     Code::AccessDenied.with("AWS authentication requires a valid Date or x-amz-date header")
 }
 

@@ -4,7 +4,8 @@
 //! Guarantee: a non-anonymous principal is returned only for a request whose signature covers its
 //! method, path, query, host and every `x-amz-*` header, and was made within the last 15 minutes
 //! (or within the lifetime of a presigned URL). Signatures are compared in constant time. The
-//! caller must check the body as [`PayloadMode`] specifies.
+//! caller must check the body as [`PayloadMode`] specifies. Only [`Verifier::verify`] and
+//! [`Verifier::verify_form`] also accept [version 2](super::sigv2), which covers less.
 //!
 //! There is one [`Verifier`] per core. It keeps scratch space and the signing keys of the day, so
 //! that in steady state a verification costs one SHA-256 and one HMAC and allocates only to sort a
@@ -13,7 +14,7 @@
 pub mod canonical;
 pub mod chunks;
 mod form;
-mod header;
+pub(super) mod header;
 pub mod keys;
 mod mismatch;
 mod query;
@@ -27,6 +28,7 @@ use raft::state::record::Bytes16;
 use sha2::{Digest, Sha256};
 
 use super::identities::{Identities, Signer};
+use super::sigv2;
 use crate::error::{Code, S3Error};
 use crate::http::head::RequestHead;
 use crate::iam::principal::Principal;
@@ -67,25 +69,34 @@ impl Verified {
 pub struct Signature {
     /// Where in the request the signature is.
     pub auth_type: AuthType,
-    /// When the request was signed, in seconds since 1970; `None` for version 2.
+    /// The scheme of the signature.
+    pub version: Version,
+    /// When the request was signed, in seconds since 1970; `None` for a URL or a form of version 2.
     pub signed_s: Option<u64>,
 }
 
 impl Signature {
     /// The value of the condition key `s3:signatureversion`.
     pub fn version_name(self) -> &'static str {
-        if self.signed_s.is_some() {
-            ALGORITHM
-        } else {
-            "AWS"
+        match self.version {
+            Version::V2 => "AWS",
+            Version::V4 => ALGORITHM,
         }
     }
 
-    /// The signature's age in milliseconds. Version 2 does not state its time, so it counts as made
-    /// in 1970.
+    /// The signature's age in milliseconds. One that does not state its time counts as made in 1970.
     pub fn age_ms(self, now_ms: u64) -> u64 {
         now_ms.saturating_sub(self.signed_s.unwrap_or(0) * 1000)
     }
+}
+
+/// A signature scheme of AWS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Version {
+    /// Signature Version 2.
+    V2,
+    /// Signature Version 4.
+    V4,
 }
 
 /// The part of a request that carries its signature.
@@ -260,20 +271,19 @@ impl Verifier {
                 Err(Code::AuthorizationHeaderMalformed
                     .with("There is more than one Authorization header."))
             }
-            (Some(authorization), false) => self.verify_header(head, authorization, None, now_s),
+            (Some(authorization), false) => {
+                let Some(claim) = authorization.strip_prefix(b"AWS ") else {
+                    return self.verify_header(head, authorization, None, now_s);
+                };
+                let (principal, signed_s) =
+                    sigv2::verify_header(head, claim, host_bucket, &mut self.identities, now_s)?;
+                signed_with_version_2(head, principal, AuthType::Header, Some(signed_s))
+            }
             (None, _) if is_v4_presigned => self.verify_query(head, now_s),
             (None, true) => {
                 let principal =
-                    super::sigv2::verify(head, host_bucket, &mut self.identities, now_s)?;
-                let signature = Some(Signature {
-                    auth_type: AuthType::Query,
-                    signed_s: None,
-                });
-                Ok(Verified {
-                    principal,
-                    payload: payload_without_version_4(head)?,
-                    signature,
-                })
+                    sigv2::verify_query(head, host_bucket, &mut self.identities, now_s)?;
+                signed_with_version_2(head, principal, AuthType::Query, None)
             }
             (None, false) => Ok(Verified::anonymous(payload_without_version_4(head)?)),
         }
@@ -384,6 +394,7 @@ impl Verifier {
         checked?;
         let signature = Some(Signature {
             auth_type,
+            version: Version::V4,
             signed_s: Some(claim.signed_s),
         });
         Ok(Verified {
@@ -452,6 +463,24 @@ impl Verifier {
             }
         }
     }
+}
+
+/// The result for a request with a valid signature of version 2.
+fn signed_with_version_2(
+    head: &RequestHead,
+    principal: Principal,
+    auth_type: AuthType,
+    signed_s: Option<u64>,
+) -> Result<Verified, S3Error> {
+    Ok(Verified {
+        principal,
+        payload: payload_without_version_4(head)?,
+        signature: Some(Signature {
+            auth_type,
+            version: Version::V2,
+            signed_s,
+        }),
+    })
 }
 
 /// Returns the payload mode of a request that is anonymous or signed with version 2. The hash of

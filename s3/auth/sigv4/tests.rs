@@ -235,9 +235,34 @@ fn the_refusal_of_a_wrong_region_names_the_right_one() {
 }
 
 #[test]
-fn the_refusal_of_a_version_2_header_names_the_algorithm_to_use() {
-    let request = "GET / HTTP/1.1\r\nHost: h\r\nAuthorization: AWS AKIAIOSFODNN7EXAMPLE:frJIUN8DYpKDtOLCwo//yllqDzg=";
-    let error = verify(request).map(|_| ()).unwrap_err();
+fn a_version_2_header_is_accepted_in_time_and_only_for_s3() {
+    // AWS, "Signing and authenticating REST requests", the example "Object GET".
+    const SIGNED_S: u64 = 1_175_024_202;
+    let request = head(
+        "GET /photos/puppy.jpg HTTP/1.1\r\nHost: h\r\nDate: Tue, 27 Mar 2007 19:36:42 +0000\r\n\
+         Authorization: AWS AKIAIOSFODNN7EXAMPLE:bWq2s1WEIj+Ydj0vQ697zp+IXMU=",
+    );
+    let at = |bucket, now_s| {
+        verifier()
+            .verify(&request, Some(bucket), now_s)
+            .map(|verified| verified.signature)
+            .map_err(|error| error.code())
+    };
+    let signature = Signature {
+        auth_type: AuthType::Header,
+        version: Version::V2,
+        signed_s: Some(SIGNED_S),
+    };
+    assert_eq!(at("johnsmith", SIGNED_S + 900), Ok(Some(signature)));
+    assert_eq!(
+        at("johnsmith", SIGNED_S + 901),
+        Err(Code::RequestTimeTooSkewed)
+    );
+    assert_eq!(at("other", SIGNED_S), Err(Code::SignatureDoesNotMatch));
+
+    let error = verifier()
+        .verify_service("sts", &request, b"", SIGNED_S)
+        .unwrap_err();
     assert_eq!(error.code(), Code::InvalidRequest);
     assert!(error.message().contains("AWS4-HMAC-SHA256"));
 }
@@ -334,7 +359,7 @@ fn presigned_urls_of_version_2_verify_and_expire() {
     let url = "GET /photos/puppy.jpg?AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D\
         &Expires=1175139620 HTTP/1.1\r\nHost: johnsmith.s3.amazonaws.com";
     let at = |url: &str, bucket, now| {
-        crate::auth::sigv2::verify(&head(url), bucket, &mut verifier().identities, now)
+        crate::auth::sigv2::verify_query(&head(url), bucket, &mut verifier().identities, now)
             .map(|principal| principal.access_key().unwrap().to_string())
             .map_err(|e| e.code())
     };

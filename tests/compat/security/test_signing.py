@@ -247,18 +247,6 @@ def test_an_anonymous_request_is_denied(raw, bucket):
     assert raw.plain("HEAD", f"/{bucket}/k").status == 403
 
 
-def test_a_version_2_header_is_told_to_use_version_4(raw, bucket):
-    reply = raw.plain(
-        "GET",
-        f"/{bucket}/k",
-        {
-            "authorization": "AWS TESTKEYAAAAAAAAAAAAA:frJIUN8DYpKDtOLCwo//yllqDzg=",
-            "date": "Tue, 27 Mar 2007 19:36:42 +0000",
-        },
-    )
-    assert (reply.status, reply.code) == (400, "InvalidRequest") and "AWS4-HMAC-SHA256" in reply.message, reply
-
-
 def test_presigned_urls_of_version_4_put_get_head_and_delete(raw, bucket):
     path = f"/{bucket}/pre%20signed"
     assert raw.plain("PUT", raw.signer.presign("PUT", raw.host, path), body=BODY).status == 200

@@ -123,9 +123,11 @@ fn signature(head: &RequestHead, host_bucket: Option<&str>, expires: &[u8]) -> S
     base64(&mac.finalize().into_bytes())
 }
 
-/// Whether a parameter that the signature does not cover selects the operation.
+/// Whether a parameter that the signature does not cover selects the operation, or adds to a listing.
 fn has_unsigned_selector(head: &RequestHead) -> bool {
-    selecting_parameters().any(|name| !SIGNED.contains(&name) && parameter(head, name).is_some())
+    selecting_parameters()
+        .chain(["metadata", "hamster-tags"])
+        .any(|name| !SIGNED.contains(&name) && parameter(head, name).is_some())
 }
 
 /// Whether the value of a signed parameter reads like several parameters in the string to sign.
