@@ -10,7 +10,7 @@ use raft::state::record::BucketRecord;
 
 use super::Service;
 use crate::accept::{Client, Proof, Throttle};
-use crate::auth::sigv4::{Verified, Verifier};
+use crate::auth::sigv4::{Verified, Verifier, Version};
 use crate::error::{Code, S3Error, S3Result};
 use crate::iam::access::Bucket;
 use crate::iam::policy::{Holder, Policy};
@@ -131,7 +131,8 @@ async fn authenticate_with<'t, 'c>(
 }
 
 impl Service {
-    /// Calls [`authenticate`] with this core's verifier and the node's throttle.
+    /// Calls [`authenticate`] with this core's verifier and the node's throttle. Refuses Signature
+    /// Version 2 if the cluster has turned it off.
     pub(crate) async fn authenticate<'a>(
         &self,
         client: impl Fn() -> Client<'a>,
@@ -139,9 +140,19 @@ impl Service {
         verify: impl Fn(&mut Verifier) -> S3Result<Verified>,
     ) -> S3Result<Verified> {
         let throttled = || Some((&*self.throttle, client()));
-        authenticate_with(&self.metadata, &self.verifier, barrier, throttled, verify)
-            .await
-            .inspect_err(|error| self.count_refusal(error))
+        let verified =
+            authenticate_with(&self.metadata, &self.verifier, barrier, throttled, verify)
+                .await
+                .inspect_err(|error| self.count_refusal(error))?;
+        let is_version_2 = verified
+            .signature
+            .is_some_and(|signature| signature.version == Version::V2);
+        if is_version_2 && self.metadata.settings().refuses_signature_v2 {
+            return Err(Code::InvalidRequest.with(
+                "Signature Version 2 is turned off in this cluster. Please use AWS4-HMAC-SHA256.",
+            ));
+        }
+        Ok(verified)
     }
 
     /// Returns the error of a web identity token, or that of the throttle in its place.

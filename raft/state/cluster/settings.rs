@@ -8,6 +8,7 @@ use crate::Result;
 use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
+use crate::state::generation::{OLDEST_GENERATION, SIGNATURE_V2_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, Record};
 use crate::state::{key, read};
@@ -117,6 +118,9 @@ pub struct SettingsRecord {
     /// directory returns with later writes.
     #[prost(uint64, tag = "19")]
     pub keeps_orphans_until_ms: u64,
+    /// Requests with Signature Version 2 are refused. Since generation 9.
+    #[prost(bool, tag = "20")]
+    pub refuses_signature_v2: bool,
 }
 
 impl SettingsRecord {
@@ -268,9 +272,20 @@ pub struct ChangeSettings {
     /// The maximum number of events in a bucket's change log.
     #[prost(uint64, optional, tag = "13")]
     pub change_log_limit: Option<u64>,
+    /// Whether requests with Signature Version 2 are refused. Since generation 9.
+    #[prost(bool, optional, tag = "14")]
+    pub refuses_signature_v2: Option<bool>,
 }
 
 impl ChangeSettings {
+    pub(crate) fn generation(&self) -> u32 {
+        if self.refuses_signature_v2.is_some() {
+            SIGNATURE_V2_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
+    }
+
     pub(crate) fn describe(&self) -> Option<String> {
         // Only the job that has finished a re-encoding ends it, and it changes nothing else.
         if self.end_optimize.is_some() {
@@ -288,6 +303,7 @@ impl ChangeSettings {
             ("ACLs by default", self.acls_by_default.is_some()),
             ("default CORS rules", self.default_cors.is_some()),
             ("limit of change logs", self.change_log_limit.is_some()),
+            ("Signature Version 2", self.refuses_signature_v2.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();
@@ -330,6 +346,9 @@ impl<R: Reader> Transaction<'_, R> {
             backup_interval_ms: command.backup_interval_ms.unwrap_or(old.backup_interval_ms),
             acls_by_default: command.acls_by_default.unwrap_or(old.acls_by_default),
             change_log_events: command.change_log_limit.unwrap_or(old.change_log_events),
+            refuses_signature_v2: command
+                .refuses_signature_v2
+                .unwrap_or(old.refuses_signature_v2),
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };

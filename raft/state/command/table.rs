@@ -238,7 +238,7 @@ commands! {
     ChangeLabels(ChangeLabels) = 35, since 8, Cluster, Internal, known, no_blob, described
         => transaction.change_labels(command, changes);
     /// Changes the cluster's settings: [`Outcome::Done`].
-    ChangeSettings(Box<ChangeSettings>) = 36, since 8, Cluster, Internal, known, no_blob, described
+    ChangeSettings(Box<ChangeSettings>) = 36, since varies, Cluster, Internal, known, no_blob, described
         => transaction.change_settings(*command, changes);
     /// Saves the progress of a node's scrub: [`Outcome::Done`].
     SaveScrub(Box<SaveScrub>) = 37, since 8, Cluster, Internal, known, no_blob, undescribed

@@ -678,3 +678,16 @@ fn the_requests_of_an_operator_are_described_and_housekeeping_is_not() {
         assert_eq!(kind.describe().as_deref(), description);
     }
 }
+
+#[test]
+fn the_switch_for_signature_version_2_needs_generation_9() {
+    let generation_of = |refuses_signature_v2| {
+        let change = ChangeSettings {
+            refuses_signature_v2,
+            ..ChangeSettings::default()
+        };
+        CommandKind::ChangeSettings(Box::new(change)).generation()
+    };
+    assert_eq!(generation_of(None), 8);
+    assert_eq!(generation_of(Some(true)), 9);
+}

@@ -42,6 +42,9 @@ pub struct Flags {
     /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
+    /// Accept Signature Version 2 in headers, presigned URLs and forms [default: on]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    signature_v2: Option<bool>,
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
@@ -79,6 +82,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         default_acls: flags.default_acls,
         default_cors: flags.default_cors.clone(),
         change_log_limit: flags.change_log_limit,
+        signature_v2: flags.signature_v2,
         trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
@@ -103,6 +107,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
         return Err(ignored_by_node("--change-log-limit"));
     }
+    if flags.signature_v2.is_some() && settings.signature_v2.is_none() {
+        return Err(ignored_by_node("--signature-v2"));
+    }
     let mut lines = vec![
         format!("repair-rate {}/s", bytes(settings.repair_rate)),
         format!("scrub-rate {}/s", bytes(settings.scrub_rate)),
@@ -124,6 +131,14 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         ),
         format!("default-cors {origins}"),
         format!("change-log-limit {}", settings.change_log_limit),
+        format!(
+            "signature-v2 {}",
+            if settings.signature_v2 == Some(false) {
+                "off"
+            } else {
+                "on"
+            }
+        ),
     ];
     if let Some(Labels {
         name,

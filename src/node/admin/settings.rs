@@ -75,6 +75,9 @@ pub struct TuneRequest {
     /// The maximum number of changes that a bucket's change log keeps for its targets and watchers.
     #[prost(uint64, optional, tag = "14")]
     pub change_log_limit: Option<u64>,
+    /// Whether S3 requests may be signed with Signature Version 2.
+    #[prost(bool, optional, tag = "15")]
+    pub signature_v2: Option<bool>,
 }
 
 impl TuneRequest {
@@ -132,6 +135,9 @@ pub struct Settings {
     /// The maximum number of changes in a bucket's change log.
     #[prost(uint64, tag = "10")]
     pub change_log_limit: u64,
+    /// Whether S3 requests may be signed with Signature Version 2; absent if the node lacks this setting.
+    #[prost(bool, optional, tag = "11")]
+    pub signature_v2: Option<bool>,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -226,6 +232,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         confirmed,
         default_cors: origins,
         change_log_limit,
+        signature_v2,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -265,6 +272,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         acls_by_default: default_acls,
         default_cors,
         change_log_limit,
+        refuses_signature_v2: signature_v2.map(|is_on| !is_on),
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -285,6 +293,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         default_acls: settings.acls_by_default,
         default_cors: default_cors::origins(settings.default_cors.as_ref()),
         change_log_limit: settings.change_log_limit(),
+        signature_v2: Some(!settings.refuses_signature_v2),
         node: labels,
     })
 }

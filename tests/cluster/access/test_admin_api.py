@@ -116,6 +116,7 @@ OPERATE = [
     ("tune", {"change_log_limit": 2000}),
     ("tune", {"repair_rate": 0}),
     ("tune", {"default_acls": False}),
+    ("tune", {"signature_v2": True}),
     ("tune", {"node": "absent", "capacity_bytes": 1}),
     ("drain", {}),
     ("undrain", {}),

@@ -102,3 +102,19 @@ def test_sts_and_the_admin_api_need_version_4(server, raw):
     headers = signed(server, "POST", path, {"date": date(), "content-type": "application/json"})
     reply = urllib3.request("POST", f"http://{server.host}:{server.admin_port}{path}", headers=headers, body=b"{}")
     assert reply.status in (400, 401, 403) and b"AWS4-HMAC-SHA256" in reply.data, reply.data
+
+
+def test_a_setting_turns_off_headers_urls_and_forms(server, user, s3, bucket):
+    old, name = version_2(user), {"Bucket": bucket, "Key": "k"}
+    url = old.generate_presigned_url("get_object", name)
+    form = old.generate_presigned_post(**name)
+
+    def results():
+        posted = urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("k", b"text")})
+        return outcome(old.put_object, **name), fetch(url), posted.status
+
+    assert "signature-v2 off" in server.cli("tune", "--data-dir", server.data_dir, "--signature-v2", "off")
+    assert results() == ("InvalidRequest", 400, 400)
+    assert outcome(s3.put_object, **name) == "ok"
+    assert "signature-v2 on" in server.cli("tune", "--data-dir", server.data_dir, "--signature-v2", "on")
+    assert results() == ("ok", 200, 204)
