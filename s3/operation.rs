@@ -35,16 +35,11 @@ pub enum Target {
 #[allow(missing_docs)]
 pub enum Feature {
     Acl,
-    Append,
     BucketLock,
     CustomerKey,
-    ConditionOnSizeOrTime,
     Encryption,
-    EventHold,
-    Mfa,
     ObjectLock,
     ObjectOwnership,
-    Rename,
     Tags,
     WebsiteRedirect,
 }

@@ -22,7 +22,7 @@ use crate::http::head::RequestHead;
 use crate::iam::OWNER;
 use crate::operation::Operation;
 use crate::request::encryption::{CustomerKey, KeyHeaders};
-use crate::request::{condition, encryption as sse, ineffective, object_headers, object_lock};
+use crate::request::{condition, encryption as sse, ineffective, inputs, object_lock};
 use crate::route::Route;
 use crate::service::Service;
 use crate::service::admission::{Admitted, account};
@@ -356,14 +356,7 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
     }
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {
-        // A form describes its object in its fields, so its HTTP headers must not request any
-        // feature.
-        let features = if operation == Operation::PostObject {
-            &[]
-        } else {
-            operation.row().features
-        };
-        object_headers::refuse_unsupported(ex.head, features, OWNER)?;
+        inputs::check(ex.head, operation, OWNER)?;
         ineffective::refuse(ex.head, operation)?;
     }
     // This refuses the import header from a caller or in an operation that may not use it.

@@ -2,8 +2,7 @@
 //! operation does not evaluate. Ignoring it would let a request succeed without the protection that
 //! its sender relies on.
 //!
-//! [`super::object_headers::refuse_unsupported`] refuses the `x-amz-*` headers that request an
-//! unsupported feature.
+//! [`super::inputs`] refuses the headers and parameters that request an unsupported feature.
 
 use std::sync::LazyLock;
 

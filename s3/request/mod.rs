@@ -5,6 +5,7 @@ pub mod condition;
 pub mod copy_source;
 pub mod encryption;
 pub mod ineffective;
+pub mod inputs;
 pub mod object_headers;
 pub mod object_lock;
 pub mod part_number;

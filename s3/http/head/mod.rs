@@ -577,6 +577,14 @@ impl RequestHead {
             .map(|line| self.name_and_value(line))
     }
 
+    /// Like [`RequestHead::feature_headers`], with the names in lower case.
+    pub fn lower_feature_headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.headers
+            .iter()
+            .filter(|line| !line.is_routine)
+            .map(|line| (self.lower_name(line), &self.bytes[line.value.range()]))
+    }
+
     /// The names of the [`RequestHead::feature_headers`] in lower case, excluding those from a presigned query.
     pub fn sent_feature_names(&self) -> impl Iterator<Item = &[u8]> {
         self.headers[..self.sent]

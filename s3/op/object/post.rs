@@ -202,6 +202,7 @@ async fn equivalent_head(post_head: &RequestHead, fields: &Fields) -> S3Result<R
 /// Whether a field stands for the header of the same name.
 fn is_header_field(name: &str) -> bool {
     HEADER_FIELDS.contains(&name)
+        || name.starts_with("x-minio-")
         || (name.starts_with("x-amz-") && !SIGNATURE_FIELDS.contains(&name))
 }
 

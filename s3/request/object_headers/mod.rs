@@ -1,5 +1,5 @@
 //! Object metadata headers: parses and writes the system headers and user metadata that are stored
-//! with an object, and rejects headers that request an unsupported feature.
+//! with an object.
 //!
 //! User metadata is stored as UTF-8. Values that are not ASCII are sent as RFC 2047 encoded words,
 //! in both directions (AWS, "Working with object metadata").
@@ -13,8 +13,6 @@ use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
 use crate::http::response::ResponseHead;
 use crate::http::rfc2047;
 use crate::http::uri::Query;
-use crate::iam::Owner;
-use crate::operation::Feature;
 
 /// The limit on user metadata, in bytes: names (without prefix) and values.
 pub const USER_METADATA_BYTES_MAX: usize = 2048;
@@ -265,7 +263,7 @@ const STORAGE_CLASSES: [&str; 8] = [
     "DEEP_ARCHIVE",
 ];
 
-fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
+pub(super) fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
     let class = STORAGE_CLASSES
         .into_iter()
         .find(|name| name.as_bytes() == value);
@@ -283,140 +281,6 @@ pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
     Ok(class
         .filter(|name| *name != STORAGE_CLASSES[0])
         .map(str::to_owned))
-}
-
-/// Rejects a request whose headers ask for a feature that its operation does not support.
-/// `features` lists the supported features; `owner` is the single owner of all buckets. Must be
-/// called for every operation.
-pub fn refuse_unsupported(
-    head: &RequestHead,
-    features: &[Feature],
-    owner: Owner<'_>,
-) -> Result<(), S3Error> {
-    for (name, value) in head.feature_headers() {
-        let Some(rest) = strip_prefix_ignoring_case(name, "x-amz-") else {
-            continue;
-        };
-        // No header that `check` knows has a longer name.
-        let mut buffer = [0u8; 64];
-        let Some(lower) = buffer.get_mut(..rest.len()) else {
-            continue;
-        };
-        lower.copy_from_slice(rest);
-        lower.make_ascii_lowercase();
-        check(lower, value, features, owner)?;
-    }
-    Ok(())
-}
-
-/// Checks the header `x-amz-` + `name`.
-fn check(name: &[u8], value: &[u8], features: &[Feature], owner: Owner<'_>) -> Result<(), S3Error> {
-    let require = |feature, what| require_feature(name, features, feature, what);
-    match name {
-        _ if features.contains(&Feature::Acl)
-            && (name == b"acl" || name.starts_with(b"grant-")) =>
-        {
-            Ok(())
-        }
-        b"acl" => match value {
-            b"private" | b"bucket-owner-full-control" => Ok(()),
-            b"public-read"
-            | b"public-read-write"
-            | b"authenticated-read"
-            | b"aws-exec-read"
-            | b"bucket-owner-read"
-            | b"log-delivery-write" => Err(Code::AccessControlListNotSupported.into()),
-            _ => Err(Code::InvalidArgument.field("ArgumentName", "x-amz-acl")),
-        },
-        b"storage-class" => {
-            storage_class_named(value)?;
-            Ok(())
-        }
-        // Only a copy has a tagging directive, but `mc cp --preserve` sends the value ACCESS with
-        // every download.
-        b"tagging-directive" if value != b"REPLACE" => Ok(()),
-        b"tagging" | b"tagging-directive" => require(Feature::Tags, "Tags are"),
-        b"object-ownership" if value == b"BucketOwnerEnforced" => Ok(()),
-        b"object-ownership" => require(
-            Feature::ObjectOwnership,
-            "Object ownership in this operation is",
-        ),
-        b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"false") => Ok(()),
-        b"bucket-object-lock-enabled" if value.eq_ignore_ascii_case(b"true") => require(
-            Feature::BucketLock,
-            "Enabling Object Lock in this operation is",
-        ),
-        b"bucket-object-lock-enabled" => {
-            Err(Code::InvalidArgument.field("ArgumentName", "x-amz-bucket-object-lock-enabled"))
-        }
-        b"website-redirect-location" => require(
-            Feature::WebsiteRedirect,
-            "A website redirect in this operation is",
-        ),
-        b"write-offset-bytes" => require(Feature::Append, "Appending is"),
-        b"mfa" => require(Feature::Mfa, "Multi-factor authentication is"),
-        b"if-match-size" | b"if-match-last-modified-time" | b"if-match-initiated-time" => require(
-            Feature::ConditionOnSizeOrTime,
-            "Conditions on size and time are",
-        ),
-        b"rename-source" => require(Feature::Rename, "Renaming is"),
-        b"expected-bucket-owner" | b"source-expected-bucket-owner" => expected_owner(value, owner),
-        _ if name.starts_with(b"grant-") => Err(Code::AccessControlListNotSupported.into()),
-        _ if name.starts_with(b"object-lock-event-hold") => {
-            require(Feature::EventHold, "Event holds are")
-        }
-        b"object-lock-mode" | b"object-lock-retain-until-date" | b"object-lock-legal-hold" => {
-            require(Feature::ObjectLock, "Object lock is")
-        }
-        _ if name.starts_with(b"object-lock-") => Err(Code::InvalidArgument.with(format!(
-            "x-amz-{} is not a valid Object Lock header.",
-            String::from_utf8_lossy(name)
-        ))),
-        _ if name.starts_with(b"server-side-encryption-customer-")
-            || name.starts_with(b"copy-source-server-side-encryption-") =>
-        {
-            require(Feature::CustomerKey, "Customer-provided keys (SSE-C) are")
-        }
-        _ if name.starts_with(b"server-side-encryption")
-            && !features.contains(&Feature::Encryption) =>
-        {
-            Err(Code::InvalidArgument
-                .with("x-amz-server-side-encryption header is not supported for this operation.")
-                .field("ArgumentName", "x-amz-server-side-encryption"))
-        }
-        _ => Ok(()),
-    }
-}
-
-/// Fails unless the operation supports the `feature` for which the header `x-amz-` + `name` asks.
-/// `what` begins the error's message.
-fn require_feature(
-    name: &[u8],
-    supported: &[Feature],
-    feature: Feature,
-    what: &str,
-) -> Result<(), S3Error> {
-    if supported.contains(&feature) {
-        return Ok(());
-    }
-    let header = format!("x-amz-{}", String::from_utf8_lossy(name));
-    Err(Code::NotImplemented
-        .with(format!("{what} not implemented ({header})."))
-        .field("Header", header))
-}
-
-/// Checks an expected bucket owner against the actual owner. Accepts the twelve-digit account id or
-/// the canonical user id.
-fn expected_owner(expected: &[u8], owner: Owner<'_>) -> Result<(), S3Error> {
-    if expected == owner.account_id.as_bytes() || expected == owner.id.as_bytes() {
-        return Ok(());
-    }
-    let is_account_id = expected.len() == 12 && expected.iter().all(u8::is_ascii_digit);
-    if is_account_id {
-        Err(Code::AccessDenied.with("The expected bucket owner does not match the bucket's owner."))
-    } else {
-        Err(Code::InvalidBucketOwnerAWSAccountID.into())
-    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 use super::*;
 use crate::http::response::DateCache;
+use crate::iam::Owner;
+use crate::operation::Operation;
+use crate::request::inputs;
 use crate::test_support::head;
 
 fn written(stored: &ObjectHeaders, query: &str) -> String {
@@ -104,8 +107,12 @@ fn the_expected_owner_is_an_account() {
         "X-Amz-Source-Expected-Bucket-Owner",
     ] {
         let of = |value: &str| {
-            refuse_unsupported(&head(&format!("{header}: {value}\r\n")), &[], ME)
-                .map_err(|error| error.code())
+            inputs::check(
+                &head(&format!("{header}: {value}\r\n")),
+                Operation::DeleteObject,
+                ME,
+            )
+            .map_err(|error| error.code())
         };
         assert_eq!(of("123456789012"), Ok(()));
         assert_eq!(of("me"), Ok(()));
@@ -127,7 +134,7 @@ fn storage_classes_keep_their_name_and_standard_is_not_stored() {
     let of = |class: &str| {
         let head = head(&format!("x-amz-storage-class: {class}\r\n"));
         assert_eq!(
-            refuse_unsupported(&head, &[], ME).is_ok(),
+            inputs::check(&head, Operation::DeleteObject, ME).is_ok(),
             storage_class(&head).is_ok(),
             "{class}"
         );
@@ -160,7 +167,7 @@ fn no_op_headers_pass() {
         "x-amz-date: 1\r\nx-amz-meta-tagging: 1\r\nx-amz-content-sha256: x\r\n",
     ] {
         assert_eq!(
-            refuse_unsupported(&head(headers), &[], ME),
+            inputs::check(&head(headers), Operation::DeleteObject, ME),
             Ok(()),
             "{headers}"
         );
@@ -211,7 +218,12 @@ fn headers_that_ask_for_a_missing_feature_are_refused() {
         ("x-amz-if-match-size: 1", Code::NotImplemented),
         ("x-amz-mfa: 1 2", Code::NotImplemented),
     ] {
-        let error = refuse_unsupported(&head(&format!("{headers}\r\n")), &[], ME).unwrap_err();
+        let error = inputs::check(
+            &head(&format!("{headers}\r\n")),
+            Operation::DeleteObject,
+            ME,
+        )
+        .unwrap_err();
         assert_eq!(error.code(), code, "{headers}");
     }
 }
@@ -233,9 +245,9 @@ fn the_directive_of_a_copy_is_parsed() {
 #[test]
 fn a_header_of_a_feature_that_the_operation_supports_passes() {
     let tags = head("x-amz-tagging: a=b\r\n");
-    assert_eq!(refuse_unsupported(&tags, &[Feature::Tags], ME), Ok(()));
+    assert_eq!(inputs::check(&tags, Operation::PutObject, ME), Ok(()));
     assert_eq!(
-        refuse_unsupported(&tags, &[Feature::Mfa], ME)
+        inputs::check(&tags, Operation::PostObject, ME)
             .unwrap_err()
             .code(),
         Code::NotImplemented
@@ -258,7 +270,10 @@ fn no_check_has_anything_to_say_about_a_routine_header() {
         let mut head = RequestHead::new();
         head.parse(text.as_bytes()).unwrap();
         assert_eq!(head.feature_headers().count(), 1, "{name}");
-        assert_eq!(refuse_unsupported(&head, &[], crate::iam::OWNER), Ok(()));
+        assert_eq!(
+            inputs::check(&head, Operation::DeleteObject, crate::iam::OWNER),
+            Ok(())
+        );
         assert_eq!(user_metadata(&head), Ok(Vec::new()));
         assert_eq!(
             DeclaredDigests::from_head(&head),

@@ -191,7 +191,7 @@ fn use_it(head: &RequestHead) {
         id: "owner",
         account_id: "123456789012",
     };
-    let _ = object_headers::refuse_unsupported(head, &[], owner);
+    let _ = s3::request::inputs::check(head, s3::operation::Operation::DeleteObject, owner);
 }
 
 fuzz_target!(|input: &[u8]| {
