@@ -99,6 +99,7 @@ codes! {
         InvalidDigest 400 "The Content-MD5 or checksum value that you specified is not valid.",
         InvalidEncryptionAlgorithmError 400 "The encryption request you specified is not valid. The valid value is AES256.",
         InvalidIdentityToken 400 "The web identity token is not valid.",
+        InvalidObjectState 403 "Restore is not allowed for the object's current storage class.",
         InvalidPart 400 "One or more of the specified parts could not be found. The part may not have been uploaded, or the specified entity tag may not match the part's entity tag.",
         InvalidPartNumber 416 "The requested partnumber is not satisfiable.",
         InvalidPartOrder 400 "The list of parts was not in ascending order. The parts list must be specified in order by part number.",

@@ -212,7 +212,7 @@ macro_rules! operations {
             GetObjectLegalHold Object Get ["legal-hold"] "s3:GetObjectLegalHold" Other [] object::lock::get_legal_hold;
             PutObjectLegalHold Object Put ["legal-hold"] "s3:PutObjectLegalHold" Other [] object::lock::put_legal_hold;
             RenameObject Object Put ["renameObject"] "s3express:CreateSession" Other [] not_implemented::not_implemented;
-            RestoreObject Object Post ["restore"] "s3:RestoreObject" Other [] not_implemented::not_implemented;
+            RestoreObject Object Post ["restore"] "s3:RestoreObject" Other [] object::restore::restore;
             GetObjectRetention Object Get ["retention"] "s3:GetObjectRetention" Other [] object::lock::get_retention;
             PutObjectRetention Object Put ["retention"] "s3:PutObjectRetention" Other [] object::lock::put_retention;
             SelectObjectContent Object Post ["select"] "s3:GetObject" Other [] not_implemented::not_implemented;

@@ -20,7 +20,7 @@ use super::policy::{Holder, S3_ARN, Statement};
 use crate::name::BucketName;
 
 /// The actions of features that Hamster lacks, which published policies list next to the others. No
-/// request performs these actions, so an ineffective Deny of them is harmless.
+/// request with these actions reveals or changes anything, so an ineffective Deny of them is harmless.
 static NEVER_PERFORMED: LazyLock<ActionSet> = LazyLock::new(|| {
     ActionSet::matching_any(&[
         "s3:Replicate*",

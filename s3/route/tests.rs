@@ -87,9 +87,12 @@ fn subresources_select_an_operation() {
     ] {
         assert_eq!(operation(request).name(), want, "{request}");
     }
-    let refusal = Operation::RestoreObject.not_implemented();
+    let refusal = Operation::GetObjectTorrent.not_implemented();
     assert_eq!(
-        (refusal.code(), refusal.message().contains("RestoreObject")),
+        (
+            refusal.code(),
+            refusal.message().contains("GetObjectTorrent")
+        ),
         (Code::NotImplemented, true)
     );
 }

@@ -369,6 +369,11 @@ impl<'h> ReadRequest<'h> {
         object_headers::write_headers(stored_headers, &self.overrides, &mut lines);
         if let Some(class) = &version.storage_class {
             lines.header("x-amz-storage-class", class);
+            if object_headers::is_archive(Some(class)) {
+                let until = http_date_string(object_headers::RESTORED_UNTIL_S);
+                let status = format!("ongoing-request=\"false\", expiry-date=\"{until}\"");
+                lines.header("x-amz-restore", status);
+            }
         }
         if self.version.is_none() {
             expiry::write_expiration_header(ex, version, &mut lines);

@@ -7,4 +7,5 @@ pub(crate) mod get;
 pub(super) mod lock;
 pub(super) mod post;
 pub(super) mod put;
+pub(super) mod restore;
 pub(super) mod tagging;

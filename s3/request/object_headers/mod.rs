@@ -263,6 +263,15 @@ const STORAGE_CLASSES: [&str; 8] = [
     "DEEP_ARCHIVE",
 ];
 
+/// The end of every restore, 2099-12-31, in seconds since 1970. Clients expect a date, although the
+/// object stays readable for good.
+pub const RESTORED_UNTIL_S: u64 = 4_102_358_400;
+
+/// Whether clients read an object of this class only if it is reported as restored.
+pub fn is_archive(class: Option<&str>) -> bool {
+    matches!(class, Some("GLACIER" | "DEEP_ARCHIVE"))
+}
+
 pub(super) fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
     let class = STORAGE_CLASSES
         .into_iter()

@@ -13,7 +13,6 @@ BUCKET_CALLS = {
     "PutBucketLogging": {"BucketLoggingStatus": {}},
 }
 OBJECT_CALLS = {
-    "RestoreObject": {"RestoreRequest": {"Days": 1}},
     "SelectObjectContent": SELECT,
     "GetObjectTorrent": {},
 }

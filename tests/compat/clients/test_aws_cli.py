@@ -143,3 +143,10 @@ def test_a_locked_upload_outlives_rm_and_a_copy_keeps_its_tags(aws, s3, bucket, 
     aws("s3api", "copy-object", *named, "--copy-source", f"{bucket}/k?versionId={version}", "--if-none-match", "*")
     restored = s3.get_object(Bucket=bucket, Key="k")
     assert restored["Body"].read() == up.read_bytes() and restored["TagCount"] == 1
+
+
+def test_an_object_with_an_archive_class_is_downloaded(aws, s3, bucket, tmp_path):
+    s3.put_object(Bucket=bucket, Key="k", Body=b"text", StorageClass="GLACIER")
+    aws("s3", "cp", f"s3://{bucket}/k", tmp_path / "one")
+    aws("s3", "sync", "--force-glacier-transfer", f"s3://{bucket}", tmp_path)
+    assert (tmp_path / "one").read_bytes() == (tmp_path / "k").read_bytes() == b"text"
