@@ -49,6 +49,21 @@ impl Metadata {
         .await
     }
 
+    /// Lists current objects with their records; see [`list::objects_with_records`].
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn list_objects_with_records(
+        &self,
+        query: ListQuery,
+    ) -> Result<Page<ListedObject, String>> {
+        let mut cursor = Cursor::default();
+        self.scan_store(move |view| {
+            list::objects_with_records(view, &query.bucket, query.borrowed(), &mut cursor)
+        })
+        .await
+    }
+
     /// Lists versions; see [`list::versions`].
     ///
     /// # Errors

@@ -157,7 +157,7 @@ pub(crate) struct Check<'a> {
 impl Check<'_> {
     /// Returns the same check for another action, or for that action's version form if the check
     /// names a version.
-    fn for_action(self, action: Action) -> Self {
+    pub(crate) fn for_action(self, action: Action) -> Self {
         let action = if self.details.version_id.is_some() {
             action.of_version()
         } else {
@@ -412,7 +412,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Whether the caller could be allowed to delete any object or version of the request's bucket.
-    fn may_delete_some_object(&self) -> bool {
+    pub(crate) fn may_delete_some_object(&self) -> bool {
         [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
             .into_iter()
             .any(|action| self.may_act_on_some_object(action))

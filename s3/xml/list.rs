@@ -11,6 +11,7 @@ use raft::state::record::{BucketRecord, Checksum, ObjectLock, VersionRecord};
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
 use crate::http::uri::{EncodeSet, encode_into};
+use crate::request::object_headers::{Overrides, RESTORED_UNTIL_S, is_archive, system_headers};
 use crate::request::object_lock::{hold_name, mode_name};
 
 /// A listing yields whenever it has written this many bytes.
@@ -67,6 +68,10 @@ pub struct ListEcho<'a> {
     pub has_milliseconds: bool,
     /// [`crate::TAGS_PARAMETER`] was given by a caller who may use it.
     pub has_tags: bool,
+    /// A listing of versions has `metadata=true`.
+    pub has_metadata: bool,
+    /// `RestoreStatus` was requested.
+    pub has_restore_status: bool,
 }
 
 impl ListEcho<'_> {
@@ -84,6 +89,15 @@ impl ListEcho<'_> {
             xml.text("EncodingType", "url");
         }
         xml.boolean("IsTruncated", truncated);
+    }
+
+    fn write_restore_status(&self, storage_class: Option<&str>, xml: &mut Xml<'_>) {
+        if self.has_restore_status && is_archive(storage_class) {
+            xml.open("RestoreStatus");
+            xml.boolean("IsRestoreInProgress", false);
+            xml.time("RestoreExpiryDate", RESTORED_UNTIL_S * 1000);
+            xml.close("RestoreStatus");
+        }
     }
 }
 
@@ -117,17 +131,22 @@ pub(super) async fn entries<T>(
 
 async fn objects(
     xml: &mut Xml<'_>,
-    is_url_encoded: bool,
+    echo: ListEcho<'_>,
     owner: Option<Owner<'_>>,
     page_entries: &[Listed<ListedObject>],
 ) {
     entries(
         xml,
-        is_url_encoded,
+        echo.is_url_encoded,
         page_entries,
-        |xml, ListedObject { key, version }| {
+        |xml,
+         ListedObject {
+             key,
+             version,
+             record,
+         }| {
             xml.open("Contents");
-            xml.key("Key", key, is_url_encoded);
+            xml.key("Key", key, echo.is_url_encoded);
             xml.second("LastModified", version.modified_ms);
             xml.etag_of(version.md5, version.part_count);
             write_spec(version.checksum, xml);
@@ -136,6 +155,10 @@ async fn objects(
                 owner.write("Owner", xml);
             }
             write_storage_class(version.storage_class.as_deref(), xml);
+            echo.write_restore_status(version.storage_class.as_deref(), xml);
+            if let Some(record) = record {
+                write_metadata(record, xml);
+            }
             xml.close("Contents");
         },
     )
@@ -161,7 +184,7 @@ pub async fn objects_v1(
         xml.key("NextMarker", next, echo.is_url_encoded);
     }
     echo.write_rest(page.next.is_some(), &mut xml);
-    objects(&mut xml, echo.is_url_encoded, Some(owner), &page.entries).await;
+    objects(&mut xml, echo, Some(owner), &page.entries).await;
     xml.close("ListBucketResult");
 }
 
@@ -192,7 +215,7 @@ pub async fn objects_v2(
     xml.optional("ContinuationToken", continuation.token);
     xml.optional("NextContinuationToken", continuation.next_token);
     echo.write_rest(continuation.next_token.is_some(), &mut xml);
-    objects(&mut xml, echo.is_url_encoded, owner, page_entries).await;
+    objects(&mut xml, echo, owner, page_entries).await;
     xml.number("KeyCount", page_entries.len() as u64);
     xml.close("ListBucketResult");
 }
@@ -244,7 +267,10 @@ fn write_version(listed: &ListedVersion, echo: ListEcho<'_>, owner: Owner<'_>, x
     }
     if !version.is_delete_marker() {
         write_content_fields(version, xml);
-        if echo.has_tags {
+        echo.write_restore_status(version.storage_class.as_deref(), xml);
+        if echo.has_metadata {
+            write_metadata(version, xml);
+        } else if echo.has_tags {
             xml.text("UserTags", &tags_as_query(version));
             write_lock(version.lock.unwrap_or_default(), xml);
         }
@@ -262,6 +288,43 @@ fn write_lock(lock: ObjectLock, xml: &mut Xml<'_>) {
     }
     xml.optional("Status", lock.legal_hold.map(hold_name));
     xml.close("ObjectLock");
+}
+
+/// Writes the version's headers and tags as MinIO does, if it has any. Each header is an element of
+/// its own name.
+fn write_metadata(version: &VersionRecord, xml: &mut Xml<'_>) {
+    if let Some(headers) = &version.headers {
+        xml.open("UserMetadata");
+        for (name, value) in system_headers(headers, &Overrides::default()) {
+            xml.text(&name.to_ascii_lowercase(), value);
+        }
+        for entry in &headers.user_metadata {
+            if let Some(element) = metadata_element(&entry.name) {
+                xml.text(&element, &entry.value);
+            }
+        }
+        xml.close("UserMetadata");
+    }
+    if version.tags.is_some() {
+        xml.text("UserTags", &tags_as_query(version));
+    }
+}
+
+/// Returns the header of a name of user metadata with each word capitalised, which is how `mc` looks it
+/// up; `None` if that is not a valid name for an element.
+fn metadata_element(name: &str) -> Option<String> {
+    let mut element = String::from("X-Amz-Meta-");
+    for character in name.chars() {
+        if !character.is_ascii_alphanumeric() && !matches!(character, '-' | '_' | '.') {
+            return None;
+        }
+        if element.ends_with('-') {
+            element.push(character.to_ascii_uppercase());
+        } else {
+            element.push(character);
+        }
+    }
+    Some(element)
 }
 
 fn tags_as_query(version: &VersionRecord) -> String {

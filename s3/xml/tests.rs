@@ -62,6 +62,7 @@ fn object(key: &str, checksum: Option<ChecksumSpec>) -> Listed<ListedObject> {
     Listed::Row(ListedObject {
         key: key.to_owned(),
         version,
+        record: None,
     })
 }
 
@@ -122,6 +123,8 @@ fn objects_are_listed_before_prefixes() {
         is_url_encoded: true,
         has_milliseconds: false,
         has_tags: false,
+        has_metadata: false,
+        has_restore_status: false,
     };
     let found = [Listed::CommonPrefix("a /".into()), object("a k&", None)];
     let continuation = Continuation {

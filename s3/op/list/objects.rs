@@ -2,9 +2,10 @@
 
 use std::borrow::Cow;
 
-use super::params::{ListRequest, read_token, write_token};
+use super::metadata::prepare_objects;
+use super::params::{ListRequest, asks_for_restore_status, flag, read_token, write_token};
 use crate::conn::Reply;
-use crate::error::{Code, S3Result};
+use crate::error::S3Result;
 use crate::iam::OWNER;
 use crate::pipeline::Exchange;
 use crate::xml::list;
@@ -21,8 +22,12 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .list_objects(request.query(bucket, &marker))
         .await?;
     request.check_next_marker(page.next.as_deref())?;
+    let echo = list::ListEcho {
+        has_restore_status: asks_for_restore_status(ex.head),
+        ..request.echo(bucket)
+    };
     let mut body = Vec::new();
-    list::objects_v1(request.echo(bucket), &marker, &page, OWNER, &mut body).await;
+    list::objects_v1(echo, &marker, &page, OWNER, &mut body).await;
     Ok(Reply::document(body))
 }
 
@@ -32,11 +37,8 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-keys")?;
     let start_after = query.get("start-after")?.filter(|key| !key.is_empty());
     let token = query.get("continuation-token")?;
-    let owner = match query.get("fetch-owner")?.as_deref() {
-        None | Some("" | "false") => None,
-        Some("true") => Some(OWNER),
-        Some(_) => return Err(Code::InvalidArgument.with("fetch-owner must be true or false")),
-    };
+    let owner = flag(&query, "fetch-owner")?.then_some(OWNER);
+    let has_metadata = flag(&query, crate::METADATA_PARAMETER)?;
     let marker = match &token {
         Some(token) => Cow::Owned(read_token(token)?),
         None => start_after.clone().unwrap_or_default(),
@@ -44,23 +46,25 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let _permit = ex.admit_scan().await?;
-    let page = metadata
-        .list_objects(request.query(bucket, &marker))
-        .await?;
+    let list_query = request.query(bucket, &marker);
+    let page = if has_metadata {
+        let mut page = metadata.list_objects_with_records(list_query).await?;
+        Box::pin(prepare_objects(ex, &mut page)).await?;
+        page
+    } else {
+        metadata.list_objects(list_query).await?
+    };
     let next_token = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
         start_after: start_after.as_deref(),
         token: token.as_deref(),
         next_token: next_token.as_deref(),
     };
+    let echo = list::ListEcho {
+        has_restore_status: asks_for_restore_status(ex.head),
+        ..request.echo(bucket)
+    };
     let mut body = Vec::new();
-    list::objects_v2(
-        request.echo(bucket),
-        continuation,
-        &page.entries,
-        owner,
-        &mut body,
-    )
-    .await;
+    list::objects_v2(echo, continuation, &page.entries, owner, &mut body).await;
     Ok(Reply::document(body))
 }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use raft::metadata::ListQuery;
 
 use crate::error::{Code, S3Result};
+use crate::http::head::RequestHead;
 use crate::http::uri::Query;
 use crate::limits::LIST_KEYS_MAX;
 use crate::request::checksum::{base64_decode, base64_encode};
@@ -72,6 +73,8 @@ impl<'a> ListRequest<'a> {
             is_url_encoded: self.is_url_encoded,
             has_milliseconds: false,
             has_tags: false,
+            has_metadata: false,
+            has_restore_status: false,
         }
     }
 }
@@ -92,6 +95,21 @@ pub(crate) fn limit(query: &Query<'_>, name: &str, page_max: u32) -> S3Result<u3
             .field("ArgumentName", name)
             .field("ArgumentValue", text)),
     }
+}
+
+/// Parses a parameter that is `true` or `false`; false if it is absent or empty.
+pub(crate) fn flag(query: &Query<'_>, name: &str) -> S3Result<bool> {
+    match query.get(name)?.as_deref() {
+        None | Some("" | "false") => Ok(false),
+        Some("true") => Ok(true),
+        Some(_) => Err(Code::InvalidArgument.with(format!("{name} must be true or false"))),
+    }
+}
+
+/// Whether a listing asks for the `RestoreStatus` of archived objects.
+pub(crate) fn asks_for_restore_status(head: &RequestHead) -> bool {
+    head.header_list("x-amz-optional-object-attributes")
+        .is_some_and(|names| names.split(',').any(|name| name.trim() == "RestoreStatus"))
 }
 
 /// Whether `encoding-type=url` is requested.

@@ -5,7 +5,8 @@ use engine::io::yield_if_needed;
 use raft::state::catalog::list::{Listed, ListedVersion, VersionMarker, VersionsPage};
 use raft::state::command::Selector;
 
-use super::params::ListRequest;
+use super::metadata::prepare_versions;
+use super::params::{ListRequest, asks_for_restore_status, flag};
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::iam::OWNER;
@@ -29,12 +30,16 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .as_deref()
         .map(parse_version_marker)
         .transpose()?;
+    let has_metadata = flag(&query, crate::METADATA_PARAMETER)?;
     let bucket = ex.existing_bucket().await?;
     let metadata = &ex.service.metadata;
     let _permit = ex.admit_scan().await?;
-    let page = metadata
+    let mut page = metadata
         .list_versions(request.query(bucket, &key_marker), after_version)
         .await?;
+    if has_metadata {
+        Box::pin(prepare_versions(ex, &mut page)).await?;
+    }
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (
         key_marker.as_ref(),
@@ -44,6 +49,8 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let echo = list::ListEcho {
         has_milliseconds: query.has(crate::MILLISECONDS_PARAMETER),
         has_tags,
+        has_metadata,
+        has_restore_status: asks_for_restore_status(ex.head),
         ..request.echo(bucket)
     };
     let mut body = Vec::new();

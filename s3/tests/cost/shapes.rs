@@ -301,6 +301,7 @@ fn query_value(draft: &mut Draft<'_>) -> Request {
         ("/bucket?versions&delimiter", "s3:delimiter"),
         ("/bucket?uploads&max-keys", "s3:max-keys"),
         ("/bucket?list-type=2&continuation-token", "s3:prefix"),
+        ("/bucket?list-type=2&metadata=true&prefix", "s3:prefix"),
         ("/bucket/key?versionId", "s3:VersionId"),
         ("/bucket/key?response-content-type", "s3:VersionId"),
     ]);

@@ -446,3 +446,23 @@ def test_last_modified_never_goes_back_however_long_a_body_takes(raw, bucket, s3
         assert wire.final().status == 200
     assert raw.request("GET", path).body == b"body"
     assert s3.head_object(Bucket=bucket, Key="slow")["LastModified"] >= before
+
+
+def test_an_object_with_an_archive_class_is_always_restored(s3, bucket, refused):
+    archived, plain = {"Bucket": bucket, "Key": "archived"}, {"Bucket": bucket, "Key": "plain"}
+    s3.put_object(**archived, StorageClass="DEEP_ARCHIVE")
+    s3.put_object(**plain)
+    assert s3.head_object(**archived)["Restore"].startswith('ongoing-request="false", expiry-date=')
+    assert "Restore" not in s3.head_object(**plain)
+    for call in (s3.list_objects, s3.list_objects_v2, s3.list_object_versions):
+        page = call(Bucket=bucket, OptionalObjectAttributes=["RestoreStatus"])
+        first, second = page.get("Contents") or page["Versions"]
+        assert first["RestoreStatus"]["IsRestoreInProgress"] is False and "RestoreStatus" not in second
+
+    assert s3.restore_object(**archived, RestoreRequest={"Days": 1})["ResponseMetadata"]["HTTPStatusCode"] == 200
+    with refused(403, "InvalidObjectState"):
+        s3.restore_object(**plain, RestoreRequest={"Days": 1})
+    with refused(404, "NoSuchKey"):
+        s3.restore_object(Bucket=bucket, Key="missing", RestoreRequest={"Days": 1})
+    with refused(501, "NotImplemented", message="Select"):
+        s3.restore_object(**archived, RestoreRequest={"Type": "SELECT"})

@@ -67,6 +67,8 @@ pub struct ListedObject {
     pub key: String,
     /// What a listing shows of the object's current version.
     pub version: ListedFields,
+    /// That version, if the listing is [`objects_with_records`].
+    pub record: Option<Box<VersionRecord>>,
 }
 
 /// A version in a listing.
@@ -141,6 +143,28 @@ pub fn objects(
     query: Query<'_>,
     cursor: &mut Cursor<Listed<ListedObject>>,
 ) -> Result<Option<Page<ListedObject, String>>> {
+    current_objects(reader, bucket, query, cursor, |_| Ok(None))
+}
+
+/// Like [`objects`], but also decodes the whole record of each object.
+pub fn objects_with_records(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    cursor: &mut Cursor<Listed<ListedObject>>,
+) -> Result<Option<Page<ListedObject, String>>> {
+    current_objects(reader, bucket, query, cursor, |row| {
+        Ok(Some(Box::new(VersionRecord::from_row(row)?)))
+    })
+}
+
+fn current_objects(
+    reader: &impl Reader,
+    bucket: &str,
+    query: Query<'_>,
+    cursor: &mut Cursor<Listed<ListedObject>>,
+    record_of: impl Fn(&[u8]) -> Result<Option<Box<VersionRecord>>>,
+) -> Result<Option<Page<ListedObject, String>>> {
     let scan = BucketScan {
         tag: key::TAG_VERSION,
         bucket,
@@ -157,6 +181,7 @@ pub fn objects(
         Ok(RowAction::Take(ListedObject {
             key: key.to_owned(),
             version,
+            record: record_of(value)?,
         }))
     })?;
     let Some((entries, truncated)) = page else {
