@@ -91,7 +91,7 @@ impl Acl {
             }
         }
         let grants = match head.header("x-amz-acl") {
-            None => return Ok(header_acl),
+            None | Some(b"") => return Ok(header_acl),
             Some(_) if header_acl.is_some() => {
                 return Err(Code::InvalidRequest
                     .with("Specifying both Canned ACLs and Header Grants is not allowed"));

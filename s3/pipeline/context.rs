@@ -269,12 +269,14 @@ fn canonical_version_id(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns the value that takes effect: every line of a grant, but only the first line of another
-/// header.
+/// header. An empty `x-amz-acl` has no effect.
 fn object_header<'h>(head: &'h RequestHead, name: &str) -> Option<Cow<'h, str>> {
     if name.starts_with("x-amz-grant-") {
         head.header_list(name)
     } else {
-        head.header(name).map(String::from_utf8_lossy)
+        head.header(name)
+            .filter(|value| name != "x-amz-acl" || !value.is_empty())
+            .map(String::from_utf8_lossy)
     }
 }
 

@@ -99,3 +99,8 @@ def test_a_form_that_fans_out_is_refused(user, bucket):
     fields = {"x-minio-fanout-list": '{"key": "other"}'}
     form = user.boto3(signature_version="s3v4").generate_presigned_post(bucket, "k", dict(fields), [fields])
     assert urllib3.request("POST", form["url"], fields={**form["fields"], "file": ("k", b"text")}).status == 501
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+def test_an_empty_acl_is_no_acl(raw, bucket, method):
+    assert raw.request(method, f"/{bucket}/k", headers={"x-amz-acl": ""}).status in (200, 204)
