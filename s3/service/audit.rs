@@ -115,5 +115,5 @@ fn unverified_access_key(head: &RequestHead) -> Option<String> {
 /// Returns the start of `access-key/day/region/service/aws4_request`. The access key id may contain
 /// slashes itself.
 pub(crate) fn access_key_of(credential: &str) -> Option<&str> {
-    credential.rsplitn(5, '/').nth(4)
+    credential.trim_end_matches('/').rsplitn(5, '/').nth(4)
 }

@@ -32,7 +32,10 @@ impl Verifier {
         }
         let policy = required(fields, "policy")?;
         let signature = required(fields, "x-amz-signature")?;
-        let scope = scope(required(fields, "x-amz-credential")?, Code::InvalidArgument)?;
+        let credential = required(fields, "x-amz-credential")?;
+        // AWS's SDK for .NET ends it with a slash.
+        let credential = credential.strip_suffix('/').unwrap_or(credential);
+        let scope = scope(credential, Code::InvalidArgument)?;
         let date = required(fields, "x-amz-date")?.as_bytes();
         let signed_s = parse_amz_date(date)
             .ok_or_else(|| Code::InvalidArgument.with("X-Amz-Date is not valid."))?;

@@ -1,8 +1,12 @@
 """Valid and invalid requests in every signing mode, built with the suite's own signer."""
 
+import base64
 import hashlib
+import hmac
+import json
 
 import pytest
+import urllib3
 
 from support.clients import sigv4
 from support.clients.sigv4 import ALGORITHMS, Signer, checksum
@@ -347,3 +351,19 @@ def test_signed_headers_in_the_query_of_a_url_take_effect(server, s3, raw, bucke
         reply = put("refused", b"x", asks)
         assert (reply.status, reply.code) == refusal, asks
     assert raw.request("HEAD", f"/{bucket}/refused").status == 404
+
+
+def test_the_credential_of_a_form_may_end_in_a_slash(raw, bucket):
+    """AWS's SDK for .NET writes it so."""
+    stamp = raw.signer.now().strftime("%Y%m%dT%H%M%SZ")
+    fields = {
+        "key": "k",
+        "x-amz-algorithm": "AWS4-HMAC-SHA256",
+        "x-amz-date": stamp,
+        "x-amz-credential": f"{raw.signer.access_key}/{raw.signer.scope(stamp[:8])}/",
+    }
+    conditions = [{"bucket": bucket}, *({name: value} for name, value in fields.items())]
+    policy = base64.b64encode(json.dumps({"expiration": "2099-01-01T00:00:00Z", "conditions": conditions}).encode())
+    fields["policy"] = policy.decode()
+    fields["x-amz-signature"] = hmac.digest(raw.signer.key(stamp[:8]), policy, "sha256").hex()
+    assert urllib3.request("POST", f"http://{raw.host}/{bucket}", fields={**fields, "file": ("k", b"1")}).status == 204
