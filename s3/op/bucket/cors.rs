@@ -79,6 +79,10 @@ pub(crate) async fn preflight(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let Some(cors) = rules.get() else {
         return Err(forbidden(ex, crate::CORS_NOT_ENABLED));
     };
+    // A bucket without rules gets 403 even so, as at AWS.
+    if head.header(REQUEST_METHOD).is_none() {
+        return Err(Code::BadRequest.with("Invalid Access-Control-Request-Method: null"));
+    }
     let Some(headers) = headers(cors, head) else {
         return Err(forbidden(
             ex,

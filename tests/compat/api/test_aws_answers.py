@@ -87,8 +87,11 @@ def test_headers_that_the_holder_of_a_url_adds(server, raw, bucket, name):
     )
 
 
-def test_a_preflight_without_a_method_is_forbidden(raw, bucket):
+def test_a_preflight_without_a_method_is_refused(s3, raw, bucket):
     assert raw.plain("OPTIONS", f"/{bucket}/k", {"origin": "https://app.example"}).code == "AccessForbidden"
+    rules = [{"AllowedOrigins": ["*"], "AllowedMethods": ["GET"]}]
+    s3.put_bucket_cors(Bucket=bucket, CORSConfiguration={"CORSRules": rules})
+    assert raw.plain("OPTIONS", f"/{bucket}/k", {"origin": "https://app.example"}).code == "BadRequest"
 
 
 def test_neither_of_two_acls_is_dropped(s3, bucket):
