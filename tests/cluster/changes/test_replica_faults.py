@@ -67,7 +67,11 @@ def test_neither_metadata_nor_a_key_makes_minio_overwrite_another_object(lab, mi
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.addfile(tarfile.TarInfo("victim"))
     metadata = {"snowball-auto-extract": "true", "minio-snowball-prefix": "/", "x-amz-key-v2": "of a client"}
-    source.put_object(Bucket=BOX, Key="inbox/a", Body=archive.getvalue(), Metadata=metadata)
+    # PutObject refuses this metadata, but a copy takes it.
+    source.put_object(Bucket=BOX, Key="archive", Body=archive.getvalue())
+    source.copy_object(
+        Bucket=BOX, Key="inbox/a", CopySource=f"{BOX}/archive", Metadata=metadata, MetadataDirective="REPLACE"
+    )
     source.put_object(Bucket=BOX, Key="inbox/../victim", Body=b"forged")
     source.put_object(Bucket=BOX, Key="folder__XLDIR__")
     keys = ("inbox/a", "inbox/../victim", "folder__XLDIR__")
@@ -331,3 +335,13 @@ def test_a_listing_has_tags_and_locks_only_for_a_replicator_that_may_read_them(l
     }
     root(node).put_bucket_policy(Bucket=BOX, Policy=json.dumps({"Version": "2012-10-17", "Statement": [deny]}))
     assert not has_tags(replicator)
+
+
+def test_an_object_with_the_metadata_of_a_snowball_upload_is_replicated(proxied):
+    node, _, source, replica = proxied
+    replicate(node)
+    source.put_object(Bucket=BOX, Key="archive", Body=b"text")
+    metadata = {"snowball-auto-extract": "true"}
+    source.copy_object(Bucket=BOX, Key="k", CopySource=f"{BOX}/archive", Metadata=metadata, MetadataDirective="REPLACE")
+    until(lambda: status_of(source, "k") == "COMPLETED")
+    assert replica.get_object(Bucket=BOX, Key="k")["Body"].read() == b"text"
