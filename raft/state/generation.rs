@@ -35,6 +35,8 @@ pub const FILTER_READINGS_GENERATION: u32 = 9;
 pub const SMALL_SHARDS_GENERATION: u32 = 9;
 /// The generation that added the setting which turns Signature Version 2 off.
 pub const SIGNATURE_V2_GENERATION: u32 = 9;
+/// The generation from which `--read` and `--write` of a key may have a prefix.
+pub const KEY_PREFIX_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

@@ -274,8 +274,10 @@ impl Identities {
             .keys
             .with_id(access_key)
             .ok_or_else(|| unknown_key(access_key))?;
-        // Each bucket of `--read` and `--write` adds about 64 bytes to the generated policy.
-        let text_bytes = key.policy.len() + 64 * (key.read.len() + key.write.len());
+        // Each entry of `--read` and `--write` is twice in the generated policy.
+        let entries = key.read.iter().chain(&key.write);
+        let shorthand_bytes: usize = entries.map(|entry| 64 + 2 * entry.len()).sum();
+        let text_bytes = key.policy.len() + shorthand_bytes;
         Ok((Identity::of_key(&key, access_key.into()), text_bytes))
     }
 

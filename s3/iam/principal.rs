@@ -104,27 +104,37 @@ pub struct Session {
     pub person: Option<Person>,
 }
 
+/// Splits an entry of `--read` or `--write` into its bucket and its prefix, which is empty for a whole bucket.
+pub fn bucket_and_prefix(entry: &str) -> (&str, &str) {
+    entry.split_once('/').unwrap_or((entry, ""))
+}
+
 /// Returns the policy that a key's `--read` and `--write` stand for; `None` if it has neither.
 pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
-    let mut read_write_buckets: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
-    read_write_buckets.retain(|bucket| covers(&key.read, bucket) && covers(&key.write, bucket));
-    read_write_buckets.sort();
-    read_write_buckets.dedup();
+    let mut read_write_entries: Vec<String> = key.read.iter().chain(&key.write).cloned().collect();
+    read_write_entries.retain(|entry| covers(&key.read, entry) && covers(&key.write, entry));
+    read_write_entries.sort();
+    read_write_entries.dedup();
     let mut statements = Vec::new();
-    for (sid, actions, buckets) in [
+    for (sid, actions, entries) in [
         ("Read", &READ_ACTIONS[..], &key.read),
         ("Write", &WRITE_ACTIONS, &key.write),
-        ("Acl", &ACL_ACTIONS, &read_write_buckets),
+        ("Acl", &ACL_ACTIONS, &read_write_entries),
     ] {
-        if buckets.is_empty() {
-            continue;
+        let mut arns = Vec::new();
+        for entry in entries {
+            let (bucket, prefix) = bucket_and_prefix(entry);
+            if prefix.is_empty() {
+                arns.push(format!("{S3_ARN}{bucket}"));
+            } else {
+                statements.extend(bucket_statements(bucket, prefix, actions));
+            }
+            arns.push(format!("{S3_ARN}{bucket}/{prefix}*"));
         }
-        let arns: Vec<String> = buckets
-            .iter()
-            .flat_map(|bucket| [format!("{S3_ARN}{bucket}"), format!("{S3_ARN}{bucket}/*")])
-            .collect();
-        statements
-            .push(json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}));
+        if !arns.is_empty() {
+            statements
+                .push(json!({"Sid": sid, "Effect": "Allow", "Action": actions, "Resource": arns}));
+        }
     }
     if statements.is_empty() {
         return None;
@@ -132,9 +142,35 @@ pub fn shorthand_policy(key: &KeyRecord) -> Option<String> {
     Some(json!({"Version": "2012-10-17", "Statement": statements}).to_string())
 }
 
-/// Whether the list of `--read` or `--write` has a bucket, by its name or as `*`.
-fn covers(list: &[String], bucket: &str) -> bool {
-    list.iter().any(|listed| listed == bucket || listed == "*")
+/// Returns the statements that allow those of `actions` on a bucket which reveal no key outside the prefix.
+fn bucket_statements(bucket: &str, prefix: &str, actions: &[&str]) -> Vec<serde_json::Value> {
+    let starting_with = |start: &str| -> Vec<&str> {
+        let matching = actions.iter().filter(|action| action.starts_with(start));
+        matching.copied().collect()
+    };
+    let arn = format!("{S3_ARN}{bucket}");
+    let mut statements = Vec::new();
+    let settings = starting_with("s3:GetBucket");
+    if !settings.is_empty() {
+        statements.push(json!({"Effect": "Allow", "Action": settings, "Resource": arn}));
+    }
+    let listings = starting_with("s3:ListBucket");
+    if !listings.is_empty() {
+        let condition = json!({"StringLike": {"s3:prefix": format!("{prefix}*")}});
+        statements.push(
+            json!({"Effect": "Allow", "Action": listings, "Resource": arn, "Condition": condition}),
+        );
+    }
+    statements
+}
+
+/// Whether the list of `--read` or `--write` includes all objects of an entry.
+fn covers(list: &[String], entry: &str) -> bool {
+    let (bucket, prefix) = bucket_and_prefix(entry);
+    list.iter().any(|listed| {
+        let (listed_bucket, listed_prefix) = bucket_and_prefix(listed);
+        listed == "*" || (listed_bucket == bucket && prefix.starts_with(listed_prefix))
+    })
 }
 
 /// Returns the ARN of a key as a role.

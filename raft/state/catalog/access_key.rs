@@ -29,7 +29,7 @@ pub struct KeyRecord {
     /// The key's policy in AWS's JSON; empty if it has none.
     #[prost(string, tag = "5")]
     pub policy: String,
-    /// The buckets that the key may read; `*` stands for all.
+    /// The buckets that the key may read; `*` stands for all. Since generation 9 also `BUCKET/PREFIX`.
     #[prost(string, repeated, tag = "6")]
     pub read: Vec<String>,
     /// The buckets that the key may write.

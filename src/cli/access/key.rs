@@ -108,12 +108,12 @@ enum Action {
 struct Settings {
     /// Name of the key
     name: String,
-    /// Allow getting and listing the objects of this bucket, or of all buckets with '*'; repeatable
-    #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
+    /// Allow getting and listing the objects of this bucket or prefix, or of all buckets with '*'; repeatable
+    #[arg(long, value_name = "BUCKET[/PREFIX]", help_heading = "Permissions")]
     read: Vec<String>,
-    /// Allow creating this bucket, and putting and deleting its objects; this does not include
-    /// --read
-    #[arg(long, value_name = "BUCKET", help_heading = "Permissions")]
+    /// Allow putting and deleting the objects of this bucket or prefix, and without a prefix, creating the bucket;
+    /// this does not include --read
+    #[arg(long, value_name = "BUCKET[/PREFIX]", help_heading = "Permissions")]
     write: Vec<String>,
     /// File with a policy in AWS's JSON; - for standard input
     #[arg(long, value_name = "FILE", help_heading = "Permissions")]

@@ -390,7 +390,7 @@ fn named_buckets(key: &KeyRecord) -> BTreeSet<String> {
         .read
         .iter()
         .chain(&key.write)
-        .map(String::as_str)
+        .map(|entry| s3::iam::principal::bucket_and_prefix(entry).0)
         .chain(in_policy);
     names
         .filter(|name| BucketName::parse(name).is_ok())

@@ -147,3 +147,25 @@ def test_the_last_use_of_a_key_is_known_at_every_node_and_ends_with_the_key(lab)
     key_command(node, "revoke", used.key_name)
     key_command(node, "create", used.key_name)
     assert last_use(used) is None
+
+
+@pytest.mark.ci
+def test_a_key_is_limited_to_a_prefix_and_a_missing_bucket_is_reported(lab):
+    node = lab.add()
+    for key in ("in/a", "inner", "out/a"):
+        node.s3().put_object(Bucket=BUCKET, Key=key)
+    s3 = new_key(node, "--read", f"{BUCKET}/in/", "--write", f"{BUCKET}/in/new/").boto3()
+    allowed, denied = "ok", "AccessDenied"
+    reads = [outcome(s3.get_object, Bucket=BUCKET, Key=key) for key in ("in/a", "inner", "out/a")]
+    assert reads == [allowed, denied, denied]
+    for listing in (s3.list_objects_v2, s3.list_object_versions):
+        results = [outcome(listing, Bucket=BUCKET, Prefix=prefix) for prefix in ("in/", "in/new", "in", "")]
+        assert results == [allowed, allowed, denied, denied]
+    assert [outcome(s3.put_object, Bucket=BUCKET, Key=key) for key in ("in/new/b", "in/b")] == [allowed, denied]
+    assert [outcome(s3.get_object_acl, Bucket=BUCKET, Key=key) for key in ("in/new/b", "in/a")] == [allowed, denied]
+    assert outcome(s3.list_multipart_uploads, Bucket=BUCKET) == denied
+    assert outcome(s3.get_bucket_location, Bucket=BUCKET) == allowed
+
+    assert "without * ? and $" in node.refuses("key", "create", "wild", "--read", f"{BUCKET}/*/a")
+    said = node.does("key", "create", "typo", "--read", "absent/in/", "--read", BUCKET, "--write", "*")
+    assert said.count("warning") == 1 and "the bucket absent does not exist" in said

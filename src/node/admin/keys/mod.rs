@@ -3,17 +3,19 @@
 pub(super) mod check;
 mod types;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use engine::io::unix_ms;
 use raft::limits::{KEY_PAIRS_MAX, KEYS_MAX};
 use raft::state::command::{ChangeKey, CommandKind, KeyRefusal, Outcome};
+use raft::state::generation::KEY_PREFIX_GENERATION;
 use raft::state::record::{KeyPair, KeyRecord, WebIdentity};
 use s3::auth::sigv4::keys::Secret;
 use s3::auth::{secrets, web_identity};
 use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
-use s3::iam::principal::{ROOT_NAME, key_arn, shorthand_policy};
+use s3::iam::principal::{ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
 use s3::name::BucketName;
 pub use types::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
@@ -239,34 +241,15 @@ async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
 
 /// Validates the given parts of a request, and puts them into a key.
 async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
-    if let Some(Permissions {
-        read,
-        write,
-        policy,
-        is_admin,
-        is_read_only_admin,
-    }) = request.permissions
-    {
-        if let Some(bucket) = read
-            .iter()
-            .chain(&write)
-            .find(|name| *name != "*" && BucketName::parse(name).is_err())
-        {
-            return Err(invalid(format!(
-                "{bucket} is not a bucket name: give a single bucket or '*' (prefixes need \
-                 --policy)",
-                bucket = quoted(bucket)
-            )));
+    if let Some(permissions) = request.permissions {
+        permissions.check().map_err(invalid)?;
+        let has_prefix = permissions.entries().any(|entry| entry.contains('/'));
+        if has_prefix && admin.metadata.generation() < KEY_PREFIX_GENERATION {
+            return Err(ErrorCode::FailedPrecondition.with(
+                "cannot limit a key to a prefix before all nodes are upgraded: finish the upgrade, or use --policy",
+            ));
         }
-        key.read = read;
-        key.write = write;
-        key.is_admin = is_admin;
-        key.is_read_only_admin = is_read_only_admin;
-        for text in policy.iter().chain(&shorthand_policy(key)) {
-            Policy::parse(text, Holder::Key)
-                .map_err(|why| invalid(format!("the policy is not valid: {why}")))?;
-        }
-        key.policy = policy.unwrap_or_default();
+        permissions.store_in(key);
     }
     if let Some(ms) = request.expires_ms {
         if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
@@ -280,13 +263,70 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
     if let Some(trust) = request.web_identity {
         key.web_identity = Some(with_issuer_keys(admin, trust).await?);
     }
-    // Policies do not apply to admin operations, so these combinations would not do what they suggest.
-    if key.is_read_only_admin && (key.is_admin || !key.policy.is_empty()) {
-        return Err(invalid(
-            "a read-only administrator cannot also be an admin key or have a policy: use a second key for that",
-        ));
-    }
     Ok(())
+}
+
+impl Permissions {
+    /// Checks what does not depend on the cluster.
+    ///
+    /// # Errors
+    /// What is wrong, with the next step.
+    pub fn check(&self) -> Result<(), String> {
+        if let Some(entry) = self.entries().find(|entry| !is_valid_entry(entry)) {
+            return Err(format!(
+                "{} is not a bucket name: give BUCKET, '*', or BUCKET/PREFIX without * ? and $",
+                quoted(entry)
+            ));
+        }
+        let mut key = KeyRecord::default();
+        self.clone().store_in(&mut key);
+        for text in self.policy.iter().chain(&shorthand_policy(&key)) {
+            Policy::parse(text, Holder::Key)
+                .map_err(|why| format!("the policy is not valid: {why}"))?;
+        }
+        // Policies do not apply to admin operations, so these combinations would not do what they suggest.
+        if self.is_read_only_admin && (self.is_admin || self.policy.is_some()) {
+            return Err(
+                "a read-only administrator cannot also be an admin key or have a policy: use a second key for that"
+                    .to_owned(),
+            );
+        }
+        Ok(())
+    }
+
+    fn entries(&self) -> impl Iterator<Item = &String> {
+        self.read.iter().chain(&self.write)
+    }
+
+    fn store_in(self, key: &mut KeyRecord) {
+        key.read = self.read;
+        key.write = self.write;
+        key.policy = self.policy.unwrap_or_default();
+        key.is_admin = self.is_admin;
+        key.is_read_only_admin = self.is_read_only_admin;
+    }
+}
+
+/// Whether `--read` and `--write` take this value. A prefix has nothing that a policy would read as a wildcard or a variable.
+fn is_valid_entry(entry: &str) -> bool {
+    let (bucket, prefix) = bucket_and_prefix(entry);
+    let is_special = |letter: char| letter.is_control() || "*?$".contains(letter);
+    entry == "*" || (BucketName::parse(bucket).is_ok() && !prefix.contains(is_special))
+}
+
+/// Returns a warning for each bucket in a key's `--read` and `--write` that does not exist.
+async fn missing_buckets(admin: &Admin, key: &KeyRecord) -> RpcResult<Vec<String>> {
+    let entries = key.read.iter().chain(&key.write);
+    let buckets: BTreeSet<&str> = entries.map(|entry| bucket_and_prefix(entry).0).collect();
+    let mut warnings = Vec::new();
+    for bucket in buckets {
+        if bucket != "*" && admin.metadata.local_bucket(bucket).await?.is_none() {
+            warnings.push(format!(
+                "the bucket {bucket} does not exist: check the name, or create the bucket"
+            ));
+        }
+    }
+    Ok(warnings)
 }
 
 /// Validates a role's trust, and adds its issuer's keys.
@@ -368,12 +408,15 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     catch_up(admin).await?;
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt_pair(admin, &pair).await?);
+    let missing = missing_buckets(admin, &key).await?;
     commit(admin, &key.name, None, Some(&key)).await?;
     let generated_secret = match imported {
         Some(_) => None,
         None => Some(pair.secret_access_key.to_string()),
     };
-    Ok(report_with_warnings(admin, &key, generated_secret))
+    let mut report = report_with_warnings(admin, &key, generated_secret);
+    report.warnings.extend(missing);
+    Ok(report)
 }
 
 pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyReport> {
@@ -396,8 +439,10 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
     if ends_sessions {
         key.pairs = vec![encrypt_pair(admin, &credentials::random()).await?];
     }
+    let missing = missing_buckets(admin, &key).await?;
     commit(admin, &key.name, Some(&old), Some(&key)).await?;
     let mut report = report_with_warnings(admin, &key, None);
+    report.warnings.extend(missing);
     if ends_sessions {
         report.warnings.push(
             "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),

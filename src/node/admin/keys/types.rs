@@ -54,10 +54,10 @@ fn serialize_trust<S: Serializer>(trust: &Option<WebIdentity>, out: S) -> Result
 #[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct Permissions {
-    /// The buckets that the key may read; `*` stands for all.
+    /// What the key may read, each as `BUCKET`, `BUCKET/PREFIX`, or `*` for all buckets.
     #[prost(string, repeated, tag = "1")]
     pub read: Vec<String>,
-    /// The buckets that the key may write.
+    /// What the key may write, in the same form.
     #[prost(string, repeated, tag = "2")]
     pub write: Vec<String>,
     /// The key's policy in AWS's JSON.
@@ -171,7 +171,7 @@ pub struct KeyReport {
     /// Whether the key is a read-only administrator.
     #[prost(bool, tag = "18")]
     pub read_only_admin: bool,
-    /// The likely mistakes in the key's policy, one sentence each. A list of keys omits them.
+    /// The likely mistakes in the key's permissions, one sentence each. A list of keys omits them.
     #[prost(string, repeated, tag = "19")]
     pub warnings: Vec<String>,
     /// The claims that a role requires.

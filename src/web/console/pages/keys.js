@@ -169,8 +169,11 @@ function identity(key) {
   return [`Role for ${key.oidc_issuer}`, h("small.line", name(conditions.join(", ")))];
 }
 
+/** The bucket of a permission, which may have a prefix. */
+const bucketOf = (entry) => entry.split("/")[0];
+
 function row(key, buckets, reload) {
-  const marked = (bucket) => (buckets.get(bucket)?.isPublic ? `${bucket} (public)` : bucket);
+  const marked = (entry) => (buckets.get(bucketOf(entry))?.isPublic ? `${entry} (public)` : entry);
   const permissions = [
     key.admin && badge("admin", "accent"),
     key.read_only_admin && badge("read-only admin", "accent"),
@@ -206,7 +209,7 @@ export function keysPage() {
         "No access keys yet",
         "Give each application a key of its own, instead of the root credential.",
       );
-    const buckets = await bucketRights(keys.flatMap((key) => [...key.read, ...key.write]));
+    const buckets = await bucketRights(keys.flatMap((key) => [...key.read, ...key.write]).map(bucketOf));
     return table(
       ["Name", "Access key ID|wide", "Permissions", "Last used", "Expires|wide", "|number"],
       keys.map((key) => row(key, buckets, reload)),
