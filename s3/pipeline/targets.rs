@@ -3,13 +3,23 @@
 //! Only administrators define targets, so nobody else can choose an address that nodes call. A rule still sends what it learns
 //! elsewhere, so its author needs more than the permission to set it.
 
-use raft::state::record::{NotificationRule, TargetRecord};
+use std::sync::Arc;
+use std::time::Duration;
 
-use super::Exchange;
+use engine::io::timeout;
+use raft::Metadata;
+use raft::state::command::Outcome;
+use raft::state::record::{BucketRecord, NotificationRule, Replication, TargetRecord, Versioning};
+
 use super::authorise::Check;
 use super::context::Details;
+use super::{Exchange, outcome};
 use crate::error::{Code, S3Result};
 use crate::iam::action::Action;
+use crate::service::ReplicaCheck;
+
+/// How long the replicas may take to show that they are unfit. One that is down must not prevent a configuration.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Fails unless the caller is an administrator. Replication reads objects regardless of policies, and an attacker who could
 /// change it could end or empty the replica.
@@ -87,4 +97,67 @@ fn sends_the_same(old: &NotificationRule, new: &NotificationRule) -> bool {
         && old.kinds == new.kinds
         && old.prefixes() == new.prefixes()
         && old.suffixes() == new.suffixes()
+}
+
+/// Fails if a new rule could never work. The rules in effect are not checked, so that a broken one does not prevent changes.
+///
+/// # Errors
+/// InvalidBucketState without versioning, and InvalidRequest for a missing target or an unfit replica.
+pub async fn check_replicas(
+    metadata: &Metadata,
+    check_replica: &ReplicaCheck,
+    bucket: &Arc<BucketRecord>,
+    replication: &Replication,
+) -> S3Result<()> {
+    let check = check_new_rules(metadata, check_replica, bucket, replication);
+    timeout(CHECK_TIMEOUT, check).await.unwrap_or(Ok(()))
+}
+
+async fn check_new_rules(
+    metadata: &Metadata,
+    check_replica: &ReplicaCheck,
+    bucket: &Arc<BucketRecord>,
+    replication: &Replication,
+) -> S3Result<()> {
+    if bucket.versioning() != Versioning::Enabled {
+        outcome::to_result(Outcome::ReplicationNeedsVersioning)?;
+    }
+    let targets = metadata.targets().await?;
+    for rule in replication.rules.iter().filter(|rule| rule.is_enabled) {
+        let mut in_effect = bucket
+            .replication_rules()
+            .iter()
+            .filter(|old| old.is_enabled);
+        if in_effect.any(|old| {
+            (
+                &old.target,
+                &old.bucket,
+                old.copies_markers,
+                old.deletes_versions,
+            ) == (
+                &rule.target,
+                &rule.bucket,
+                rule.copies_markers,
+                rule.deletes_versions,
+            )
+        }) {
+            continue;
+        }
+        let Some(target) = targets
+            .iter()
+            .find(|target| target.name == rule.target && target.is_s3())
+        else {
+            return Err(Code::InvalidRequest.with(format!(
+                "No S3 target has the name {}. Add it with `hamster target add`.",
+                rule.target
+            )));
+        };
+        let check = check_replica(bucket.clone(), target.clone(), rule.clone());
+        if let Err(why) = check.await {
+            return Err(
+                Code::InvalidRequest.with(format!("The rule \"{}\" cannot work: {why}.", rule.id))
+            );
+        }
+    }
+    Ok(())
 }
