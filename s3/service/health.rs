@@ -58,18 +58,19 @@ impl HealthPath {
         BucketName::parse(self.0[1..].split('/').next()?).ok()
     }
 
+    /// The health check at a path, if there is one.
+    pub fn probe_at(&self, path: &[u8]) -> Option<Probe> {
+        match path.strip_prefix(self.0.as_bytes())?.strip_prefix(b"/")? {
+            b"live" => Some(Probe::Live),
+            // MinIO's clients ask for these two. A ready node can reach a quorum.
+            b"ready" | b"cluster" | b"cluster/read" => Some(Probe::Ready),
+            _ => None,
+        }
+    }
+
     /// The health check that a request asks for; `None` for an S3 request.
     pub fn probe(&self, head: &RequestHead, domains: &[String]) -> Option<Probe> {
-        let name = head
-            .path()
-            .strip_prefix(self.0.as_bytes())?
-            .strip_prefix(b"/")?;
-        let probe = match name {
-            b"live" => Probe::Live,
-            // MinIO's clients ask for these two. A ready node can reach a quorum.
-            b"ready" | b"cluster" | b"cluster/read" => Probe::Ready,
-            _ => return None,
-        };
+        let probe = self.probe_at(head.path())?;
         let is_health_check = matches!(head.method(), Method::Get | Method::Head)
             && head.query().raw().is_empty()
             && head.header("authorization").is_none()

@@ -5,6 +5,7 @@
 //! | `/metrics` | Prometheus text | |
 //! | `/health/live` | 200 while the process responds; 503 while a core is blocked | |
 //! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
+//! | those of `--s3-health` | the same, but 503 until the node has started | |
 //! | `/`, `/assets/` | the console's files | |
 //! | `/api/openapi.json` | the description of the routes below | |
 //! | `/api/v1/` | the admin operations | an administrator's signature or session |
@@ -51,6 +52,7 @@ use listener::{Connection, Listener};
 use parking_lot::Mutex;
 use s3::accept::Throttle;
 use s3::service::Settings;
+use s3::service::health::Probe;
 use session::{auth, rights, sso};
 use tokio::sync::Semaphore;
 
@@ -184,14 +186,25 @@ fn router(app: Arc<App>) -> Router {
         .route(downloads::ARCHIVE, post(downloads::prepare_archive))
         .layer(middleware::from_fn_with_state(app.clone(), protect));
     monitoring_routes(&app.port)
-        .merge(protected.with_state(app))
-        .fallback(async || {
-            ApiError::new(
-                StatusCode::NOT_FOUND,
-                "NotFound",
-                "no such path: /api/openapi.json lists the valid paths",
-            )
-        })
+        .merge(protected.with_state(app.clone()))
+        .fallback(move |request: Request| serve_other_path(app.clone(), request))
+}
+
+/// Answers the health checks of `--s3-health`. They are not routes, because the operator's path may collide with one.
+async fn serve_other_path(app: Arc<App>, request: Request) -> Response {
+    let health = &app.port.health;
+    let checks = app.port.settings.health.as_ref();
+    match checks.and_then(|checks| checks.probe_at(request.uri().path().as_bytes())) {
+        // Scripts that were written for MinIO take `live` as their signal to begin.
+        Some(Probe::Live) if health.has_started() => serve_liveness().await,
+        Some(_) => serve_readiness(State(health.clone())).await,
+        None => ApiError::new(
+            StatusCode::NOT_FOUND,
+            "NotFound",
+            "no such path: /api/openapi.json lists the valid paths",
+        )
+        .into_response(),
+    }
 }
 
 /// Refuses plain HTTP on a port with TLS, and adds the headers that restrict a browser.

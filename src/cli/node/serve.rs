@@ -127,7 +127,7 @@ struct S3Flags {
     /// Accept virtual-hosted requests to BUCKET.DOMAIN; repeatable
     #[arg(long, value_name = "DOMAIN")]
     domain: Vec<String>,
-    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port
+    /// Serve unsigned health checks at PATH/live and PATH/ready on the S3 port, and on the admin port
     #[arg(long, value_name = "PATH")]
     s3_health: Option<String>,
     /// Allow an --s3-health PATH that is a valid bucket name; signed requests still reach the

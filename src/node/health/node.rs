@@ -280,6 +280,11 @@ impl NodeHealth {
         latest.stage == Stage::Serving && latest.problems.needs.is_empty()
     }
 
+    /// Whether the node has begun to serve, even if it is not ready now.
+    pub fn has_started(&self) -> bool {
+        matches!(self.0.lock().stage, Stage::Serving | Stage::ShuttingDown)
+    }
+
     /// Returns [`Self::is_ready`] for the metrics.
     pub fn readiness(&self) -> Readiness {
         if self.is_ready() {
