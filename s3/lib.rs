@@ -24,6 +24,7 @@ mod test_support;
 pub mod xml;
 
 pub use iam::{ACCOUNT_ID, OWNER_ID};
+pub use pipeline::outcome::to_result as outcome_to_result;
 pub use pipeline::targets::check_replicas;
 pub use server::{Forwarded, serve, serve_forwarded};
 pub use service::{Balancer, Inbox};

@@ -8,7 +8,7 @@ use crate::error::{Code, S3Error, S3Result, retry};
 use crate::request::object_lock;
 
 /// Returns the outcome of a successful command, or the S3 error for a rejected command.
-pub(crate) fn to_result(outcome: Outcome) -> S3Result<Outcome> {
+pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
     let refusal = match outcome {
         Outcome::Done | Outcome::Written { .. } | Outcome::Deleted { .. } => return Ok(outcome),
         Outcome::Stale(_) => permissions_keep_changing(),

@@ -14,10 +14,16 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use super::backup::{BackupChunk, BackupRequest};
+pub use super::buckets::{
+    BucketReport, BucketRequest, BucketSetting, ENCRYPTION_AES256, NewBucket, SettingRequest,
+    VERSIONING_ENABLED, VERSIONING_SUSPENDED,
+};
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
+pub use super::differences::Differences;
 pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
+pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
     PreviousPair, RotateRequest, is_valid_name as is_valid_key_name,
@@ -29,6 +35,7 @@ pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::recovery::{ConfirmRequest, Confirmed, Deletion, DeletionRequest};
 pub use super::settings::{Labels, ProfileReport, ProfileRequest, Settings, TuneRequest};
 pub use super::status::history::{LoadPoint, LoadReport, LoadRequest};
+pub use super::targets::DeclaredTarget;
 pub use super::targets::rules::{
     FailedCopiesRequest, FailedCopyPage, GapReport, GapRequest, RulePage, RulesRequest,
     VerifyRequest,
@@ -38,8 +45,8 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, ca, can_stop, damaged, drives, encryption, failure, keys, locate, progress,
-    quota, recovery, settings, status, targets, token, topology, trace,
+    Admin, backup, buckets, ca, can_stop, damaged, drives, encryption, failure, keys, locate,
+    progress, quota, recovery, settings, status, targets, token, topology, trace,
 };
 pub use crate::changes::targets::{
     KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
@@ -329,6 +336,20 @@ operations! {
     ReadChanges = 93: ChangesRequest => ChangePage, TIMEOUT, targets::watch::read, Operate;
     /// Counts the shards that the confirmation of a recovery would delete. Changes nothing.
     PreviewConfirmation = 95: DeletionRequest => Deletion, TIMEOUT, recovery::preview, Local;
+    /// Creates a bucket.
+    CreateBucket = 97: NewBucket => Empty, TIMEOUT, buckets::create, Operate;
+    /// Reports the settings of a bucket.
+    ShowBucket = 99: BucketRequest => BucketReport, TIMEOUT, buckets::show, Observe;
+    /// Sets or removes one setting of a bucket.
+    // Lifecycle rules delete objects, but only those that the caller could delete through S3.
+    ChangeBucket = 101: SettingRequest => Empty, TIMEOUT, buckets::change, Operate;
+    /// Deletes an empty bucket.
+    DeleteBucket = 103: BucketRequest => Empty, TIMEOUT, buckets::delete, Operate;
+    /// Creates or changes a key, unless it is as declared already.
+    // Even a dry run confirms a guessed secret.
+    ReconcileKey = 105: DeclaredKey => Differences, TIMEOUT, keys::reconcile::reconcile, Operate;
+    /// Adds or changes a target, unless it is as declared already.
+    ReconcileTarget = 107: DeclaredTarget => Differences, TIMEOUT, targets::reconcile, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -371,6 +392,8 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     let command = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
+        CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
+        ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(

@@ -5,11 +5,13 @@
 
 pub mod api;
 pub(crate) mod backup;
+mod buckets;
 mod ca;
 mod can_stop;
 mod damaged;
 pub mod default_cors;
 mod dependents;
+mod differences;
 mod drives;
 mod encryption;
 mod failure;
@@ -83,6 +85,8 @@ pub struct Admin {
     pub(crate) backups: Rc<backup::Exports>,
     /// Makes the clients with which targets are tested.
     pub(crate) connector: Arc<dyn Connector>,
+    /// Asks the replica of a new rule whether it is fit.
+    pub(crate) check_replica: Rc<s3::service::ReplicaCheck>,
     /// Fetches the keys of a new role's issuer.
     pub(crate) fetch_issuer_keys: FetchIssuerKeys,
     /// Checks the caller of the running operation; see [`api::Caller::authorise`].
@@ -141,7 +145,8 @@ impl Admin {
         self.member(&self.record.node_id().to_string())
     }
 
-    /// Commits a command under its caller's authority, and returns its outcome. Operations change the metadata in no other way.
+    /// Commits a command under its caller's authority, and returns its outcome. Operations change the metadata in no other way,
+    /// except those on a bucket, whose authority also has the version of its policy.
     ///
     /// An operation can wait for seconds, so apply hands the command back if the caller's records have changed, as it does with the
     /// write of an S3 request. The caller is then checked again.

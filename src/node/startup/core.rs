@@ -365,6 +365,7 @@ fn new_admin(
         ),
         backups: Rc::default(),
         connector: plan.outside.connector.clone(),
+        check_replica: Rc::new(replica_check(plan, &context.metadata)),
         fetch_issuer_keys: plan.outside.fetch_issuer_keys,
         authorise: None,
     }

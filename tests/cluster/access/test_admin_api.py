@@ -111,6 +111,11 @@ OPERATE = [
             "discard-notifications",
             "verify-replicas",
             "read-changes",
+            "create-bucket",
+            "change-bucket",
+            "delete-bucket",
+            "reconcile-key",
+            "reconcile-target",
         )
     ),
     ("tune", {"change_log_limit": 2000}),

@@ -1,6 +1,7 @@
 //! The handlers of `hamster key`.
 
 pub(super) mod check;
+pub(super) mod reconcile;
 mod types;
 
 use std::collections::BTreeSet;
@@ -375,6 +376,31 @@ pub fn is_valid_name(name: &str) -> bool {
     (1..=64).contains(&name.len()) && has_valid_characters && !is_reserved
 }
 
+fn check_name(name: &str) -> RpcResult<()> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(invalid(format!(
+        "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not \
+         root or anonymous",
+        name = quoted(name)
+    )))
+}
+
+impl KeyRequest {
+    /// Checks the name, the permissions and the credentials, as far as that needs no cluster.
+    ///
+    /// # Errors
+    /// What is wrong, with the next step. The text has no secret.
+    pub fn check(&self) -> Result<(), String> {
+        check_name(&self.name).map_err(|error| error.message)?;
+        if let Some(pair) = &self.pair {
+            import_pair(pair.clone()).map_err(|error| error.message)?;
+        }
+        self.permissions.as_ref().map_or(Ok(()), Permissions::check)
+    }
+}
+
 fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
@@ -386,13 +412,7 @@ fn import_pair(pair: Pair) -> RpcResult<Credentials> {
 
 pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<KeyReport> {
     let name = request.name.clone();
-    if !is_valid_name(&name) {
-        return Err(invalid(format!(
-            "{name} is not a valid key name: use 1 to 64 letters, digits and _+=,.@-, but not \
-             root or anonymous",
-            name = quoted(&name)
-        )));
-    }
+    check_name(&name)?;
     let imported = request.pair.take().map(import_pair).transpose()?;
     if imported.is_some() && request.web_identity.is_some() {
         return Err(invalid(

@@ -12,8 +12,11 @@ use raft::state::record::{TargetRecord, is_valid_target_name};
 use s3::auth::sigv4::keys::Secret;
 use s3::http::time::iso8601_string;
 use s3::name::BucketName;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 
 use super::api::Empty;
+use super::differences::Differences;
 use super::{Admin, unexpected};
 use crate::changes::destination::{Replica, ReplicaKind, Target, TargetSecrets};
 use crate::changes::targets::{
@@ -98,13 +101,81 @@ async fn commit(admin: &Admin, change: ChangeTarget) -> RpcResult<()> {
     Err(ErrorCode::FailedPrecondition.with(why))
 }
 
-pub(super) async fn add(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {
-    if !is_valid_target_name(&request.name) {
-        return Err(invalid(format!(
-            "{} cannot be the name of a target: use 1 to 64 letters, digits, hyphens and underscores",
-            quoted(&request.name)
-        )));
+fn check_name(name: &str) -> Result<(), String> {
+    if is_valid_target_name(name) {
+        return Ok(());
     }
+    Err(format!(
+        "{} cannot be the name of a target: use 1 to 64 letters, digits, hyphens and underscores",
+        quoted(name)
+    ))
+}
+
+impl TargetRequest {
+    /// Checks that the request defines a new target.
+    ///
+    /// # Errors
+    /// What is wrong, with the next step. The text has no secret.
+    pub fn check_new(&self) -> Result<(), String> {
+        check_name(&self.name)?;
+        definition::change(
+            TargetRecord::default(),
+            TargetSecrets::default(),
+            self.clone(),
+        )?;
+        Ok(())
+    }
+}
+
+/// The request of [`ReconcileTarget`](super::api::ReconcileTarget). Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DeclaredTarget {
+    /// The target. Its absent parts stay as they are.
+    #[prost(message, required, tag = "1")]
+    pub target: TargetRequest,
+    /// Only reports the differences.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+
+pub(super) async fn reconcile(admin: &Admin, declared: DeclaredTarget) -> RpcResult<Differences> {
+    let request = declared.target;
+    check_name(&request.name).map_err(invalid)?;
+    let mut targets = current_targets(admin).await?.into_iter();
+    let stored = targets.find(|target| target.name == request.name);
+    let revision = stored.as_ref().map(|record| record.revision);
+    let record = stored.unwrap_or_else(|| TargetRecord {
+        name: request.name.clone(),
+        ..TargetRecord::default()
+    });
+    let unlocked = Target::unlock(record.clone(), &admin.secrets.roots.table());
+    let secrets = unlocked.map(|target| target.secrets).unwrap_or_default();
+    let new =
+        definition::change(record.clone(), secrets.clone(), request.clone()).map_err(invalid)?;
+    let before = TargetReport::of(&record);
+    let after = TargetReport::of(&new.record);
+    let mut differences = Differences::default();
+    differences.name("webhook", &secrets.url, &new.secrets.url);
+    differences.show("batch", &before.batch, &after.batch);
+    differences.show("kafka", &before.kafka, &after.kafka);
+    differences.show("s3", &before.s3, &after.s3);
+    differences.name("secret", &secrets.password, &new.secrets.password);
+    differences.name(
+        "signing key",
+        &secrets.signing_key,
+        &new.secrets.signing_key,
+    );
+    differences.name("ca", &record.ca, &new.record.ca);
+    differences.show("open-to", &before.open_to, &after.open_to);
+    if !differences.fields.is_empty() && !declared.dry_run {
+        save(admin, record, request, revision).await?;
+    }
+    Ok(differences)
+}
+
+pub(super) async fn add(admin: &Admin, request: TargetRequest) -> RpcResult<TargetReport> {
+    check_name(&request.name).map_err(invalid)?;
     admin.wait_for_start().await?;
     let record = TargetRecord {
         name: request.name.clone(),

@@ -1,0 +1,277 @@
+//! The handlers of `hamster bucket`, with which `hamster apply` configures buckets too.
+//!
+//! They commit the commands that S3 does, and so need neither S3 credentials nor an open S3 port. A bucket's policy
+//! binds an admin key here as it does there. It does not bind the root credential, which may remove it anyway.
+
+mod setting;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use engine::io::random_u64;
+use raft::state::command::{self, Authority, CommandKind, Outcome, Setting};
+use raft::state::record::BucketRecord;
+use s3::http::time::iso8601_string;
+use s3::iam::policy::{Holder, Policy};
+use s3::name::BucketName;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+pub use setting::{BucketSetting, ENCRYPTION_AES256, VERSIONING_ENABLED, VERSIONING_SUSPENDED};
+
+use super::api::{CheckRequest, Empty};
+use super::{Admin, keys, lost_authority};
+use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::text::quoted;
+
+/// Names a bucket. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BucketRequest {
+    /// The bucket's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+}
+
+/// The request of [`super::api::CreateBucket`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NewBucket {
+    /// The bucket's name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// Turns on Object Lock and versioning, for good.
+    #[prost(bool, tag = "2")]
+    pub object_lock: bool,
+}
+
+/// The request of [`super::api::ChangeBucket`]. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct SettingRequest {
+    /// The bucket.
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    /// `versioning`, `object-lock`, `encryption`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`
+    /// or `policy`.
+    #[prost(string, tag = "2")]
+    pub setting: String,
+    /// S3's document; empty to remove the setting. For versioning it is `Enabled` or `Suspended`, and for encryption
+    /// `AES256`.
+    #[prost(string, tag = "3")]
+    pub document: String,
+    /// Checks only the document, and that the bucket's policy and public access block allow it.
+    #[prost(bool, tag = "4")]
+    pub dry_run: bool,
+}
+
+/// The description of a bucket. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct BucketReport {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// When it was created, ISO 8601.
+    #[prost(string, tag = "2")]
+    pub created: String,
+    /// The documents of the settings that it has, by name, as in [`SettingRequest`].
+    #[prost(btree_map = "string, string", tag = "3")]
+    pub settings: BTreeMap<String, String>,
+}
+
+impl BucketReport {
+    /// Returns the document of a setting; empty if it is not set.
+    pub fn document(&self, setting: BucketSetting) -> &str {
+        self.settings.get(setting.name()).map_or("", String::as_str)
+    }
+}
+
+fn invalid(why: impl Into<String>) -> RpcError {
+    ErrorCode::InvalidRequest.with(why.into())
+}
+
+fn refused(why: impl Into<String>) -> RpcError {
+    ErrorCode::FailedPrecondition.with(why.into())
+}
+
+fn not_found(name: &str) -> RpcError {
+    ErrorCode::NotFound.with(format!(
+        "the bucket {} does not exist: `hamster bucket list` lists the buckets",
+        quoted(name)
+    ))
+}
+
+async fn find(admin: &Admin, name: &str) -> RpcResult<Arc<BucketRecord>> {
+    if raft::state::key::check_bucket(name).is_err() {
+        return Err(not_found(name));
+    }
+    admin.wait_for_start().await?;
+    let bucket = admin.metadata.bucket(name).await?;
+    bucket.ok_or_else(|| not_found(name))
+}
+
+/// Fails if the caller is a key to which the bucket's policy denies an action. Returns the authority for the command,
+/// which apply refuses if the caller's key or the bucket's policy has changed since.
+async fn authorise(admin: &Admin, record: &BucketRecord, action: &str) -> RpcResult<Authority> {
+    let mut authority = match &admin.authorise {
+        Some(authorise) => authorise().ok_or_else(lost_authority)?,
+        None => Authority::default(),
+    };
+    authority.bucket = record.access_version;
+    let bucket = record.name.as_str();
+    if let Some(key) = authority.keys.first() {
+        let request = CheckRequest {
+            name: key.name.clone(),
+            action: action.to_owned(),
+            resource: bucket.to_owned(),
+            context: Vec::new(),
+        };
+        let report = keys::check::check(admin, request).await?;
+        if !report.allowed {
+            return Err(ErrorCode::Denied.with(format!(
+                "the key {} is denied {action} on the bucket {bucket} ({}): use the root credential",
+                key.name, report.reason
+            )));
+        }
+    }
+    Ok(authority)
+}
+
+/// Fails with S3's explanation unless a command has succeeded.
+fn conclude(bucket: &str, outcome: Outcome) -> RpcResult<Empty> {
+    let why = match outcome {
+        Outcome::NoSuchBucket => return Err(not_found(bucket)),
+        Outcome::BucketAlreadyExists { .. } => {
+            format!("the bucket {bucket} exists: choose another name")
+        }
+        Outcome::BucketNotEmpty => format!(
+            "the bucket {bucket} is not empty: delete its objects first, with all their versions and delete markers"
+        ),
+        other => match s3::outcome_to_result(other) {
+            Ok(_) => return Ok(Empty {}),
+            Err(error) => format!("cannot change the bucket {bucket}: {}", error.message()),
+        },
+    };
+    Err(refused(why))
+}
+
+pub(super) async fn create(admin: &Admin, request: NewBucket) -> RpcResult<Empty> {
+    let NewBucket { name, object_lock } = request;
+    if BucketName::parse(name.as_str()).is_err() {
+        return Err(invalid(format!(
+            "{} is not a valid name for a bucket: use 3 to 63 lowercase letters, digits, dots and hyphens",
+            quoted(&name)
+        )));
+    }
+    admin.wait_for_start().await?;
+    // Apply would take the caller's authority for outdated, because it does not name this bucket's version.
+    if admin.metadata.bucket(&name).await?.is_some() {
+        return conclude(&name, Outcome::BucketAlreadyExists { same_owner: true });
+    }
+    let create = command::CreateBucket {
+        name: name.clone(),
+        owner: s3::OWNER_ID.to_owned(),
+        object_lock,
+        ..Default::default()
+    };
+    conclude(
+        &name,
+        admin.commit(CommandKind::CreateBucket(create)).await?,
+    )
+}
+
+pub(super) async fn show(
+    admin: &Admin,
+    BucketRequest { name }: BucketRequest,
+) -> RpcResult<BucketReport> {
+    let bucket = find(admin, &name).await?;
+    let mut settings = BTreeMap::new();
+    for setting in BucketSetting::ALL {
+        if let Some(value) = setting.stored(&bucket) {
+            settings.insert(setting.name().to_owned(), BucketSetting::document(&value));
+        }
+    }
+    settings.retain(|_, document| !document.is_empty());
+    Ok(BucketReport {
+        name,
+        created: iso8601_string(bucket.created_ms),
+        settings,
+    })
+}
+
+pub(super) async fn change(admin: &Admin, request: SettingRequest) -> RpcResult<Empty> {
+    let mut settings = BucketSetting::ALL.into_iter();
+    let Some(setting) = settings.find(|setting| setting.name() == request.setting) else {
+        return Err(invalid(format!(
+            "a bucket has no setting {}: /api/openapi.json lists the names",
+            quoted(&request.setting)
+        )));
+    };
+    let name = request.bucket;
+    let bucket = find(admin, &name).await?;
+    let authority = authorise(admin, &bucket, setting.action(&request.document)).await?;
+    let mut value = setting
+        .parse(&name, &request.document)
+        .await
+        .map_err(invalid)?;
+    let policy = match &value {
+        Setting::Policy(text) if !text.is_empty() => {
+            Some(Policy::stored(text, Holder::Bucket(&name)))
+        }
+        _ => None,
+    };
+    let blocks_public_policies = bucket
+        .public_access_block
+        .is_some_and(|block| block.block_policy);
+    if blocks_public_policies && policy.as_ref().is_some_and(Policy::is_public) {
+        return Err(refused(format!(
+            "the public access block of the bucket {name} refuses public policies: remove the block first"
+        )));
+    }
+    if request.dry_run {
+        return Ok(Empty {});
+    }
+    for key in policy.iter().flat_map(Policy::key_names) {
+        if admin.metadata.keys().named(key).is_none() {
+            return Err(invalid(format!(
+                "the policy names the key {}, which does not exist: create it",
+                quoted(key)
+            )));
+        }
+    }
+    match &mut value {
+        Setting::Lifecycle(lifecycle) if !lifecycle.rules.is_empty() => {
+            lifecycle.revision = random_u64()
+        }
+        Setting::Replication(replication) if !replication.rules.is_empty() => {
+            let checked =
+                s3::check_replicas(&admin.metadata, &admin.check_replica, &bucket, replication)
+                    .await;
+            checked.map_err(|error| refused(error.message()))?;
+        }
+        _ => {}
+    }
+    let needs_encryption = setting == BucketSetting::Encryption && !request.document.is_empty();
+    if needs_encryption && admin.metadata.encryption().is_none() {
+        return Err(refused(
+            "the cluster does not encrypt: run `hamster encrypt` first",
+        ));
+    }
+    let change = command::ChangeBucket {
+        name: name.clone(),
+        setting: Some(value),
+    };
+    let command = CommandKind::ChangeBucket(change).under(authority);
+    conclude(&name, admin.metadata.commit(command).await?)
+}
+
+pub(super) async fn delete(
+    admin: &Admin,
+    BucketRequest { name }: BucketRequest,
+) -> RpcResult<Empty> {
+    let bucket = find(admin, &name).await?;
+    let authority = authorise(admin, &bucket, "s3:DeleteBucket").await?;
+    conclude(
+        &name,
+        admin.metadata.delete_bucket(&name, &authority).await?,
+    )
+}

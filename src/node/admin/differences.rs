@@ -1,0 +1,30 @@
+//! Describes how a stored key or target differs from a declared one.
+
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde_json::json;
+
+/// The response of the operations that reconcile a record. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Differences {
+    /// A phrase for each field that differs, without the values of secrets. If there is none, nothing is committed.
+    #[prost(string, repeated, tag = "1")]
+    pub fields: Vec<String>,
+}
+
+impl Differences {
+    /// Adds a field with its values, if they differ.
+    pub(super) fn show<T: PartialEq + Serialize>(&mut self, field: &str, old: &T, new: &T) {
+        if old != new {
+            self.fields
+                .push(format!("{field} {} -> {}", json!(old), json!(new)));
+        }
+    }
+
+    /// Adds a field without its values, if they differ.
+    pub(super) fn name<T: PartialEq>(&mut self, field: &str, old: &T, new: &T) {
+        if old != new {
+            self.fields.push(format!("new {field}"));
+        }
+    }
+}
