@@ -6,6 +6,7 @@
 
 mod access;
 mod admin_client;
+mod apply;
 mod cluster;
 mod commands;
 mod data;

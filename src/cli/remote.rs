@@ -130,6 +130,20 @@ pub struct Remote {
 }
 
 impl Remote {
+    /// Reaches the node of a data directory, as the command line does without further flags.
+    pub fn local(data_dir: PathBuf) -> Remote {
+        let connection = Connection {
+            data_dir,
+            endpoint: None,
+            ca: None,
+            client: OnceCell::new(),
+        };
+        Remote {
+            connection,
+            json: false,
+        }
+    }
+
     /// Runs an operation at the node. If the node rejects an argument, such as a name, the exit
     /// code is that of a failure, not of a wrong command line.
     pub fn call<O: Operation>(&self, request: &O::Request) -> Result<O::Response> {

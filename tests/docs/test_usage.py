@@ -226,3 +226,16 @@ def test_the_admin_port_serves_the_console_commands_and_the_api_over_https(desk)
         until(lambda: outcome(client().get_object, Bucket="photos", Key="dog.jpg") and "dog.jpg" in trace.output(), 120)
         on_node.check(block, trace.output())
         trace.interrupt()
+
+
+def test_a_file_sets_up_buckets_and_keys(desk):
+    with Page("how-to/apply.md") as page:
+        desk.serve(page)
+        terminal = desk.administrator(page)
+        terminal.save("hamster.toml", *page.blocks("Write the file", "toml"))
+        terminal.follow("Apply it")
+        client("gallery", terminal.run("echo $GALLERY_SECRET").strip()).put_object(Bucket="photos", Key="cat.jpg")
+        terminal.follow("See what a cluster has")
+        assert "nothing differs" in terminal.run("hamster apply present.toml")
+        terminal.save("reference.toml", *Page("reference/apply.md").blocks("`[buckets.NAME]`", "toml"))
+        assert "would make" in terminal.run("SITE_B_SECRET=secret hamster apply reference.toml --dry-run")

@@ -90,3 +90,11 @@ def test_the_build_context_has_the_whole_workspace_and_no_build_output(image, fo
     # This fails if a member of the workspace, or the source of a benchmark, is missing.
     run("cargo", "metadata", "--no-deps", "--offline", "--format-version", "1", cwd=context)
     run(context / "packaging" / "collect-licences", folder / "licences")
+
+
+def test_the_container_is_healthy_once_its_file_is_applied(network, folder):
+    (folder / "setup").mkdir()
+    (folder / "setup" / "hamster.toml").write_text("[buckets.photos]\nversioning = true\n")
+    env = {**CREDENTIAL, "HAMSTER_APPLY": "/setup/hamster.toml"}
+    node = network.container("node", env=env, files={"/setup": folder / "setup"})
+    assert node.start().wait_healthy().s3().get_bucket_versioning(Bucket="photos")["Status"] == "Enabled"

@@ -180,7 +180,7 @@ struct Settings {
 }
 
 /// Parses a duration from now, a date or a timestamp into milliseconds since 1970, or `never` as 0.
-fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
+pub(crate) fn parse_expiry(text: &str) -> std::result::Result<u64, &'static str> {
     if text == "never" {
         return Ok(0);
     }

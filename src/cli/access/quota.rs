@@ -42,6 +42,12 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         })?;
         return remote.print(out, &report, &table(std::slice::from_ref(&report)));
     }
+    let listing = all_usage(&remote)?;
+    remote.print(out, &listing, &table(&listing.buckets))
+}
+
+/// Returns the usage of all pages.
+pub(crate) fn all_usage(remote: &Remote) -> Result<UsagePage> {
     let mut listing = UsagePage::default();
     loop {
         let after = listing
@@ -51,7 +57,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             .unwrap_or_default();
         let page = remote.call::<ListUsage>(&UsageRequest { after })?;
         if page.buckets.is_empty() {
-            return remote.print(out, &listing, &table(&listing.buckets));
+            return Ok(listing);
         }
         listing.buckets.extend(page.buckets);
     }
@@ -73,7 +79,8 @@ fn row(report: &UsageReport) -> [String; 6] {
     ]
 }
 
-fn table(reports: &[UsageReport]) -> String {
+/// Formats the usage and the quotas of buckets.
+pub(crate) fn table(reports: &[UsageReport]) -> String {
     let mut page = Page::default();
     page.table(
         [

@@ -3,11 +3,25 @@
 use clap::Args;
 
 use super::{Command, flags};
-use crate::cli::data::{import, replication, target, watch};
+use crate::cli::data::{bucket, import, replication, target, watch};
 use crate::cli::node::{backup, recover};
 
 /// The commands that move data.
 pub const DATA: &[Command] = &[
+    Command {
+        name: "bucket",
+        summary: "Create, list, show and delete buckets",
+        description: "\
+It needs no S3 client, and with --data-dir no credentials. To change a bucket's settings, use
+`hamster apply` or an S3 client.",
+        examples: &[
+            "hamster bucket create photos --versioning",
+            "hamster bucket list",
+            "hamster bucket show photos",
+        ],
+        flags: bucket::Flags::augment_args,
+        run: |matches, out| bucket::run(flags(matches)?, out),
+    },
     Command {
         name: "import",
         summary: "Copy buckets from another S3 server, with their history",

@@ -4,6 +4,7 @@ use clap::Args;
 
 use super::{Command, flags};
 use crate::cli::access::key;
+use crate::cli::apply;
 use crate::cli::cluster::{encrypt, rotate_ca, rotate_key, token};
 use crate::cli::node::{init, join, quickstart, serve};
 use crate::cli::remote::Connection;
@@ -42,12 +43,38 @@ HAMSTER_SECRET_ACCESS_KEY.",
         examples: &[
             "hamster quickstart",
             "hamster quickstart --data-dir /data --s3 :9000 --bucket photos --bucket backups",
+            "hamster quickstart --apply hamster.toml",
         ],
         flags: |parser| {
             let parser = quickstart::Flags::augment_args(parser);
             serve::with_short_help(parser).mut_arg("no_s3", |flag| flag.hide(true))
         },
         run: |matches, out| quickstart::run(flags(matches)?, out),
+    },
+    Command {
+        name: "apply",
+        summary: "Set up buckets, keys and targets from a file",
+        description: "\
+Checks the whole file, and then changes only what differs. What the file does not mention stays as
+it is. It never deletes a bucket or enables a key. If it is interrupted, run it again. The file is
+TOML:
+
+  [buckets.photos]
+  versioning = true
+
+  [keys.gallery]
+  access-key-id = \"gallery\"
+  secret = { env = \"GALLERY_SECRET\" }
+  read = [\"photos\"]
+
+A key that you have revoked is created again unless you remove it from the file.",
+        examples: &[
+            "hamster apply hamster.toml --dry-run",
+            "hamster apply hamster.toml --endpoint https://node-1.example.com:9001",
+            "hamster apply --export",
+        ],
+        flags: apply::Flags::augment_args,
+        run: |matches, out| apply::run(&flags(matches)?, out),
     },
     Command {
         name: "init",

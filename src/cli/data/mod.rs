@@ -1,5 +1,6 @@
-//! The commands that copy objects, or follow their changes.
+//! The commands that manage buckets, copy objects, or follow their changes.
 
+pub(super) mod bucket;
 pub(super) mod import;
 pub(super) mod replication;
 pub(super) mod target;

@@ -5,6 +5,7 @@
 
 use std::io::Write;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use hamster_node::admin::default_cors;
 use hamster_node::cluster::client::dial_address;
@@ -18,19 +19,26 @@ use hamster_node::{config, identity, startup};
 
 use super::{init, serve};
 use crate::cli::Out;
+use crate::cli::apply::at_start;
 use crate::cli::environment::environment;
 use crate::cli::values::parse_bucket;
+
+/// The bucket that is created if no flag says otherwise.
+const FIRST_BUCKET: &str = "first-bucket";
 
 /// The flags of `quickstart`.
 #[derive(clap::Args)]
 #[group(id = "quickstart")]
 pub struct Flags {
-    /// Create this bucket unless it exists; repeatable
-    #[arg(long, value_name = "NAME", default_value = "first-bucket", value_parser = parse_bucket)]
+    /// Create this bucket unless it exists; repeatable [default: first-bucket, unless --apply is given]
+    #[arg(long, value_name = "NAME", value_parser = parse_bucket)]
     bucket: Vec<String>,
     /// Do not create a bucket
     #[arg(long, conflicts_with = "bucket")]
     no_bucket: bool,
+    /// Apply this file at each start, before the node serves; repeatable. See `hamster help apply`
+    #[arg(long, value_name = "FILE")]
+    apply: Vec<PathBuf>,
     /// Set the cluster's default CORS rule, as `hamster tune --default-cors` does; repeatable
     #[arg(long, value_name = "ORIGIN|off")]
     default_cors: Vec<String>,
@@ -43,11 +51,10 @@ pub struct Flags {
 /// Creates the cluster if there is none, and serves.
 pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     let config = serve::config(flags.serve)?;
-    let buckets = if flags.no_bucket {
-        Vec::new()
-    } else {
-        flags.bucket
-    };
+    let mut buckets = flags.bucket;
+    if buckets.is_empty() && !flags.no_bucket && flags.apply.is_empty() {
+        buckets.push(FIRST_BUCKET.to_owned());
+    }
     let default_cors = if flags.default_cors.is_empty() {
         None
     } else {
@@ -64,6 +71,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
              serve` to join, or unset HAMSTER_TOKEN and HAMSTER_TOKEN_FILE",
         ));
     }
+    let declarations = at_start::read(&flags.apply, &config)?;
     startup::begin(&config)?;
     automatic::restore_if_lost(&config)?;
     user::refuse_root(&config.data_dir, &config.drives)?;
@@ -119,6 +127,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     // Scripts take any answer of a health check as their signal to begin, and do not retry.
     launch.opens_s3_late = true;
     launch.default_cors = default_cors;
+    launch.set_up = at_start::spawn(declarations, data.path())?;
     super::run(config, data, credentials, launch)
 }
 

@@ -32,9 +32,10 @@ use crate::cli::values::parse_rate;
 use crate::cli::{Out, print_line};
 
 /// The flags of `serve` and `quickstart` that `-h` shows. `--help` shows all.
-const COMMON_FLAGS: [&str; 15] = [
+const COMMON_FLAGS: [&str; 16] = [
     "admin",
     "advertise",
+    "apply",
     "bucket",
     "cores",
     "data_dir",

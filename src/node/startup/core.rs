@@ -114,6 +114,11 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
         shared.initial_state_stored.open();
     }
     shared.initial_state_stored.wait().await;
+    // A node that is stopped while it is being set up must never look ready.
+    let set_up = shared.plan.launch.set_up.as_ref();
+    if set_up.is_some_and(|set_up| !set_up.done.is_open()) {
+        return close(&shared, &shards, group).await;
+    }
     if let Some(service) = &*service {
         service.set_starting(false);
     }
@@ -511,8 +516,12 @@ fn open_s3(
     Some(service)
 }
 
-/// Stores the default CORS rules and creates the buckets that the node was started with.
+/// Has the node set up, stores the default CORS rules and creates the buckets that the node was started with.
 async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &Latch) {
+    if let Some(set_up) = &launch.set_up {
+        set_up.may_begin.open();
+        future::or(set_up.done.wait(), shutdown.wait()).await;
+    }
     if let Some(cors) = &launch.default_cors
         && *cors != metadata.settings().default_cors.clone().unwrap_or_default()
     {

@@ -135,10 +135,21 @@ pub struct Launch {
     pub buckets: Vec<String>,
     /// Default CORS rules to store before the node serves.
     pub default_cors: Option<raft::state::record::Cors>,
+    /// Work that must be done before the node serves.
+    pub set_up: Option<SetUp>,
     /// Whether the S3 port stays closed until the node serves, even if it has health checks.
     pub opens_s3_late: bool,
     /// Called once, when the node serves on all of its ports.
     ready: Mutex<Option<Ready>>,
+}
+
+/// The signals between a node and a thread that sets it up with admin operations.
+#[derive(Clone)]
+pub struct SetUp {
+    /// The node opens it once it can commit.
+    pub may_begin: Latch,
+    /// The thread opens it once it has succeeded. If it fails, it ends the process.
+    pub done: Latch,
 }
 
 impl Launch {
@@ -148,6 +159,7 @@ impl Launch {
             cluster_secret: None,
             buckets: Vec::new(),
             default_cors: None,
+            set_up: None,
             opens_s3_late: false,
             ready: Mutex::new(Some(ready)),
         }

@@ -1,0 +1,169 @@
+//! `quickstart --apply`: applies files while the node starts.
+//!
+//! A restart must not bring back credentials that the operator has revoked or rotated. So the data directory remembers
+//! which credentials each key was given last, and they are set only if the files have others.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::thread::park_timeout;
+use std::time::Duration;
+
+use futures_lite::future::block_on;
+use hamster_node::config::Config;
+use hamster_node::data_dir::drives;
+use hamster_node::data_dir::files::{self, Secrecy};
+use hamster_node::error::{Error, Result};
+use hamster_node::latch::Latch;
+use hamster_node::startup::{SetUp, signals};
+use hamster_node::{fatal, identity};
+use sha2::{Digest, Sha256};
+
+use super::file::File;
+use super::plan::{OtherKeys, plan};
+use super::state::State;
+use super::steps::{Action, Plan};
+use super::{read_files, read_state};
+use crate::cli::remote::Remote;
+
+/// The file in the data directory with the [`Applied`] credentials, as JSON.
+const APPLIED_FILE: &str = "applied-keys";
+/// How often the files are applied again if the node cannot answer, and the pause before each attempt.
+const RETRIES: usize = 5;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The SHA-256 of the credentials that each key was given, by the key's name.
+type Applied = BTreeMap<String, String>;
+
+/// The files of a node that has not started.
+pub struct Declarations(Vec<File>);
+
+/// Reads the files. If the cluster is yet to be created, checks all of their contents too.
+///
+/// # Errors
+/// The first mistake, with its place.
+pub fn read(paths: &[PathBuf], config: &Config) -> Result<Declarations> {
+    let files = read_files(paths)?;
+    let is_new = !files.is_empty()
+        && !identity::exists(&config.data_dir)
+        && drives::owner(&config.drives)?.is_none();
+    if is_new {
+        plan(&files, &State::default(), OtherKeys::Keep)?;
+    }
+    for file in &files {
+        if file.contents.encrypt == Some(true) && config.keys.is_empty() {
+            return Err(file
+                .place("encrypt")
+                .error("the node has no master key: give --master-key-file"));
+        }
+    }
+    Ok(Declarations(files))
+}
+
+/// Starts the thread that applies the files once the node can commit; `None` if there are none. A failure ends the
+/// process.
+///
+/// # Errors
+/// No thread can be started.
+pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Option<SetUp>> {
+    if files.is_empty() {
+        return Ok(None);
+    }
+    let set_up = SetUp {
+        may_begin: Latch::closed(),
+        done: Latch::closed(),
+    };
+    let SetUp { may_begin, done } = set_up.clone();
+    let data_dir = data_dir.to_owned();
+    let shutdown = signals::watch()?;
+    let spawned = engine::io::spawn_thread("apply", move || {
+        block_on(may_begin.wait());
+        match apply_patiently(&files, &data_dir) {
+            Ok(()) => done.open(),
+            Err(error) if shutdown.is_open() => {
+                tracing::info!(%error, "the next start applies the rest")
+            }
+            Err(error) => fatal::exit(&error),
+        }
+    });
+    spawned.map_err(|error| {
+        Error::refused(format!(
+            "cannot start a thread ({error}): raise `ulimit -u`"
+        ))
+    })?;
+    Ok(Some(set_up))
+}
+
+fn apply_patiently(files: &[File], data_dir: &Path) -> Result<()> {
+    for _ in 0..RETRIES {
+        match apply(files, data_dir) {
+            Err(Error::Refused(error)) => tracing::warn!(error, "cannot apply the file yet"),
+            result => return result,
+        }
+        park_timeout(RETRY_DELAY);
+    }
+    apply(files, data_dir)
+}
+
+fn apply(files: &[File], data_dir: &Path) -> Result<()> {
+    let remote = Remote::local(data_dir.to_owned());
+    let path = data_dir.join(APPLIED_FILE);
+    let before: Applied = match files::read_optional(&path, Secrecy::Secret)? {
+        None => Applied::new(),
+        Some(json) => serde_json::from_slice(&json).map_err(|error| {
+            Error::failed(format!(
+                "{} is damaged ({error}): remove revoked keys from the file of --apply, and delete it",
+                path.display()
+            ))
+        })?,
+    };
+    let state = read_state(&remote, files)?;
+    let mut plan = plan(files, &state, OtherKeys::Keep)?;
+    let after = skip_applied_credentials(&mut plan, &state, &before);
+    plan.preview(&remote, &state)?;
+    for warning in &plan.warnings {
+        tracing::warn!("{warning}");
+    }
+    for step in &plan.steps {
+        step.run(&remote)?;
+        tracing::info!("applied: {}", step.summary);
+    }
+    if after != before {
+        files::replace_secret(&path, serde_json::json!(after).to_string().as_bytes())?;
+    }
+    Ok(())
+}
+
+/// Takes the credentials out of a plan that an earlier start has set. Returns what will have been set after this one.
+fn skip_applied_credentials(plan: &mut Plan, state: &State, before: &Applied) -> Applied {
+    let mut after = before.clone();
+    plan.steps.retain_mut(|step| {
+        let Action::Key(request) = &mut step.action else {
+            return true;
+        };
+        let Some(pair) = &request.pair else {
+            return true;
+        };
+        let name = &request.name;
+        let digest = hex::encode(Sha256::digest(format!(
+            "{} {}",
+            pair.access_key_id, pair.secret_access_key
+        )));
+        if after.insert(name.clone(), digest.clone()) != Some(digest) {
+            return true;
+        }
+        let Some(stored) = state.keys.get(name) else {
+            plan.warnings.push(format!(
+                "the key {name} stays revoked: remove it from the file, or give it a new secret"
+            ));
+            return false;
+        };
+        if stored.access_key_id.as_ref() != Some(&pair.access_key_id) {
+            plan.warnings.push(format!(
+                "the key {name} keeps the credentials of its rotation: put them into the file"
+            ));
+        }
+        request.pair = None;
+        true
+    });
+    after
+}

@@ -1,0 +1,362 @@
+//! Plans the steps for one bucket. A declared setting is parsed and written as a node would, so that equal texts mean
+//! equal settings.
+
+use std::collections::BTreeMap;
+
+use futures_lite::future::block_on;
+use hamster_node::admin::api::{
+    BucketReport, BucketSetting, ENCRYPTION_AES256, NewBucket, QuotaRequest, SettingRequest,
+    VERSIONING_ENABLED, VERSIONING_SUSPENDED,
+};
+use hamster_node::error::Result;
+use hamster_node::text::quoted;
+use raft::state::command::Setting;
+use raft::state::record::Tag;
+use s3::iam::policy::{Holder, Policy, S3_ARN};
+use serde_json::json;
+use toml::{Table, Value};
+
+use super::elements::{from_xml, to_xml};
+use super::file::{Bucket, Place};
+use super::state::State;
+use super::steps::{Action, Plan};
+use crate::cli::values::parse_bucket;
+
+/// Returns the policy that `public = true` stands for: anyone may download the objects, but not list them.
+pub fn public_policy(bucket: &str) -> String {
+    let objects = format!("{S3_ARN}{bucket}/*");
+    let statement =
+        json!({"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": objects});
+    json!({"Version": "2012-10-17", "Statement": [statement]}).to_string()
+}
+
+/// Adds the steps that create a bucket, and give it all declared settings except its policy.
+pub fn plan_settings(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<()> {
+    parse_bucket(name).map_err(|why| place.error(why))?;
+    if !state.buckets.contains_key(name) {
+        let request = NewBucket {
+            name: name.to_owned(),
+            object_lock: false,
+        };
+        plan.add(
+            place,
+            format!("create the bucket {name}"),
+            Action::CreateBucket(request),
+        )?;
+    }
+    let mut planner = Planner::new(plan, place, name, state);
+    let keeps_versions = bucket
+        .versioning
+        .or(bucket.object_lock.filter(|has_lock| *has_lock));
+    if keeps_versions == Some(true) {
+        planner.set(BucketSetting::Versioning, "versioning", VERSIONING_ENABLED)?;
+    }
+    planner.object_lock(bucket)?;
+    planner.encryption(bucket.encryption)?;
+    if let Some(tags) = &bucket.tags {
+        planner.set(BucketSetting::Tags, "tags", &tags_document(tags))?;
+    }
+    for (setting, root, table) in [
+        (BucketSetting::Cors, "CORSConfiguration", &bucket.cors),
+        (
+            BucketSetting::Lifecycle,
+            "LifecycleConfiguration",
+            &bucket.lifecycle,
+        ),
+        (
+            BucketSetting::Website,
+            "WebsiteConfiguration",
+            &bucket.website,
+        ),
+        (
+            BucketSetting::Notification,
+            "NotificationConfiguration",
+            &bucket.notification,
+        ),
+        (
+            BucketSetting::Replication,
+            "ReplicationConfiguration",
+            &bucket.replication,
+        ),
+    ] {
+        if let Some(table) = table {
+            let document =
+                to_xml(root, table).map_err(|why| place.at(setting.name()).error(why))?;
+            planner.set(setting, setting.name(), &document)?;
+        }
+    }
+    // Versioning can be suspended only after the replication rules have been removed.
+    if keeps_versions == Some(false) && planner.has(BucketSetting::Versioning) {
+        planner.set(
+            BucketSetting::Versioning,
+            "versioning",
+            VERSIONING_SUSPENDED,
+        )?;
+    }
+    planner.check_versioning()?;
+    plan_quota(plan, place, name, bucket, state)
+}
+
+fn tags_document(tags: &BTreeMap<String, String>) -> String {
+    let mut list = Vec::new();
+    for (key, value) in tags.clone() {
+        list.push(Tag { key, value });
+    }
+    let mut out = Vec::new();
+    s3::xml::tags::write(&list, &mut out);
+    String::from_utf8_lossy(&out).into_owned()
+}
+
+fn plan_quota(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<()> {
+    let usage = state.usage.get(name).cloned().unwrap_or_default();
+    let mut differences = Vec::new();
+    let mut compare = |field: &str, old: Option<u64>, declared: Option<u64>| {
+        let old = old.unwrap_or(0);
+        let new = declared.filter(|new| *new != old)?;
+        differences.push(format!("{field} {old} -> {new}"));
+        Some(new)
+    };
+    let bytes = place.size("quota-bytes", bucket.quota_bytes.as_ref())?;
+    let request = QuotaRequest {
+        bucket: name.to_owned(),
+        bytes: compare("quota-bytes", usage.quota_bytes, bytes),
+        objects: compare("quota-objects", usage.quota_objects, bucket.quota_objects),
+    };
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let summary = format!("change the bucket {name}: {}", differences.join(", "));
+    plan.add(place, summary, Action::Quota(request))
+}
+
+/// Adds the step that gives a bucket its declared policy.
+pub fn plan_policy(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<()> {
+    let mut planner = Planner::new(plan, place, name, state);
+    let policy = place.text("policy", bucket.policy.as_ref())?;
+    let present = planner.bucket.document(BucketSetting::Policy);
+    let has_other_policy = !present.is_empty() && present != public_policy(name);
+    let refusal = match (policy, bucket.public) {
+        (None, None) => return Ok(()),
+        (Some(policy), None) => return planner.set(BucketSetting::Policy, "policy", &policy),
+        (Some(_), Some(_)) => "a bucket has only one policy: give either public or policy",
+        (None, Some(true)) if !has_other_policy => {
+            return planner.set(BucketSetting::Policy, "public", &public_policy(name));
+        }
+        (None, Some(false)) if !has_other_policy => {
+            return planner.set(BucketSetting::Policy, "public", "");
+        }
+        (None, Some(false)) if !Policy::stored(present, Holder::Bucket(name)).allows_everyone() => {
+            return Ok(());
+        }
+        (None, Some(_)) => {
+            "it would replace the bucket's own policy: declare the whole policy, or remove it with policy = \"\""
+        }
+    };
+    Err(place.at("public").error(refusal))
+}
+
+/// Adds the steps for the settings of one bucket.
+struct Planner<'a, 'b> {
+    plan: &'a mut Plan,
+    place: &'a Place<'b>,
+    /// The bucket as it will be after the steps so far.
+    bucket: BucketReport,
+}
+
+impl<'a, 'b> Planner<'a, 'b> {
+    fn new(plan: &'a mut Plan, place: &'a Place<'b>, name: &str, state: &State) -> Self {
+        let bucket = BucketReport {
+            name: name.to_owned(),
+            ..state.buckets.get(name).cloned().unwrap_or_default()
+        };
+        Planner {
+            plan,
+            place,
+            bucket,
+        }
+    }
+
+    fn has(&self, setting: BucketSetting) -> bool {
+        !self.bucket.document(setting).is_empty()
+    }
+
+    /// Checks the document that a field gives a setting, and adds a step if the bucket has another.
+    fn set(&mut self, setting: BucketSetting, field: &str, document: &str) -> Result<()> {
+        let place = self.place.at(field);
+        let name = &self.bucket.name;
+        let old = self.bucket.document(setting);
+        // A stored policy may be one that this version no longer accepts.
+        if document == old {
+            return Ok(());
+        }
+        let value = block_on(setting.parse(name, document)).map_err(|why| place.error(why))?;
+        let new = BucketSetting::document(&value);
+        if new == old {
+            return Ok(());
+        }
+        check_references(self.plan, &place, name, &value)?;
+        let summary = format!(
+            "change the bucket {name}: {} {} -> {}",
+            setting.name(),
+            show(old)?,
+            show(&new)?
+        );
+        let request = SettingRequest {
+            bucket: name.clone(),
+            setting: setting.name().to_owned(),
+            document: new.clone(),
+            dry_run: false,
+        };
+        self.bucket.settings.insert(setting.name().to_owned(), new);
+        self.plan.add(&place, summary, Action::Setting(request))
+    }
+
+    fn object_lock(&mut self, bucket: &Bucket) -> Result<()> {
+        let has_lock = self.has(BucketSetting::ObjectLock);
+        if bucket.object_lock == Some(false) && has_lock {
+            return Err(self
+                .place
+                .at("object-lock")
+                .error("Object Lock cannot be turned off: remove the line"));
+        }
+        if bucket.object_lock != Some(true) {
+            if bucket.retention.is_some() {
+                return Err(self
+                    .place
+                    .at("retention")
+                    .error("it needs Object Lock: add object-lock = true"));
+            }
+            return Ok(());
+        }
+        if has_lock && bucket.retention.is_none() {
+            return Ok(());
+        }
+        let mut lock = table_of("ObjectLockEnabled", "Enabled");
+        if let Some(retention) = bucket
+            .retention
+            .as_ref()
+            .filter(|retention| !retention.is_empty())
+        {
+            lock.extend(table_of(
+                "Rule",
+                table_of("DefaultRetention", Value::Table(retention.clone())),
+            ));
+        }
+        let field = if bucket.retention.is_some() {
+            "retention"
+        } else {
+            "object-lock"
+        };
+        let document = to_xml("ObjectLockConfiguration", &lock)
+            .map_err(|why| self.place.at(field).error(why))?;
+        self.set(BucketSetting::ObjectLock, field, &document)
+    }
+
+    fn encryption(&mut self, declared: Option<bool>) -> Result<()> {
+        let refusal = match (declared, self.plan.is_encrypted) {
+            (None, _) | (Some(false), false) => return Ok(()),
+            (Some(true), true) => {
+                return self.set(BucketSetting::Encryption, "encryption", ENCRYPTION_AES256);
+            }
+            (Some(true), false) => {
+                "the cluster does not encrypt: add encrypt = true at the top of the file"
+            }
+            (Some(false), true) => "the cluster encrypts all buckets: remove the line",
+        };
+        Err(self.place.at("encryption").error(refusal))
+    }
+
+    fn check_versioning(&self) -> Result<()> {
+        if self.bucket.document(BucketSetting::Versioning) == VERSIONING_ENABLED {
+            return Ok(());
+        }
+        for setting in [BucketSetting::ObjectLock, BucketSetting::Replication] {
+            if self.has(setting) {
+                let why = format!("{} needs versioning: set versioning = true", setting.name());
+                return Err(self.place.at("versioning").error(why));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn table_of(name: &str, value: impl Into<Value>) -> Table {
+    Table::from_iter([(name.to_owned(), value.into())])
+}
+
+/// Checks that the targets and keys that a setting names will exist.
+fn check_references(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    bucket: &str,
+    value: &Setting,
+) -> Result<()> {
+    let check_target = |name: &str, is_s3: bool| {
+        if plan.targets.get(name) == Some(&is_s3) {
+            return Ok(());
+        }
+        let kind = if is_s3 { "S3" } else { "webhook or Kafka" };
+        Err(place.error(format!(
+            "no {kind} target has the name {name}: declare it in [targets.{name}]"
+        )))
+    };
+    match value {
+        Setting::Notifications(notifications) => notifications
+            .rules
+            .iter()
+            .try_for_each(|rule| check_target(&rule.target, false)),
+        Setting::Replication(replication) => replication
+            .rules
+            .iter()
+            .try_for_each(|rule| check_target(&rule.target, true)),
+        Setting::Policy(text) if !text.is_empty() => {
+            let policy = Policy::stored(text, Holder::Bucket(bucket));
+            if let Some(name) = policy
+                .key_names()
+                .find(|name| !plan.keys.contains_key(*name))
+            {
+                return Err(
+                    place.error(format!("no key has the name {}: declare it", quoted(name)))
+                );
+            }
+            plan.warnings.extend(
+                policy
+                    .warnings()
+                    .iter()
+                    .map(|warning| format!("{place}: {warning}")),
+            );
+            Ok(())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns a document on one line.
+fn show(document: &str) -> Result<String> {
+    if document.starts_with('<') {
+        return Ok(json!(from_xml(document)?).to_string());
+    }
+    Ok(match serde_json::from_str::<serde_json::Value>(document) {
+        Ok(policy) => policy.to_string(),
+        Err(_) if document.is_empty() => "none".to_owned(),
+        Err(_) => document.to_owned(),
+    })
+}

@@ -1,0 +1,48 @@
+//! What a cluster has of the things that a file can declare.
+
+use std::collections::BTreeMap;
+
+use hamster_node::admin::api::{
+    BucketReport, BucketRequest, Empty, GetStatus, KeyReport, ListTargets, ShowBucket,
+    StatusRequest, TargetReport, UsageReport,
+};
+use hamster_node::error::Result;
+
+use crate::cli::access::{key, quota};
+use crate::cli::remote::Remote;
+
+/// The records of a cluster, by name. The default is a new cluster.
+#[derive(Default)]
+pub struct State {
+    pub is_encrypted: bool,
+    /// Only the buckets that were asked for.
+    pub buckets: BTreeMap<String, BucketReport>,
+    /// Also has the quotas of names without a bucket.
+    pub usage: BTreeMap<String, UsageReport>,
+    pub keys: BTreeMap<String, KeyReport>,
+    pub targets: BTreeMap<String, TargetReport>,
+}
+
+impl State {
+    /// Asks a node, which needs a quorum. `is_wanted` selects the buckets, each of which takes one call.
+    pub fn read(remote: &Remote, is_wanted: impl Fn(&str) -> bool) -> Result<State> {
+        let mut state = State::default();
+        for usage in quota::all_usage(remote)?.buckets {
+            let name = usage.bucket.clone();
+            if !usage.is_absent && is_wanted(&name) {
+                let bucket = remote.call::<ShowBucket>(&BucketRequest { name: name.clone() })?;
+                state.buckets.insert(name.clone(), bucket);
+            }
+            state.usage.insert(name, usage);
+        }
+        for key in key::all_keys(remote)?.keys {
+            state.keys.insert(key.name.clone(), key);
+        }
+        for target in remote.call::<ListTargets>(&Empty {})?.targets {
+            state.targets.insert(target.name.clone(), target);
+        }
+        let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
+        state.is_encrypted = status.encryption.is_some();
+        Ok(state)
+    }
+}
