@@ -72,6 +72,17 @@ console:
   # over plain HTTP. Its /metrics needs no credential.
   enabled: false
 
+# A Job runs `hamster apply` after each install and upgrade. It needs console.enabled, because it calls the admin API.
+apply:
+  # The text of the file. Remove a key from it when you revoke or rotate that key, or the next upgrade restores it.
+  file: ""
+  # The name of a Secret whose entries become variables, for `secret = { env = "NAME" }`.
+  existingSecret: ""
+  # Revokes the keys that the file does not declare.
+  prune: false
+  # The URL of the admin API. By default it is that of the Service NAME-console, which the certificate of `tls` must then name.
+  endpoint: ""
+
 ingress:
   # The host name of S3. If it is empty, and consoleHost is too, the chart has no Ingress.
   host: ""

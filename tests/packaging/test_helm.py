@@ -221,3 +221,43 @@ def test_the_pods_serve_https_encrypt_and_use_their_drives(network, folder):
     # A restart mounts the volumes again, and needs the key.
     assert first.kill("TERM") == 0
     check(first.start().wait_healthy().s3(ca=ca), "kept", stored)
+
+
+def test_a_hook_applies_the_file_with_secrets_from_a_secret(network, folder):
+    (folder / "values.toml").write_text(
+        '[buckets.photos]\n[keys.app]\naccess-key-id = "app"\nsecret = { env = "APP_SECRET" }\nread = ["photos"]\n'
+    )
+    values = {**REQUIRED, "replicas": 1, "seccompProfile": SECCOMP.name, "apply.existingSecret": "mine"}
+    command = ["helm", "template", "s3", CHART, *flags(values), f"--set-file=apply.file={folder / 'values.toml'}"]
+    assert "console.enabled" in attempt(*command).stderr
+    rendered = yaml.safe_load_all(run(*command, "--set=console.enabled=true"))
+    objects = {(found["kind"], found["metadata"]["name"]): found for found in rendered if found}
+    job = objects["Job", "s3-hamster-apply"]
+    assert job["metadata"]["annotations"]["helm.sh/hook"] == "post-install,post-upgrade"
+    template = job["spec"]["template"]
+    assert not objects["Service", "s3-hamster"]["spec"]["selector"].items() <= template["metadata"]["labels"].items()
+
+    (container,) = template["spec"]["containers"]
+    assert container["envFrom"] == [{"secretRef": {"name": "mine"}}]
+    files = {}
+    for mount, volume in zip(container["volumeMounts"], template["spec"]["volumes"], strict=True):
+        assert mount["name"] == volume["name"]
+        if "configMap" in volume:
+            contents = objects["ConfigMap", volume["configMap"]["name"]]["data"]
+        else:
+            secret = objects["Secret", volume["secret"]["secretName"]]["stringData"]
+            contents = {item["path"]: secret[item["key"]] for item in volume["secret"]["items"]}
+        directory = files[mount["mountPath"]] = folder / volume["name"]
+        directory.mkdir()
+        for name, text in contents.items():
+            (directory / name).write_text(text)
+    env = {entry["name"]: entry["value"] for entry in container["env"]} | {"APP_SECRET": "the-apps-secret"}
+    hook = network.container("hook", args=container["args"], env=env, files=files)
+    # The Job's policy retries this exit code.
+    assert hook.start().wait() == 3
+
+    (node,) = pods(network, objects)
+    node.start().wait_healthy()
+    network.addresses[f"s3-hamster-console.{NAMESPACE}.svc.cluster.local"] = network.addresses[node.name]
+    assert hook.start().wait() == 0
+    assert node.s3(key=("app", "the-apps-secret")).list_objects_v2(Bucket="photos")["KeyCount"] == 0
