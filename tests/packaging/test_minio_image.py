@@ -1,5 +1,7 @@
 """The entry point of the image that stands in for MinIO's: what it translates, what it refuses, and what it reports."""
 
+import base64
+import http.server
 import json
 import os
 import shutil
@@ -12,7 +14,7 @@ from support.nodes.server import ACCESS_KEY, SECRET_KEY
 from support.programs import PACKAGING, run
 from support.tools import require
 
-from containers import SECCOMP, bucket_names, certificate, check, documented_example, fill, like_docker
+from containers import GATEWAY, SECCOMP, bucket_names, certificate, check, documented_example, fill, like_docker
 
 CREDENTIAL = {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY}
 SERVER = ["server", "/data"]
@@ -115,7 +117,7 @@ def test_variables_set_the_region_the_origins_and_the_buckets(minio):
     env = {
         "MINIO_SITE_REGION": "eu-west-1",
         "MINIO_API_CORS_ALLOW_ORIGIN": "https://a.example, https://*.b.example",
-        "MINIO_DEFAULT_BUCKETS": "photos:public,logs;mail:none",
+        "MINIO_DEFAULT_BUCKETS": "photos:download,logs;mail:none",
         "MINIO_DOMAIN": "one.example,two.example",
         "MINIO_BROWSER_REDIRECT_URL": "https://console.example",
         "MINIO_VOLUMES": "/data",
@@ -136,14 +138,58 @@ def test_variables_set_the_region_the_origins_and_the_buckets(minio):
     page = node.request(9000, "/", headers={"Accept": "text/html", "User-Agent": "Mozilla/5.0"})
     assert "https://console.example" in page.body.decode() + page.getheader("Location", "")
     node.check_console(9005)
-    # The bucket stays private, and the log says so.
-    assert node.request(9000, "/photos").status == 403
-    (warning,) = warnings(node)
-    assert "mc anonymous set public ALIAS/photos" in warning
+    assert [node.request(9000, f"/{bucket}").status for bucket in ("photos", "mail")] == [200, 403]
+    assert warnings(node) == []
     assert json.loads(next(line for line in node.log().splitlines() if line.startswith("{")))
     # A directory that is made later needs a request that is signed for the region.
     (node.volume / "later").mkdir()
     until(lambda: "later" in bucket_names(s3), what="the bucket")
+
+
+def test_variables_declare_encryption_webhooks_and_public_buckets_beside_a_file(minio, folder):
+    key = base64.b64encode(b"k" * 32).decode()
+    env = {
+        "MINIO_KMS_SECRET_KEY": f"name:{key}",
+        "MINIO_KMS_AUTO_ENCRYPTION": "on",
+        "MINIO_DEFAULT_BUCKETS": "down:download,inbox:upload,open:public",
+        "MINIO_NOTIFY_WEBHOOK_ENABLE": "on",
+        "MINIO_NOTIFY_WEBHOOK_ENDPOINT": f"http://{GATEWAY}:8080/plain",
+        "MINIO_NOTIFY_WEBHOOK_ENABLE_PRIMARY": "on",
+        "MINIO_NOTIFY_WEBHOOK_ENDPOINT_PRIMARY": f"http://{GATEWAY}:8080/hidden",
+        "MINIO_NOTIFY_WEBHOOK_AUTH_TOKEN_PRIMARY": "Bearer hidden-token",
+        "HAMSTER_APPLY": "/setup/hamster.toml",
+    }
+    setup = directory_with(folder / "setup", {"hamster.toml": "[buckets.mine]\nversioning = true\n"})
+    node = minio([*SERVER, "--console-address", ":9001"], env, files={"/setup": setup}).start()
+    until(lambda: "API: http://localhost:9000" in node.log(), 120, "the line that Testcontainers waits for")
+    s3 = node.s3()
+    assert bucket_names(s3) == ["down", "inbox", "mine", "open"]
+    assert [node.request(9001, f"/minio/health/{name}").status for name in ("live", "ready", "x")] == [200, 200, 404]
+    for bucket, statuses in (("down", [200, 403]), ("inbox", [403, 200]), ("open", [200, 200])):
+        assert s3.put_object(Bucket=bucket, Key="a", Body=b"a")["ServerSideEncryption"] == "AES256"
+        assert [node.request(9000, f"/{bucket}/a", method).status for method in ("GET", "PUT")] == statuses
+
+    received = set()
+
+    class Hook(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            self.rfile.read(int(self.headers["content-length"]))
+            received.add((self.path, self.headers["authorization"]))
+            self.send_response(204)
+            self.end_headers()
+
+    rules = [
+        {"QueueArn": f"arn:minio:sqs::{name}:webhook", "Events": ["s3:ObjectCreated:*"]} for name in ("_", "PRIMARY")
+    ]
+    s3.put_bucket_notification_configuration(Bucket="mine", NotificationConfiguration={"QueueConfigurations": rules})
+    with http.server.HTTPServer((GATEWAY, 8080), Hook) as hook:
+        hook.timeout = 1
+        s3.put_object(Bucket="mine", Key="a", Body=b"kept")
+        until(lambda: hook.handle_request() or len(received) == 2, what="both notifications")
+    assert received == {("/plain", None), ("/hidden", "Bearer hidden-token")}
+    assert warnings(node) == [] and "hidden" not in node.log() and key not in node.log()
+    assert node.kill("TERM") == 0
+    assert serving(node).s3().get_object(Bucket="mine", Key="a")["Body"].read() == b"kept"
 
 
 def test_ignored_settings_are_named_without_their_values(minio):
@@ -312,9 +358,12 @@ def test_a_volume_with_minios_data_is_refused_untouched(minio):
         ([*SERVER, "--sftp=password=hidden"], {}, "--sftp"),
         ([*SERVER, "--address"], {}, "without a value"),
         ([*SERVER, "--address", "9000"], {}, "no port"),
-        (SERVER, {"MINIO_KMS_SECRET_KEY": "name:hidden"}, "hamster encrypt"),
+        (SERVER, {"MINIO_KMS_SECRET_KEY": "name:hidden"}, "32 bytes in base64"),
         (SERVER, {"MINIO_KMS_AUTO_ENCRYPTION": "on"}, "MINIO_KMS_AUTO_ENCRYPTION"),
-        (SERVER, {"MINIO_KMS_SECRET_KEY_FILE": "/etc/hosts"}, "hamster encrypt"),
+        (SERVER, {"MINIO_KMS_SECRET_KEY_FILE": "/etc/hosts"}, "32 bytes in base64"),
+        (SERVER, {"MINIO_KMS_KES_ENDPOINT": "https://hidden"}, "no key server"),
+        (SERVER, {"MINIO_DEFAULT_BUCKETS": "photos:everyone"}, "photos:everyone"),
+        (SERVER, {"MINIO_NOTIFY_WEBHOOK_ENABLE_A": "on"}, "MINIO_NOTIFY_WEBHOOK_ENDPOINT_A"),
         (SERVER, {"MINIO_API_ROOT_ACCESS": "off"}, "MINIO_API_ROOT_ACCESS"),
         (SERVER, {"MINIO_POLICY_PLUGIN_URL": "http://hidden"}, "--policy"),
         (SERVER, {"MINIO_AUDIT_WEBHOOK_ENABLE_FIRST": "on"}, "HAMSTER_ACCESS_LOG"),
