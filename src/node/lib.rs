@@ -4,7 +4,7 @@
 //! passes in the admin port and the clients of other servers ([`startup::Outside`]).
 //!
 //! Each module imports only those listed after it: `startup`, `admin`, `changes`, `health`, `jobs`, `cluster`, `identity`, `tls`,
-//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`, `limits` and `text`.
+//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`, `limits`, `minio` and `text`.
 
 #![forbid(unsafe_code)]
 
@@ -24,6 +24,7 @@ mod jobs;
 mod json;
 pub mod latch;
 pub mod limits;
+pub mod minio;
 pub mod startup;
 pub mod telemetry;
 pub mod text;

@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use engine::io::unix_ms;
-use hamster_client::import::minio::export::{Account, Export, Omission, PlannedKey};
-use hamster_client::import::minio::{GENERAL_DIFFERENCES, Rename};
 use hamster_node::admin::api::{
     CreateKey, KeyName, KeyReport, KeyRequest, Pair, Permissions, RevokeKey, is_valid_key_name,
 };
 use hamster_node::config::credentials::Credentials;
 use hamster_node::data_dir::files;
 use hamster_node::error::{Error, Result, note};
+use hamster_node::minio::export::{Account, Export, Omission, PlannedKey};
+use hamster_node::minio::{GENERAL_DIFFERENCES, Rename};
 use hamster_node::text::counted;
 use s3::http::time::iso8601_string;
 use s3::iam::policy::{Holder, Policy};

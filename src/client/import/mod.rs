@@ -7,7 +7,6 @@
 mod compare;
 mod key;
 mod lifecycle;
-pub mod minio;
 mod report;
 mod server;
 mod settings;

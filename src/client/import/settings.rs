@@ -3,12 +3,13 @@
 
 use std::sync::atomic::Ordering;
 
+use hamster_node::minio;
 use s3::IMPORT_HEADER;
 use s3::iam::policy::{Holder, Policy, S3_ARN};
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{Bucket, Event, Severity, Side, lifecycle, minio, server};
+use super::{Bucket, Event, Severity, Side, lifecycle, server};
 use crate::copier::client::{Failure, Result, parse, retry};
 use crate::copier::listing::ServerKind;
 
