@@ -101,6 +101,8 @@ pub const GENERATION: u32 = 9;
 pub const TRANSFER_STALL_TIMEOUT: Duration = Duration::from_secs(if cfg!(sim) { 10 } else { 60 });
 /// Maximum number of access keys and roles. Every core keeps them in memory.
 pub const KEYS_MAX: usize = 10_000;
+/// Maximum size of all named policies of `mc admin`, in bytes. Each change rewrites them all.
+pub const MINIO_POLICIES_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of key pairs per access key, counting the current pair and the earlier pairs in
 /// their grace periods.
 pub const KEY_PAIRS_MAX: usize = 4;

@@ -10,6 +10,7 @@ pub mod events;
 pub mod http;
 pub mod iam;
 pub mod limits;
+pub mod minio;
 pub mod name;
 mod op;
 pub mod operation;

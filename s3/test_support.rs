@@ -65,6 +65,9 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rc<Service>, SocketAddr)) {
             log: Box::new(|_| {}),
             ready: Box::new(|| true),
             check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
+            minio_admin: Box::new(|_| {
+                Box::pin(async { Err(crate::error::Code::NotImplemented.into()) })
+            }),
             has_wrong_credential: Default::default(),
             is_traced: Default::default(),
         };

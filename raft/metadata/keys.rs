@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::Metadata;
 use crate::Result;
-use crate::state::record::{KeyRecord, KeyUseRecord};
+use crate::state::record::{KeyRecord, KeyUseRecord, MinioPolicies};
 use crate::state::{key, read};
 
 /// All access keys and roles. Clones share them. After a read barrier they include every acknowledged change.
@@ -90,6 +90,17 @@ impl KeyTable {
 }
 
 impl Metadata {
+    /// Returns the named policies of `mc admin`. Passes no read barrier.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn minio_policies(&self) -> Result<MinioPolicies> {
+        let (_, policies) = self
+            .read_store(|view| read::record(view, key::MINIO_POLICIES))
+            .await?;
+        Ok(policies.unwrap_or_default())
+    }
+
     /// Returns the last recorded use of each of these keys, in milliseconds since 1970. Passes no read barrier.
     ///
     /// # Errors

@@ -25,6 +25,8 @@ pub const CHECK_GENERATION: u32 = 9;
 pub const FAILOVER_GENERATION: u32 = 9;
 /// The generation from which apply authorises the commands of admin operations too.
 pub const ADMIN_AUTHORITY_GENERATION: u32 = 9;
+/// The generation that added MinIO compatibility, with its named policies and accounts.
+pub const MINIO_GENERATION: u32 = 9;
 /// The generation that added the totals and the expected end of a replication rule's scan.
 pub const ESTIMATE_GENERATION: u32 = 9;
 /// The generation that added the rows of notifications that are set aside.

@@ -193,7 +193,7 @@ pub enum KeyRefusal {
     Changed,
     /// Another key has the access key id.
     IdTaken,
-    /// The cluster has [`KEYS_MAX`](crate::limits::KEYS_MAX) keys.
+    /// The cluster has [`KEYS_MAX`](crate::limits::KEYS_MAX) keys, or no room for a named policy.
     TooMany,
 }
 

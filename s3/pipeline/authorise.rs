@@ -26,6 +26,7 @@ use crate::iam::access::{self, Decision, Object, Reason, Request};
 use crate::iam::acl::Acl;
 use crate::iam::action::Action;
 use crate::iam::principal::Principal;
+use crate::minio::Dialect;
 use crate::operation::Operation;
 use crate::service::access::LoadedBucket;
 use crate::service::audit::Audit;
@@ -42,6 +43,7 @@ pub(crate) struct Access {
     pub(crate) peer: Peer,
     pub(crate) client: Option<SocketAddr>,
     connection: Rc<Deadline>,
+    pub(crate) dialect: Dialect,
     /// The request's bucket, as of its authorisation.
     pub(crate) bucket: Option<LoadedBucket>,
     /// The request has passed a read barrier, which its first read need not repeat.
@@ -74,6 +76,7 @@ impl Access {
         peer: Peer,
         client: Option<SocketAddr>,
         connection: Rc<Deadline>,
+        dialect: Dialect,
         stopwatch: Stopwatch,
     ) -> Access {
         Access {
@@ -82,6 +85,7 @@ impl Access {
             peer,
             client,
             connection,
+            dialect,
             bucket: None,
             is_fresh: Cell::new(false),
             unconfirmed: None,
@@ -484,8 +488,22 @@ impl Exchange<'_, '_> {
         tags: Option<&Tags>,
         lock: Option<ObjectLock>,
     ) -> S3Result<u32> {
-        let acl = Acl::from_head(self.head)?.unwrap_or_default();
-        let grants = self.accepted_grants(acl).await?;
+        let acl = Acl::from_head(self.head).map(Option::unwrap_or_default);
+        let dialect = self.access.dialect;
+        let is_ignored = dialect == Dialect::Minio
+            && !matches!(
+                acl,
+                Ok(Acl {
+                    needs_acls: false,
+                    ..
+                })
+            )
+            && dialect.ignores_acl(self.bucket_record().await?.ownership());
+        let grants = if is_ignored {
+            0
+        } else {
+            self.accepted_grants(acl?).await?
+        };
         self.authorise_properties(tags, lock, grants)?;
         Ok(grants)
     }

@@ -23,7 +23,6 @@ use crate::iam::action::Action;
 use crate::iam::context::{ConditionCache, Context, Key, OBJECT_HEADERS, VALUE_BYTES_MAX, Value};
 use crate::operation::{Class, Feature, Operation};
 use crate::request::condition::Conditions;
-use crate::request::copy_source::CopySource;
 use crate::request::{object_lock, tags};
 
 const DAY_MS: u64 = 86_400_000;
@@ -219,9 +218,7 @@ impl Context for RequestContext<'_, '_, '_> {
             }
             Key::CopySource if !is_copy => Value::Absent,
             Key::CopySource => head_values.text(key, || {
-                CopySource::from_head(head)
-                    .ok()
-                    .map(|source| source.canonical())
+                self.ex.copy_source().ok().map(|source| source.canonical())
             }),
             Key::MetadataDirective if operation != CopyObject => Value::Absent,
             Key::MetadataDirective => self.header(key, "x-amz-metadata-directive"),

@@ -21,6 +21,7 @@ use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::RequestHead;
 use crate::iam::OWNER;
 use crate::operation::Operation;
+use crate::request::copy_source::CopySource;
 use crate::request::encryption::{CustomerKey, KeyHeaders};
 use crate::request::{condition, encryption as sse, ineffective, inputs, object_lock};
 use crate::route::Route;
@@ -111,6 +112,14 @@ impl<'r, 'w> Exchange<'r, 'w> {
         match &self.route.key {
             Some(key) => Ok(key.as_str()),
             None => Err(Code::InvalidURI.into()),
+        }
+    }
+
+    /// Returns the source of the request's copy.
+    pub(crate) fn copy_source(&self) -> S3Result<CopySource> {
+        match self.access.audit.borrow().copy_source.as_deref() {
+            Some(resolved) => Ok(resolved.clone()),
+            None => CopySource::parse(self.head, self.access.dialect.plus_in_copy_source()),
         }
     }
 

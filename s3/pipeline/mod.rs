@@ -12,6 +12,7 @@ pub(crate) mod expiry;
 pub(crate) mod headers;
 pub(crate) mod import;
 pub(crate) mod lookup;
+pub(crate) mod minio_keys;
 pub(crate) mod outcome;
 pub(crate) mod receive;
 pub(crate) mod replication;

@@ -77,6 +77,7 @@ impl Exchange<'_, '_> {
             | CommandKind::ChangeKey(_)
             | CommandKind::ChangeLabels(_)
             | CommandKind::ChangeMember(_)
+            | CommandKind::ChangeMinioPolicy(_)
             | CommandKind::ChangeSettings(_)
             | CommandKind::ChangeTopology(_)
             | CommandKind::ChangeUsage(_)

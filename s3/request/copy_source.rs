@@ -17,8 +17,13 @@ pub struct CopySource {
 
 impl CopySource {
     /// Parses the header: `bucket/key` or `/bucket/key`, percent-encoded, optionally followed by
-    /// `?versionId=`.
+    /// `?versionId=`. As at AWS, `+` is a space.
     pub fn from_head(head: &RequestHead) -> Result<CopySource, S3Error> {
+        CopySource::parse(head, Plus::Space)
+    }
+
+    /// Like [`CopySource::from_head`], with this meaning of `+`.
+    pub(crate) fn parse(head: &RequestHead, plus: Plus) -> Result<CopySource, S3Error> {
         let source = head
             .header("x-amz-copy-source")
             .ok_or_else(|| invalid("x-amz-copy-source is missing."))?;
@@ -33,8 +38,8 @@ impl CopySource {
             Some(question_mark) => (&source[..question_mark], &source[question_mark + 1..]),
             None => (source, &source[..0]),
         };
-        // Some clients also encode the first slash. As at AWS, `+` is a space.
-        let decoded = uri::decode_str(path, Plus::Space)?;
+        // Some clients also encode the first slash.
+        let decoded = uri::decode_str(path, plus)?;
         let path = decoded.strip_prefix('/').unwrap_or(&decoded);
         let (bucket, key) = match path.split_once('/') {
             Some((bucket, key)) if !key.is_empty() => (bucket, key),

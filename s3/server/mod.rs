@@ -6,6 +6,7 @@
 //! the client sends. A connection stays on the core to which it was assigned before its first byte.
 
 mod accept;
+mod minio_admin;
 mod other_clients;
 mod probe;
 mod website;
@@ -26,6 +27,7 @@ use crate::conn::wire::Wire;
 use crate::error::{Code, Fault, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::iam::principal::Principal;
+use crate::minio::Dialect;
 use crate::name::{BucketName, ObjectKey};
 use crate::operation::{Class, Operation};
 use crate::pipeline::confirm::{KnownVersions, barrier_for};
@@ -258,7 +260,8 @@ async fn answer(
     // The scheduler has just read the clock.
     let started = io::recent_time();
     let stopwatch = Stopwatch::start(service.is_traced.load(Ordering::Relaxed), started);
-    let mut access = Access::new(peer, client, wire.deadline().clone(), stopwatch);
+    let dialect = Dialect::of(&service.metadata.settings(), peer.port);
+    let mut access = Access::new(peer, client, wire.deadline().clone(), dialect, stopwatch);
     let request_id = service.next_request_id();
     let bytes_in = wire.bytes_in;
     let bytes_out = wire.bytes_out;
@@ -366,6 +369,16 @@ async fn handle(
     let is_website = access.peer.port == Port::Website;
     let route = if is_website {
         website::route(head, &service.settings.website_domains)
+    } else if let Some(call) = other_clients::admin_call(access, head) {
+        return Box::pin(minio_admin::serve(
+            service,
+            call,
+            head,
+            wire,
+            access,
+            unread_body,
+        ))
+        .await;
     } else if let Some(answer) = other_clients::answer(&service.settings, head) {
         return answer;
     } else {
@@ -486,6 +499,7 @@ async fn run_handler(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::ServiceUnavailable
             .with("This node's metadata has failed its check. Try again, and if this lasts, see `hamster status`."));
     }
+    pipeline::minio_keys::resolve(ex).await?;
     let mut checked = pipeline::check_head(ex, operation).await;
     if checked.is_err() && ex.must_confirm_before(&checked) {
         Box::pin(ex.confirm()).await?;

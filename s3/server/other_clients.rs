@@ -9,8 +9,11 @@ use quick_xml::escape::escape;
 use crate::conn::reply::{Reply, ReplyBody};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::head::{Method, RequestHead};
+use crate::minio::Dialect;
+use crate::minio::admin::Call;
+use crate::pipeline::Access;
 use crate::route::bucket_of_host;
-use crate::service::{ConsoleLink, Settings};
+use crate::service::{ConsoleLink, Port, Settings};
 
 /// The start of the paths of MinIO's admin API, its KMS API and its metrics.
 const MINIO_PATH: &[u8] = b"/minio/";
@@ -58,13 +61,23 @@ const EQUIVALENTS: [(&[&str], &str); 16] = [
     (&["info"], "`hamster status`"),
 ];
 
+/// Returns the operation of `mc admin` that a request asks for, if MinIO compatibility serves it.
+pub(super) fn admin_call(access: &Access, head: &RequestHead) -> Option<Call> {
+    if access.dialect == Dialect::Aws || access.peer.port != Port::S3 {
+        return None;
+    }
+    Call::of(head).filter(|_| is_admin_client(head))
+}
+
+/// Other clients may mean an object of a bucket with the name `minio`.
+fn is_admin_client(head: &RequestHead) -> bool {
+    header_contains(head, "user-agent", "madmin")
+}
+
 /// Returns the answer to a request that is not meant for S3; `None` for all others.
 pub(super) fn answer(settings: &Settings, head: &RequestHead) -> Option<S3Result<Reply>> {
-    if let Some(operation) = head.path().strip_prefix(MINIO_PATH) {
-        // Other clients may mean an object of a bucket with the name `minio`.
-        if header_contains(head, "user-agent", "madmin") {
-            return Some(Err(no_admin_api(&String::from_utf8_lossy(operation))));
-        }
+    if head.path().starts_with(MINIO_PATH) && is_admin_client(head) {
+        return Some(Err(no_admin_api(head)));
     }
     let is_browser = head.path() == b"/"
         && head.method() == Method::Get
@@ -91,7 +104,8 @@ fn header_contains(head: &RequestHead, name: &str, text: &str) -> bool {
         .is_some_and(|value| value.contains(text))
 }
 
-fn no_admin_api(operation: &str) -> S3Error {
+fn no_admin_api(head: &RequestHead) -> S3Error {
+    let operation = String::from_utf8_lossy(head.path());
     let equivalent = EQUIVALENTS
         .iter()
         .find(|(words, _)| words.iter().any(|word| operation.contains(word)))
@@ -99,8 +113,13 @@ fn no_admin_api(operation: &str) -> S3Error {
             "the commands that `hamster --help` lists",
             |(_, equivalent)| equivalent,
         );
+    let alternative = if Call::of(head).is_some() {
+        ", or allow this command with `hamster tune --minio-compat on`"
+    } else {
+        ""
+    };
     Code::NotImplemented.with(format!(
-        "This server is Hamster, which does not have MinIO's admin API. Use {equivalent}. \
+        "This server is Hamster, which does not have MinIO's admin API. Use {equivalent}{alternative}. \
          Hamster's docs/reference/packages.md has a table of all `mc admin` commands."
     ))
 }

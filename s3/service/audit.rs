@@ -22,6 +22,8 @@ pub struct Audit {
     pub(crate) version: Option<Bytes16>,
     /// The id of the version that a copy read, unless it is the null version.
     pub(crate) source_version: Option<Bytes16>,
+    /// The source of a copy as MinIO compatibility has resolved it. The request uses it in place of its header.
+    pub(crate) copy_source: Option<Box<CopySource>>,
     /// The access key id that a form names.
     pub(crate) form_access_key: Option<String>,
     /// The objects that a DeleteObjects lists.
@@ -66,7 +68,10 @@ impl RequestRecord<'_> {
         ) {
             return None;
         }
-        let source = CopySource::from_head(self.head?).ok()?;
+        let source = match self.audit.copy_source.as_deref() {
+            Some(resolved) => resolved.clone(),
+            None => CopySource::from_head(self.head?).ok()?,
+        };
         let version_read = self.audit.source_version.map(|id| id.to_hex());
         Some((source.canonical(), version_read.or(source.version_id)))
     }

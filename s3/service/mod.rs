@@ -46,6 +46,7 @@ use crate::http::head::RequestHead;
 use crate::http::proxies::TrustedProxies;
 use crate::http::response::DateCache;
 use crate::iam::principal::Principal;
+use crate::minio;
 use crate::operation::Operation;
 use crate::route::{Route, bucket_of_host};
 
@@ -124,6 +125,8 @@ pub struct ServiceConfig {
     pub ready: Readiness,
     /// See [`ReplicaCheck`].
     pub check_replica: ReplicaCheck,
+    /// Runs the requests of `mc admin`.
+    pub minio_admin: minio::admin::Handler,
     /// Set while `credentials` lacks the cluster's root credential. Requests are then refused,
     /// because the credential that signed them may have been revoked.
     pub has_wrong_credential: Arc<AtomicBool>,
@@ -161,6 +164,7 @@ pub struct Service {
     log: LogSink,
     ready: Readiness,
     pub(crate) check_replica: ReplicaCheck,
+    pub(crate) minio_admin: minio::admin::Handler,
     has_wrong_credential: Arc<AtomicBool>,
     pub(crate) is_traced: Arc<AtomicBool>,
 }
@@ -210,6 +214,7 @@ impl Service {
             log: config.log,
             ready: config.ready,
             check_replica: config.check_replica,
+            minio_admin: config.minio_admin,
             has_wrong_credential: config.has_wrong_credential,
             is_traced: config.is_traced,
         })

@@ -260,6 +260,13 @@ def test_the_credential_comes_from_files(minio, folder, env, files):
     assert warnings(node) == []
 
 
+def test_minio_compatibility_is_on(minio):
+    s3 = serving(minio()).s3()
+    s3.create_bucket(Bucket="photos", ACL="public-read")
+    s3.put_object(Bucket="photos", Key="/cat", ACL="public-read")
+    assert s3.list_objects_v2(Bucket="photos")["Contents"][0]["Key"] == "cat"
+
+
 def test_the_default_credential_is_reported_and_can_be_replaced(minio):
     node, default = serving(minio(credential={})), ("minioadmin", "minioadmin")
     node.s3(key=default).create_bucket(Bucket="photos")

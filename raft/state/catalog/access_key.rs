@@ -7,8 +7,9 @@ use crate::Result;
 use crate::limits::KEYS_MAX;
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{AccessVersion, KeyRefusal, Outcome};
+use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION};
 use crate::state::kv::Reader;
-use crate::state::record::{Bytes16, Record};
+use crate::state::record::{Bytes16, MinioAccount, Record};
 use crate::state::{key, read};
 
 /// A named identity with its permissions.
@@ -48,6 +49,9 @@ pub struct KeyRecord {
     /// Whether the key and its sessions are refused until it is enabled again. Since generation 8.
     #[prost(bool, tag = "13")]
     pub is_disabled: bool,
+    /// Set while `mc admin` manages the key's permissions. Since generation 9.
+    #[prost(message, optional, tag = "14")]
+    pub minio: Option<MinioAccount>,
     /// The id of the command that last changed the key. Set by apply; see
     /// [`Authority`](crate::state::command::Authority).
     #[prost(message, optional, tag = "10")]
@@ -162,6 +166,14 @@ pub struct ChangeKey {
 }
 
 impl ChangeKey {
+    pub(crate) fn generation(&self) -> u32 {
+        if self.new.as_ref().is_some_and(|key| key.minio.is_some()) {
+            MINIO_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
+    }
+
     pub(crate) fn describe(&self) -> Option<String> {
         let action = match (&self.old, &self.new) {
             (_, None) => "revoke",

@@ -10,6 +10,7 @@ pub(crate) mod encryption;
 pub(crate) mod lifecycle;
 pub mod list;
 pub(crate) mod lock;
+pub(crate) mod minio;
 pub(crate) mod multipart;
 pub(crate) mod object;
 pub(crate) mod usage;

@@ -8,9 +8,9 @@ use crate::Result;
 use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
-use crate::state::generation::{OLDEST_GENERATION, SIGNATURE_V2_GENERATION};
+use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION, SIGNATURE_V2_GENERATION};
 use crate::state::kv::Reader;
-use crate::state::record::{Cors, Record};
+use crate::state::record::{Cors, Ownership, Record};
 use crate::state::{key, read};
 
 /// An erasure-coding profile.
@@ -121,6 +121,9 @@ pub struct SettingsRecord {
     /// Requests with Signature Version 2 are refused. Since generation 9.
     #[prost(bool, tag = "20")]
     pub refuses_signature_v2: bool,
+    /// S3 behaves as MinIO does where MinIO's clients depend on that. Since generation 9.
+    #[prost(bool, tag = "21")]
+    pub is_minio_compatible: bool,
 }
 
 impl SettingsRecord {
@@ -133,6 +136,15 @@ impl SettingsRecord {
             crate::limits::CHANGE_LOG_EVENTS
         } else {
             self.change_log_events
+        }
+    }
+
+    /// The ownership of a new bucket whose request names none.
+    pub fn default_ownership(&self) -> Ownership {
+        if self.acls_by_default {
+            Ownership::BucketOwnerPreferred
+        } else {
+            Ownership::BucketOwnerEnforced
         }
     }
 
@@ -275,12 +287,17 @@ pub struct ChangeSettings {
     /// Whether requests with Signature Version 2 are refused. Since generation 9.
     #[prost(bool, optional, tag = "14")]
     pub refuses_signature_v2: Option<bool>,
+    /// Whether S3 behaves as MinIO does. Since generation 9.
+    #[prost(bool, optional, tag = "15")]
+    pub is_minio_compatible: Option<bool>,
 }
 
 impl ChangeSettings {
     pub(crate) fn generation(&self) -> u32 {
         if self.refuses_signature_v2.is_some() {
             SIGNATURE_V2_GENERATION
+        } else if self.is_minio_compatible.is_some() {
+            MINIO_GENERATION
         } else {
             OLDEST_GENERATION
         }
@@ -304,6 +321,7 @@ impl ChangeSettings {
             ("default CORS rules", self.default_cors.is_some()),
             ("limit of change logs", self.change_log_limit.is_some()),
             ("Signature Version 2", self.refuses_signature_v2.is_some()),
+            ("MinIO compatibility", self.is_minio_compatible.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();
@@ -349,6 +367,9 @@ impl<R: Reader> Transaction<'_, R> {
             refuses_signature_v2: command
                 .refuses_signature_v2
                 .unwrap_or(old.refuses_signature_v2),
+            is_minio_compatible: command
+                .is_minio_compatible
+                .unwrap_or(old.is_minio_compatible),
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };

@@ -20,6 +20,7 @@ pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
 pub use super::catalog::encryption::ChangeEncryption;
 pub use super::catalog::lifecycle::{Expire, SaveLifecycle};
+pub use super::catalog::minio::ChangeMinioPolicy;
 pub use super::catalog::multipart::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, PutPart,
 };

@@ -21,7 +21,7 @@
 use super::*;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
-use crate::state::generation::CHECK_GENERATION;
+use crate::state::generation::{CHECK_GENERATION, MINIO_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
 
@@ -247,7 +247,7 @@ commands! {
     ChangeCa(ChangeCa) = 38, since 8, Cluster, Internal, checked, no_blob, described
         => transaction.change_ca(command);
     /// Creates, replaces or deletes an access key: [`Outcome::Done`].
-    ChangeKey(Box<ChangeKey>) = 39, since 8, AllCores, Internal, known, no_blob, described
+    ChangeKey(Box<ChangeKey>) = 39, since varies, AllCores, Internal, known, no_blob, described
         => transaction.change_key(*command, changes);
     /// Changes a bucket's quota, or completes its usage: [`Outcome::Done`].
     ChangeUsage(ChangeUsage) = 40, since 8, Cluster, Internal, known, no_blob, described
@@ -286,6 +286,9 @@ commands! {
     /// Begins a consistency check of the replicas, or reports its result: [`Outcome::Done`].
     CheckRows(CheckRows) = 52, since CHECK_GENERATION, Cluster, Internal, known, no_blob, undescribed
         => Ok(transaction.check_rows(&command));
+    /// Creates, replaces or deletes a named policy of `mc admin`: [`Outcome::Done`].
+    ChangeMinioPolicy(ChangeMinioPolicy) = 53, since MINIO_GENERATION, Cluster, Internal, known, no_blob, described
+        => transaction.change_minio_policy(command);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

@@ -407,6 +407,42 @@ fn the_bytes_of_a_read_only_administrator_are_frozen() {
 }
 
 #[test]
+fn minio_compatibility_has_frozen_bytes_and_needs_generation_9() {
+    let settings = ChangeSettings {
+        is_minio_compatible: Some(true),
+        ..ChangeSettings::default()
+    };
+    let key = crate::state::record::KeyRecord {
+        minio: Some(crate::state::record::MinioAccount {
+            policies: vec!["a".into()],
+            parent: Some("b".into()),
+            limit: Some("c".into()),
+        }),
+        ..Default::default()
+    };
+    let change_key = ChangeKey {
+        new: Some(key),
+        ..ChangeKey::default()
+    };
+    let policy = ChangeMinioPolicy {
+        name: "n".into(),
+        document: Some("d".into()),
+    };
+    for (kind, golden) in [
+        (CommandKind::ChangeSettings(Box::new(settings)), "7801"),
+        (
+            CommandKind::ChangeKey(Box::new(change_key)),
+            "72090a01611201621a0163",
+        ),
+        (CommandKind::ChangeMinioPolicy(policy), "aa03060a016e120164"),
+    ] {
+        let bytes = hex::encode(command(kind.clone()).encode_to_vec());
+        assert!(bytes.ends_with(golden), "{bytes}");
+        assert_eq!(kind.generation(), 9);
+    }
+}
+
+#[test]
 fn an_entry_holds_many_commands() {
     let proposal = Proposal::of(u64::MAX, one_of_each());
     let commands = Proposal::from_bytes(proposal.bytes().to_vec())
@@ -616,7 +652,7 @@ fn the_tags_are_frozen_and_every_kind_can_be_authorised_once() {
         ChangeTopology ChangeLabels ChangeSettings SaveScrub ChangeCa ChangeKey \
         ChangeUsage Expire SaveLifecycle Authorised ReportDrives RecordKeyUse \
         ChangeTarget WatchBucket TrimLog ClaimConsumer SaveConsumer SteerConsumer \
-        CheckRows";
+        CheckRows ChangeMinioPolicy";
     for (tag, name) in (16..).zip(KINDS_FROM_TAG_16.split(' ')) {
         let mut field = Vec::new();
         prost::encoding::message::encode(tag, &(), &mut field);

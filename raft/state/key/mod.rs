@@ -76,6 +76,8 @@ pub const CA: &[u8] = b"sca";
 pub const BACKUP: &[u8] = b"sbackup";
 /// The row of the cluster's encryption settings.
 pub const ENCRYPTION: &[u8] = b"sencryption";
+/// The row of the named policies of `mc admin`.
+pub const MINIO_POLICIES: &[u8] = b"sminio-policies";
 
 /// Refuses a bucket name that can't be part of a row key.
 pub fn check_bucket(bucket: &str) -> Result<()> {

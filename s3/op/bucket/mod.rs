@@ -47,7 +47,13 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let locks = ex.head.header("x-amz-bucket-object-lock-enabled");
     let object_lock = locks.is_some_and(|value| value.eq_ignore_ascii_case(b"true"));
     let ownership = requested_ownership(ex)?;
-    let Acl { grants, .. } = Acl::from_head(ex.head)?.unwrap_or_default();
+    let default_ownership = ex.service.metadata.settings().default_ownership();
+    let dialect = ex.access.dialect;
+    let grants = if dialect.ignores_acl(ownership.unwrap_or(default_ownership)) {
+        0
+    } else {
+        Acl::from_head(ex.head)?.unwrap_or_default().grants
+    };
     let create = CreateBucket {
         name,
         owner: OWNER.id.to_owned(),

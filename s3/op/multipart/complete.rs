@@ -101,7 +101,12 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         _ => commit(ex, CommandKind::CompleteUpload(Box::new(command))).await?,
     };
     match outcome {
-        Outcome::Written { version } => reply(ex, &version, customer_key.as_ref()),
+        Outcome::Written { version } => {
+            let reports_checksum =
+                !has_no_algorithm || ex.access.dialect.reports_default_checksum();
+            let checksum = headers::checksum_of(&version).filter(|_| reports_checksum);
+            reply(ex, &version, checksum, customer_key.as_ref())
+        }
         Outcome::NoSuchUpload => Err(no_such_upload(ex)),
         _ => Err(Code::InternalError.into()),
     }
@@ -111,6 +116,7 @@ pub(crate) async fn complete(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
 fn reply(
     ex: &Exchange<'_, '_>,
     version: &VersionRecord,
+    checksum: Option<xml::Checksum>,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Reply> {
     let bucket = ex.bucket()?;
@@ -118,11 +124,7 @@ fn reply(
     let location = location(ex, bucket, key);
     // The checksum of an SSE-C object would help a caller without the key to guess its bytes.
     let may_read = encryption::check_customer_key(version, customer_key).is_ok();
-    let checksum = if may_read {
-        headers::checksum_of(version)
-    } else {
-        None
-    };
+    let checksum = checksum.filter(|_| may_read);
     let etag = version.etag();
     let mut reply = Reply::xml(|out| {
         xml::multipart::completed(&location, bucket, key, &etag, checksum.as_ref(), out)

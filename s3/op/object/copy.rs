@@ -113,7 +113,7 @@ impl CopyRequest {
             precondition: headers::write_precondition(ex).await?,
             bucket: ex.bucket_record().await?,
             lock: ex.new_object_lock().await?,
-            source: CopySource::from_head(ex.head)?,
+            source: ex.copy_source()?,
         })
     }
 
@@ -346,7 +346,7 @@ fn write_source_id(lines: &mut ResponseHead<'_>, id: Option<&str>) {
 pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let number = part_number(ex)?;
     let id = upload_id(ex).await?;
-    let source_name = CopySource::from_head(ex.head)?;
+    let source_name = ex.copy_source()?;
     let range = ex
         .head
         .header("x-amz-copy-source-range")

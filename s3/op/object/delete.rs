@@ -16,7 +16,7 @@ use crate::pipeline::commit::ATTEMPTS_MAX;
 use crate::pipeline::context::Details;
 use crate::pipeline::lookup::{parse_version_id, version_selector};
 use crate::pipeline::write_checks::authorise_bypass;
-use crate::pipeline::{Exchange, headers, import, no_such_bucket, outcome, xml_body};
+use crate::pipeline::{Exchange, headers, import, minio_keys, no_such_bucket, outcome, xml_body};
 use crate::request::checksum::DeclaredDigests;
 use crate::request::object_lock::{BYPASS, asks_to_bypass};
 use crate::service::audit::ListedDelete;
@@ -107,6 +107,9 @@ async fn bypasses_governance(ex: &Exchange<'_, '_>) -> S3Result<bool> {
     if !bypasses || ex.bucket_record().await?.object_lock.is_some() {
         return Ok(bypasses);
     }
+    if ex.access.dialect.allows_needless_bypass() {
+        return Ok(false);
+    }
     Err(Code::InvalidArgument
         .with(format!(
             "{BYPASS} is only applicable to Object Lock enabled buckets."
@@ -132,6 +135,7 @@ pub(crate) async fn many(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let mut request = request::delete(&document).await?;
     ex.bucket_for_write().await?;
     drop_empty_version_ids(ex, &mut request.objects).await?;
+    minio_keys::resolve_listed(ex, &mut request.objects).await?;
     let reply_bytes = request.objects.iter().map(result_bytes).sum();
     if reply_bytes > XML_BODY_BYTES_MAX {
         return Err(Code::MaxMessageLengthExceeded.with(
@@ -200,7 +204,12 @@ async fn drop_empty_version_ids(
     let has_empty_id = objects
         .iter()
         .any(|object| object.version_id.as_deref() == Some(""));
-    if has_empty_id && ex.bucket_record().await?.versioning() == Versioning::Unversioned {
+    if !has_empty_id {
+        return Ok(());
+    }
+    if ex.access.dialect.ignores_empty_version_id()
+        || ex.bucket_record().await?.versioning() == Versioning::Unversioned
+    {
         for object in objects {
             object.version_id.take_if(|id| id.is_empty());
         }

@@ -23,7 +23,7 @@ use crate::name::ObjectKey;
 use crate::op::multipart::complete;
 use crate::operation::Operation;
 use crate::pipeline::receive::{self, Received};
-use crate::pipeline::{Exchange, check_head};
+use crate::pipeline::{Exchange, check_head, minio_keys};
 use crate::request::checksum::{self, DeclaredDigests};
 use crate::request::tags;
 use crate::service::access::Barrier;
@@ -158,6 +158,7 @@ pub(crate) async fn post(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::AccessDenied
             .with("The form's bucket field does not match the bucket of the request."));
     }
+    minio_keys::resolve(ex).await?;
     let head = equivalent_head(ex.head, &form.fields).await?;
     let holder = ex.holder;
     let mut put = ex.derive(&head, ex.route.clone());

@@ -129,6 +129,7 @@ fn service_config(balancer: Balancer) -> ServiceConfig {
         log: Box::new(|_| {}),
         ready: Box::new(|| true),
         check_replica: Box::new(|_, _, _| Box::pin(async { Ok(()) })),
+        minio_admin: Box::new(|_| Box::pin(async { Err(s3::error::Code::NotImplemented.into()) })),
         has_wrong_credential: Arc::default(),
         is_traced: Arc::default(),
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use engine::io::unix_ms;
 use hamster_node::admin::api::{
-    CreateKey, KeyName, KeyReport, KeyRequest, Pair, Permissions, RevokeKey, is_valid_key_name,
+    CreateKey, KeyName, KeyReport, KeyRequest, Pair, Permissions, RevokeKey, key_name_for_minio,
 };
 use hamster_node::config::credentials::Credentials;
 use hamster_node::data_dir::files;
@@ -16,7 +16,6 @@ use hamster_node::text::counted;
 use s3::http::time::iso8601_string;
 use s3::iam::policy::{Holder, Policy};
 use serde::Serialize;
-use sha2::{Digest, Sha256};
 
 use super::key;
 use crate::cli::Out;
@@ -192,8 +191,10 @@ impl KeyImporter<'_> {
 
     fn import(&self, Account { id, parent, plan }: Account) -> AccountReport {
         let earlier_key = self.key_with_id(&id);
-        let name =
-            earlier_key.map_or_else(|| key_name(&id, parent.as_deref()), |key| key.name.clone());
+        let name = earlier_key.map_or_else(
+            || key_name_for_minio(&id, parent.as_deref()),
+            |key| key.name.clone(),
+        );
         let mut report = AccountReport {
             access_key_id: id.clone(),
             parent,
@@ -319,18 +320,6 @@ fn validate(id: &str, plan: &PlannedKey) -> Result<()> {
         })?;
     }
     Ok(())
-}
-
-/// Returns the name of an account's key, which is the same in every run. That of a service account begins with its parent's, so
-/// that `key list` shows all keys of a person together.
-fn key_name(id: &str, parent: Option<&str>) -> String {
-    let digest = hex::encode(&Sha256::digest(id)[..6]);
-    let candidates = match parent.map(|parent| key_name(parent, None)) {
-        Some(parent) => vec![format!("{parent}+{id}"), format!("{parent}+{digest}")],
-        None => vec![id.to_owned()],
-    };
-    let valid_name = candidates.into_iter().find(|name| is_valid_key_name(name));
-    valid_name.unwrap_or_else(|| format!("minio-{digest}"))
 }
 
 fn is_as_planned(key: &KeyReport, plan: &PlannedKey) -> bool {

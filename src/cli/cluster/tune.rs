@@ -39,6 +39,10 @@ pub struct Flags {
     #[arg(long, value_name = "ORIGIN|off", value_delimiter = ',')]
     #[allow(rustdoc::bare_urls)]
     default_cors: Vec<String>,
+    /// Behave as MinIO does where its clients depend on that, and serve the `mc admin` commands of
+    /// init containers [default: off]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    minio_compat: Option<bool>,
     /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
@@ -83,6 +87,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         default_cors: flags.default_cors.clone(),
         change_log_limit: flags.change_log_limit,
         signature_v2: flags.signature_v2,
+        minio_compat: flags.minio_compat,
         trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
@@ -103,6 +108,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     }
     if !flags.default_cors.is_empty() && flags.default_cors.join(",") != origins {
         return Err(ignored_by_node("--default-cors"));
+    }
+    if flags.minio_compat == Some(!settings.minio_compat) {
+        return Err(ignored_by_node("--minio-compat"));
     }
     if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
         return Err(ignored_by_node("--change-log-limit"));
@@ -130,6 +138,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             if settings.default_acls { "on" } else { "off" }
         ),
         format!("default-cors {origins}"),
+        format!(
+            "minio-compat {}",
+            if settings.minio_compat { "on" } else { "off" }
+        ),
         format!("change-log-limit {}", settings.change_log_limit),
         format!(
             "signature-v2 {}",

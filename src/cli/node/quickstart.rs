@@ -42,6 +42,9 @@ pub struct Flags {
     /// Set the cluster's default CORS rule, as `hamster tune --default-cors` does; repeatable
     #[arg(long, value_name = "ORIGIN|off")]
     default_cors: Vec<String>,
+    /// Turn MinIO compatibility on, as `hamster tune --minio-compat on` does
+    #[arg(long)]
+    minio_compat: bool,
     #[command(flatten)]
     serve: serve::Flags,
     #[command(flatten)]
@@ -128,6 +131,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     launch.opens_s3_late = true;
     launch.default_cors = default_cors;
     launch.set_up = at_start::spawn(declarations, data.path())?;
+    launch.enables_minio_compat = flags.minio_compat;
     super::run(config, data, credentials, launch)
 }
 

@@ -365,6 +365,12 @@ impl<'a> Bucket<'a> {
         if self.source_kind == ServerKind::Minio && options.prefix.is_empty() {
             self.report_beyond_s3(source_key_hashes.len() as u64);
         }
+        if self.source_kind == ServerKind::Minio {
+            self.importer.note_once(
+                "applications that were written for MinIO may depend on its differences from AWS: unless \
+                 you have done so, run `hamster tune --minio-compat on`",
+            );
+        }
         if source_key_hashes.is_empty() && !options.prefix.is_empty() {
             self.importer.send(Event::Note(format!(
                 "no key of {} begins with {}",

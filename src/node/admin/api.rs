@@ -26,10 +26,14 @@ pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
-    PreviousPair, RotateRequest, is_valid_name as is_valid_key_name,
+    PreviousPair, RotateRequest, is_valid_name as is_valid_key_name, key_name_for_minio,
 };
 pub use super::level::{Caller, Level, Requirement};
 pub use super::locate::{BlobLocation, LocateRequest, Location, ShardLocation};
+pub use super::minio::{
+    MinioAttachReport, MinioAttachRequest, MinioPolicyRequest, MinioServiceAccountRequest,
+    MinioUserRequest,
+};
 pub use super::progress::{JobAction, JobRequest, NodeScrub, Progress, ProgressState, ScrubReport};
 pub use super::quota::{QuotaRequest, UsagePage, UsageReport, UsageRequest};
 pub use super::recovery::{ConfirmRequest, Confirmed, Deletion, DeletionRequest};
@@ -46,7 +50,7 @@ pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
     Admin, backup, buckets, ca, can_stop, damaged, drives, encryption, failure, keys, locate,
-    progress, quota, recovery, settings, status, targets, token, topology, trace,
+    minio, progress, quota, recovery, settings, status, targets, token, topology, trace,
 };
 pub use crate::changes::targets::{
     KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
@@ -350,6 +354,16 @@ operations! {
     ReconcileKey = 105: DeclaredKey => Differences, TIMEOUT, keys::reconcile::reconcile, Operate;
     /// Adds or changes a target, unless it is as declared already.
     ReconcileTarget = 107: DeclaredTarget => Differences, TIMEOUT, targets::reconcile, Operate;
+    /// Creates a user of `mc admin`, or sets its secret.
+    PutMinioUser = 109: MinioUserRequest => Empty, TIMEOUT, minio::put_user, Operate;
+    /// Creates a key with the rights of a user of `mc admin`.
+    AddMinioServiceAccount = 111: MinioServiceAccountRequest => Empty, TIMEOUT,
+        minio::add_service_account, Operate;
+    /// Creates, replaces or removes a named policy, and updates the keys that have it.
+    ChangeMinioPolicy = 113: MinioPolicyRequest => Empty, TIMEOUT, minio::change_policy, Operate;
+    /// Gives named policies to a user of `mc admin`, or takes them away.
+    AttachMinioPolicies = 115: MinioAttachRequest => MinioAttachReport, TIMEOUT,
+        minio::attach, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -391,6 +405,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
     admin.metadata.abandon_commands().await;
     let command = match O::KIND {
         CreateKey::KIND | UpdateKey::KIND | RotateAccessKey::KIND | RevokeKey::KIND => "key list",
+        PutMinioUser::KIND..=AttachMinioPolicies::KIND => "key list",
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
         ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",

@@ -20,6 +20,7 @@ mod join;
 mod keys;
 mod level;
 mod locate;
+pub(crate) mod minio;
 mod parts;
 mod peers;
 mod progress;

@@ -78,6 +78,9 @@ pub struct TuneRequest {
     /// Whether S3 requests may be signed with Signature Version 2.
     #[prost(bool, optional, tag = "15")]
     pub signature_v2: Option<bool>,
+    /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
+    #[prost(bool, optional, tag = "16")]
+    pub minio_compat: Option<bool>,
 }
 
 impl TuneRequest {
@@ -138,6 +141,9 @@ pub struct Settings {
     /// Whether S3 requests may be signed with Signature Version 2; absent if the node lacks this setting.
     #[prost(bool, optional, tag = "11")]
     pub signature_v2: Option<bool>,
+    /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
+    #[prost(bool, tag = "12")]
+    pub minio_compat: bool,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -233,6 +239,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         default_cors: origins,
         change_log_limit,
         signature_v2,
+        minio_compat,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -273,10 +280,15 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         default_cors,
         change_log_limit,
         refuses_signature_v2: signature_v2.map(|is_on| !is_on),
+        is_minio_compatible: minio_compat,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
         admin.change_settings(change).await?;
+    }
+    if minio_compat.is_some() {
+        // A request reads this setting before its read barrier.
+        admin.metadata.wait_for_cores().await?;
     }
     let labels = match node {
         Some(text) => Some(labels_of(admin.member(&text)?)),
@@ -294,6 +306,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         default_cors: default_cors::origins(settings.default_cors.as_ref()),
         change_log_limit: settings.change_log_limit(),
         signature_v2: Some(!settings.refuses_signature_v2),
+        minio_compat: settings.is_minio_compatible,
         node: labels,
     })
 }

@@ -168,3 +168,29 @@ pub(super) const GATES: &[Gate] = &[
         ..Gate::by("s3:PutBucketCORS", Target::Bucket, &["s3:PutBucketCors"])
     },
 ];
+
+/// MinIO's actions that decide none of Hamster's.
+const WITHOUT_GATE: [&str; 11] = [
+    "s3:ForceDeleteBucket",
+    "s3:GetObjectVersionForReplication",
+    "s3:HeadBucket",
+    "s3:ListenBucketNotification",
+    "s3:ListenNotification",
+    "s3:PutObjectFanOut",
+    "s3:ReplicateDelete",
+    "s3:ReplicateObject",
+    "s3:ReplicateTags",
+    "s3:ResetBucketReplicationState",
+    "s3:RestoreObject",
+];
+
+/// Returns the actions of S3 that a policy of MinIO can name. Some come more than once.
+pub(super) fn all() -> impl Iterator<Item = &'static str> {
+    let mut names = WITHOUT_GATE.to_vec();
+    for gate in GATES.iter().chain(&IMPLIED_BY_READING) {
+        names.push(gate.action);
+        names.extend(gate.minio_actions());
+        names.extend(gate.also_denied_by);
+    }
+    names.into_iter()
+}

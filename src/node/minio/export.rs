@@ -293,7 +293,7 @@ fn root_rights(name: &str) -> Result<UserRights, String> {
 }
 
 /// Parses a time of expiry. MinIO writes the year 1 or the start of 1970 for none.
-fn expiry_ms(text: Option<&str>) -> Result<Option<u64>, String> {
+pub(crate) fn expiry_ms(text: Option<&str>) -> Result<Option<u64>, String> {
     let Some(text) = text else {
         return Ok(None);
     };

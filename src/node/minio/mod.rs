@@ -7,6 +7,7 @@
 //! Guarantee: a translation grants nothing that its original does not. A part that cannot be translated is left out of an Allow,
 //! and widens a Deny. Each such part is reported.
 
+pub(crate) mod accounts;
 mod actions;
 mod conditions;
 mod document;

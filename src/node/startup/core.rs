@@ -273,6 +273,7 @@ async fn start_raft(
     let raft_jobs = raft_jobs(&admin);
     spawn(admin.clone().monitor_cluster());
     spawn(admin.clone().record_load());
+    spawn(shared.minio_admin.clone().serve(admin.clone()));
     if let Some(admin_port) = &plan.outside.admin_port {
         let region = &plan.config.settings.region;
         admin_port.serve_calls(admin.clone(), region, shared.has_wrong_credential.clone());
@@ -504,6 +505,7 @@ fn open_s3(
         log: Box::new(log),
         ready: Box::new(move || health.is_ready()),
         check_replica: replica_check(plan, metadata),
+        minio_admin: shared.minio_admin.handler(),
         has_wrong_credential: shared.has_wrong_credential.clone(),
         is_traced: shared.tracer.is_active.clone(),
     };
@@ -516,7 +518,7 @@ fn open_s3(
     Some(service)
 }
 
-/// Has the node set up, stores the default CORS rules and creates the buckets that the node was started with.
+/// Has the node set up, and stores the settings and creates the buckets that it was started with.
 async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &Latch) {
     if let Some(set_up) = &launch.set_up {
         set_up.may_begin.open();
@@ -530,6 +532,20 @@ async fn commit_initial_state(metadata: &Metadata, launch: &Launch, shutdown: &L
             ..ChangeSettings::default()
         }));
         commit_or_exit(metadata, change, "set --default-cors", shutdown).await;
+    }
+    if launch.enables_minio_compat && !metadata.settings().is_minio_compatible {
+        let change = CommandKind::ChangeSettings(Box::new(ChangeSettings {
+            is_minio_compatible: Some(true),
+            ..ChangeSettings::default()
+        }));
+        if change.generation() <= metadata.generation() {
+            commit_or_exit(metadata, change, "set --minio-compat", shutdown).await;
+        } else {
+            tracing::warn!(
+                "cannot set --minio-compat before all nodes are upgraded: run `hamster tune \
+                 --minio-compat on` afterwards"
+            );
+        }
     }
     for name in &launch.buckets {
         let create = CommandKind::CreateBucket(CreateBucket {

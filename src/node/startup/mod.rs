@@ -137,6 +137,8 @@ pub struct Launch {
     pub default_cors: Option<raft::state::record::Cors>,
     /// Work that must be done before the node serves.
     pub set_up: Option<SetUp>,
+    /// Whether to turn MinIO compatibility on before the node serves.
+    pub enables_minio_compat: bool,
     /// Whether the S3 port stays closed until the node serves, even if it has health checks.
     pub opens_s3_late: bool,
     /// Called once, when the node serves on all of its ports.
@@ -160,6 +162,7 @@ impl Launch {
             buckets: Vec::new(),
             default_cors: None,
             set_up: None,
+            enables_minio_compat: false,
             opens_s3_late: false,
             ready: Mutex::new(Some(ready)),
         }
@@ -222,6 +225,8 @@ pub struct NodeContext {
     pub throttle: Arc<s3::accept::Throttle>,
     /// Collects requests for traces.
     pub tracer: Arc<Tracer>,
+    /// Carries the requests of `mc admin` to core 0.
+    pub(crate) minio_admin: crate::admin::minio::server::Queue,
     /// The number of cores that have opened their segments, and of the index entries that they found.
     opened: AtomicUsize,
     index_entries: AtomicUsize,
@@ -302,6 +307,7 @@ impl NodeContext {
             has_wrong_credential: Arc::default(),
             throttle: Arc::default(),
             tracer: Arc::default(),
+            minio_admin: Default::default(),
             opened: AtomicUsize::new(0),
             index_entries: AtomicUsize::new(0),
             serving: AtomicUsize::new(0),

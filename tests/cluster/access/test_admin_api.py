@@ -116,6 +116,10 @@ OPERATE = [
             "delete-bucket",
             "reconcile-key",
             "reconcile-target",
+            "put-minio-user",
+            "add-minio-service-account",
+            "change-minio-policy",
+            "attach-minio-policies",
         )
     ),
     ("tune", {"change_log_limit": 2000}),

@@ -9,6 +9,7 @@ import io
 import json
 import os
 import random
+import subprocess
 
 import boto3
 import botocore
@@ -20,7 +21,7 @@ from botocore.exceptions import ClientError
 from support.clients.access import caller, fetch, outcome, policy, statement
 from support.clients.wire import RawClient
 from support.nodes.lab import BUCKET, MIB, until
-from support.services.minio import mc, needs_mc, run_import, start_minio
+from support.services.minio import mc, needs_mc, run_import, start_import, start_minio
 
 SECRET = "a secret with spaces "
 BUCKETS = ("box", "box2", "public")
@@ -324,6 +325,13 @@ def test_mc_admin_is_told_the_command_of_hamster(lab, tmp_path):
         ("policy attach store readwrite --user ann", "hamster key update"),
     ]:
         assert advice in mc(node, tmp_path, "admin", *words.split(), check=False)
+
+
+def test_an_import_from_minio_mentions_the_compatibility_setting_once(minio, lab):
+    for bucket in ("first", "second"):
+        minio.boto3().create_bucket(Bucket=bucket)
+    process = start_import(minio, lab.add(), stderr=subprocess.PIPE)
+    assert process.communicate(timeout=400)[1].count("`hamster tune --minio-compat on`") == 1
 
 
 def test_hidden_objects_are_reported_and_their_copies_are_kept(minio, lab):

@@ -145,6 +145,7 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
         Some(
             CommandKind::Noop(_)
+            | CommandKind::ChangeMinioPolicy(_)
             | CommandKind::ChangeSettings(_)
             | CommandKind::SaveScrub(_)
             | CommandKind::RecordKeyUse(_)

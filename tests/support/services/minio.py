@@ -42,13 +42,13 @@ def start_minio(*flags, **variables):
     return server
 
 
-def mc(server, folder, *words, check=True):
+def mc(server, folder, *words, check=True, **variables):
     """Runs MinIO's client in `folder`, with the alias `store` for `server`. Returns its output."""
     alias = server.endpoint.replace("//", f"//{server.access_key}:{server.secret_key}@")
     done = subprocess.run(
         ["mc", "--config-dir", "config", *words],
         cwd=folder,
-        env=clean_env(MC_HOST_store=alias),
+        env=clean_env(MC_HOST_store=alias, **variables),
         capture_output=True,
         text=True,
         timeout=60,

@@ -11,7 +11,7 @@ use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
 use crate::state::record::{
-    BucketLock, BucketRecord, Ownership, PartRecord, PlainSetting, Record, Versioning,
+    BucketLock, BucketRecord, PartRecord, PlainSetting, Record, Versioning,
 };
 use crate::{Error, Result};
 
@@ -38,11 +38,7 @@ impl<R: Reader> Transaction<'_, R> {
             ownership,
             grants,
         } = command;
-        let default = if read::settings(&self.rows)?.acls_by_default {
-            Ownership::BucketOwnerPreferred
-        } else {
-            Ownership::BucketOwnerEnforced
-        };
+        let default = read::settings(&self.rows)?.default_ownership();
         let ownership = ownership.unwrap_or(default.into());
         let versioning = if object_lock {
             Versioning::Enabled

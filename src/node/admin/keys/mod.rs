@@ -18,6 +18,7 @@ use s3::http::time::{LAST_SECOND, iso8601_string};
 use s3::iam::policy::{Holder, Policy};
 use s3::iam::principal::{ROOT_NAME, bucket_and_prefix, key_arn, shorthand_policy};
 use s3::name::BucketName;
+use sha2::{Digest, Sha256};
 pub use types::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
     PreviousPair, RotateRequest,
@@ -61,7 +62,7 @@ impl KeyState {
     }
 }
 
-fn invalid(why: impl Into<String>) -> RpcError {
+pub(super) fn invalid(why: impl Into<String>) -> RpcError {
     ErrorCode::InvalidRequest.with(why)
 }
 
@@ -96,7 +97,7 @@ fn trusted_time(admin: &Admin) -> RpcResult<u64> {
 }
 
 /// Waits until this node knows every key change that has been acknowledged.
-async fn catch_up(admin: &Admin) -> RpcResult<()> {
+pub(super) async fn catch_up(admin: &Admin) -> RpcResult<()> {
     admin.wait_for_start().await?;
     Ok(admin.metadata.read_barrier().await?)
 }
@@ -173,7 +174,7 @@ fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) 
     report
 }
 
-async fn commit(
+pub(super) async fn commit(
     admin: &Admin,
     name: &str,
     old: Option<&KeyRecord>,
@@ -213,7 +214,7 @@ async fn commit(
     Err(ErrorCode::FailedPrecondition.with(message))
 }
 
-async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
+pub(super) async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
     let root = admin.secrets.roots.agreed().await?.ok_or_else(|| {
         ErrorCode::FailedPrecondition.with(
             "this node lacks the cluster's root credential, which encrypts the secret: run \
@@ -241,7 +242,11 @@ async fn encrypt_pair(admin: &Admin, pair: &Credentials) -> RpcResult<KeyPair> {
 }
 
 /// Validates the given parts of a request, and puts them into a key.
-async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) -> RpcResult<()> {
+pub(super) async fn apply_request(
+    admin: &Admin,
+    request: KeyRequest,
+    key: &mut KeyRecord,
+) -> RpcResult<()> {
     if let Some(permissions) = request.permissions {
         permissions.check().map_err(invalid)?;
         let has_prefix = permissions.entries().any(|entry| entry.contains('/'));
@@ -251,6 +256,8 @@ async fn apply_request(admin: &Admin, request: KeyRequest, key: &mut KeyRecord) 
             ));
         }
         permissions.store_in(key);
+        // Otherwise the next `mc admin policy create` would bring the earlier permissions back.
+        key.minio = None;
     }
     if let Some(ms) = request.expires_ms {
         if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
@@ -401,7 +408,19 @@ impl KeyRequest {
     }
 }
 
-fn import_pair(pair: Pair) -> RpcResult<Credentials> {
+/// Returns the name of the key for an account of MinIO, which is the same in every run. That of a service account begins
+/// with its parent's, so that `key list` shows all keys of a person together.
+pub fn key_name_for_minio(id: &str, parent: Option<&str>) -> String {
+    let digest = hex::encode(&Sha256::digest(id)[..6]);
+    let candidates = match parent.map(|parent| key_name_for_minio(parent, None)) {
+        Some(parent) => vec![format!("{parent}+{id}"), format!("{parent}+{digest}")],
+        None => vec![id.to_owned()],
+    };
+    let valid_name = candidates.into_iter().find(|name| is_valid_name(name));
+    valid_name.unwrap_or_else(|| format!("minio-{digest}"))
+}
+
+pub(super) fn import_pair(pair: Pair) -> RpcResult<Credentials> {
     Credentials::new(&pair.access_key_id, pair.secret_access_key.into()).map_err(|_| {
         invalid(
             "cannot import the credentials: the access key id must have 3 to 128 characters (letters, \
