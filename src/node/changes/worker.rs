@@ -57,11 +57,32 @@ impl Condition {
     }
 }
 
-/// The versions whose rows have yet to be written or deleted.
+/// A change of the row of a version that was set aside.
+enum RowChange {
+    Write(DeferredRecord),
+    Delete(DeferredRecord),
+}
+
+/// The rows that one command writes and deletes.
 #[derive(Default)]
-struct Unsaved {
+struct RowBatch {
     deferred: Vec<DeferredRecord>,
     resolved: Vec<DeferredRecord>,
+}
+
+/// Divides changes among commands, in their order. A version that changes its state gets its new row before it loses the old
+/// one, and would count as replicated if it had neither.
+fn batches(changes: Vec<RowChange>) -> Vec<RowBatch> {
+    let mut batches = Vec::new();
+    batches.resize_with(changes.len().div_ceil(DEFERRED_PER_SAVE), RowBatch::default);
+    for (index, change) in changes.into_iter().enumerate() {
+        let batch = &mut batches[index / DEFERRED_PER_SAVE];
+        match change {
+            RowChange::Write(record) => batch.deferred.push(record),
+            RowChange::Delete(record) => batch.resolved.push(record),
+        }
+    }
+    batches
 }
 
 /// This node's work on one consumer.
@@ -74,7 +95,7 @@ pub(super) struct Worker {
     /// The replication rule when the consumer was claimed; `None` for notifications.
     pub(super) rule: Option<ReplicationRule>,
     progress: RefCell<ConsumerProgress>,
-    unsaved: RefCell<Unsaved>,
+    unsaved: RefCell<Vec<RowChange>>,
     /// The keys whose rows have changes that are not saved, each with the number of its last change.
     unsaved_keys: RefCell<BTreeMap<String, u64>>,
     /// The number of changes of `progress` and `unsaved`, and how many of them are saved.
@@ -206,13 +227,13 @@ impl Worker {
     /// Sets a version aside. It is saved no later than any progress that is made afterwards.
     pub(super) fn defer(&self, version: DeferredRecord) {
         self.note_row_change(&version.key);
-        self.unsaved.borrow_mut().deferred.push(version);
+        self.unsaved.borrow_mut().push(RowChange::Write(version));
     }
 
     /// Deletes the row of a version that was set aside.
     pub(super) fn resolve(&self, version: DeferredRecord) {
         self.note_row_change(&version.key);
-        self.unsaved.borrow_mut().resolved.push(version);
+        self.unsaved.borrow_mut().push(RowChange::Delete(version));
     }
 
     fn note_row_change(&self, key: &str) {
@@ -229,10 +250,7 @@ impl Worker {
 
     /// Waits while too many versions are unsaved.
     pub(super) async fn wait_for_room(&self) {
-        let has_room = || {
-            let unsaved = self.unsaved.borrow();
-            unsaved.deferred.len() + unsaved.resolved.len() < UNSAVED_MAX
-        };
+        let has_room = || self.unsaved.borrow().len() < UNSAVED_MAX;
         self.saving.wait_until(has_room).await;
     }
 
@@ -318,26 +336,19 @@ impl Worker {
     async fn save(&self) -> Result<(), Stop> {
         let changes = self.changes.get();
         let progress = self.progress.borrow().clone();
-        let Unsaved {
-            mut deferred,
-            mut resolved,
-        } = self.unsaved.take();
+        let mut batches = batches(self.unsaved.take());
+        let last = batches.pop().unwrap_or_default();
         // The cursor may pass a version only with its row or after it, so the earlier commands repeat the stored progress.
-        while deferred.len() + resolved.len() > DEFERRED_PER_SAVE {
+        for batch in batches {
             engine::reach!("save-in-several-commands");
             let (stored, _) = self.read(0, 0).await?;
-            let resolved: Vec<_> = resolved
-                .drain(..resolved.len().min(DEFERRED_PER_SAVE))
-                .collect();
-            let count = deferred.len().min(DEFERRED_PER_SAVE - resolved.len());
             let earlier = ConsumerProgress {
                 deferred_since_ms: progress.deferred_since_ms,
                 ..stored.progress
             };
-            self.commit(earlier, deferred.drain(..count).collect(), resolved)
-                .await?;
+            self.commit(earlier, batch).await?;
         }
-        self.commit(progress, deferred, resolved).await?;
+        self.commit(progress, last).await?;
         self.saved_changes.set(changes);
         self.unsaved_keys
             .borrow_mut()
@@ -349,8 +360,7 @@ impl Worker {
     async fn commit(
         &self,
         progress: ConsumerProgress,
-        deferred: Vec<DeferredRecord>,
-        resolved: Vec<DeferredRecord>,
+        RowBatch { deferred, resolved }: RowBatch,
     ) -> Result<(), Stop> {
         let command = CommandKind::SaveConsumer(Box::new(SaveConsumer {
             id: self.id,
@@ -367,5 +377,34 @@ impl Worker {
                 self.bucket
             ))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a large save deleted all old rows first, and lifecycle expired a failed version before it had its new row.
+    #[test]
+    fn no_command_deletes_a_row_whose_replacement_is_not_written_yet() {
+        let count = 2 * DEFERRED_PER_SAVE + 1;
+        let mut changes = Vec::new();
+        for sequence in 0..count as u64 {
+            let record = DeferredRecord {
+                sequence,
+                ..DeferredRecord::default()
+            };
+            changes.push(RowChange::Write(record.clone()));
+            changes.push(RowChange::Delete(record));
+        }
+        let mut written = Vec::new();
+        let mut deleted = 0;
+        for RowBatch { deferred, resolved } in batches(changes) {
+            assert!(deferred.len() + resolved.len() <= DEFERRED_PER_SAVE);
+            written.extend(deferred);
+            assert!(resolved.iter().all(|record| written.contains(record)));
+            deleted += resolved.len();
+        }
+        assert_eq!((written.len(), deleted), (count, count));
     }
 }
