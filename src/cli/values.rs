@@ -62,6 +62,14 @@ pub fn parse_switch(text: &str) -> Result<bool, &'static str> {
     }
 }
 
+/// Parses `on` or `off`, for a setting whose default is on.
+pub fn parse_switch_on_by_default(text: &str) -> Result<bool, &'static str> {
+    if text == "default" {
+        return Ok(true);
+    }
+    parse_switch(text)
+}
+
 /// Parses the name of a bucket.
 pub fn parse_bucket(name: &str) -> Result<String, &'static str> {
     let valid = s3::name::BucketName::parse(name).map(|_| name.to_owned());

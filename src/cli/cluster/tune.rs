@@ -9,7 +9,10 @@ use hamster_node::text::{bytes, duration};
 
 use crate::cli::Out;
 use crate::cli::remote::Remote;
-use crate::cli::values::{count_or, parse_period_ms, parse_rate_or_default, parse_switch, size_or};
+use crate::cli::values::{
+    count_or, parse_period_ms, parse_rate_or_default, parse_switch, parse_switch_on_by_default,
+    size_or,
+};
 
 /// The flags of `tune`.
 #[derive(clap::Args)]
@@ -47,7 +50,7 @@ pub struct Flags {
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
     /// Accept Signature Version 2 in headers, presigned URLs and forms [default: on]
-    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
     signature_v2: Option<bool>,
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
