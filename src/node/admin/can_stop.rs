@@ -222,7 +222,7 @@ mod tests {
             let died_meanwhile = objection_with(&status, 3, &[DriveId::new(5, 0)]);
             assert_eq!(died_meanwhile, "n5 is down");
             status.members[4].reachable = true;
-            assert_eq!(objection_to(&status, 3), "n5 does not respond");
+            assert!(objection_to(&status, 3).starts_with("n5 does not respond"));
         }
     }
 

@@ -232,8 +232,7 @@ fn a_single_node_is_healthy_and_says_what_it_depends_on() {
     let mut status = cluster(1);
     let health = verdict(&status);
     assert!(
-        health.status() == Severity::Ok
-            && health.checks[0].message.contains("tolerates no failure")
+        health.status() == Severity::Ok && health.checks[0].message.contains("has no redundancy")
     );
     let drives = &mut status.members[0].drives;
     drives.push(drives[0].clone());
