@@ -362,6 +362,7 @@ pub(crate) async fn check_head(ex: &mut Exchange<'_, '_>, operation: Operation) 
     condition::check_list_sizes(ex.head)?;
     if operation.row().action.is_some() {
         ex.authorise().await?;
+        super::minio_keys::authorise_exact_write(ex, operation)?;
     }
     // A preflight has the query of the request that it announces.
     if operation != Operation::PreflightRequest {

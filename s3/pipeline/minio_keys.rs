@@ -8,7 +8,7 @@ use raft::state::record::Bytes16;
 
 use super::Exchange;
 use crate::error::S3Result;
-use crate::http::head::RequestHead;
+use crate::http::head::{Method, RequestHead};
 use crate::minio::Dialect;
 use crate::name::ObjectKey;
 use crate::operation::Operation;
@@ -30,6 +30,24 @@ pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
         Operation::CopyObject | Operation::UploadPartCopy
     ) {
         Box::pin(resolve_copy_source(ex)).await?;
+    }
+    Ok(())
+}
+
+/// Authorises an import or a replica for the key that other clients mean by its own, because its version hides that key from them.
+pub(super) fn authorise_exact_write(ex: &Exchange<'_, '_>, operation: Operation) -> S3Result<()> {
+    let row = operation.row();
+    if ex.access.dialect == Dialect::Minio
+        && !matches!(row.method, Method::Get | Method::Head)
+        && let Some(action) = row.action
+        && let Some(key) = &ex.route.key
+        && key.as_str().starts_with('/')
+        && is_exact_copy(ex.head)
+        && let Some(path) = without_empty_segments(key)
+    {
+        let mut check = ex.check(action);
+        check.key = Some(path.as_str());
+        ex.require(&check)?;
     }
     Ok(())
 }

@@ -45,12 +45,12 @@ pub(crate) async fn add_status(
 
 /// Fails if the request is meant for another bucket of this name. The source itself would answer that it has every version.
 pub(crate) fn check_identity(ex: &Exchange<'_, '_>) -> S3Result<()> {
-    let Some(expected) = ex.head.header_str(crate::BUCKET_IDENTITY_HEADER) else {
+    let Some(expected) = ex.head.header(crate::BUCKET_IDENTITY_HEADER) else {
         return Ok(());
     };
     let bucket = ex.access.bucket.as_ref();
     let identity = bucket.map(|bucket| ex.service.metadata.bucket_identity(&bucket.record));
-    if identity.is_none() || identity != Bytes16::from_hex(expected) {
+    if identity.is_none() || identity != Bytes16::from_hex(&String::from_utf8_lossy(expected)) {
         return Err(Code::ServiceUnavailable.with(
             "The request is meant for another bucket of this name. Check the DNS records and the proxies of the replica.",
         ));
