@@ -7,7 +7,7 @@ use raft::state::command::Selector;
 use raft::state::record::Bytes16;
 
 use super::Exchange;
-use crate::error::S3Result;
+use crate::error::{Code, S3Result};
 use crate::http::head::{Method, RequestHead};
 use crate::minio::Dialect;
 use crate::name::ObjectKey;
@@ -21,9 +21,12 @@ pub(crate) async fn resolve(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
     }
     if let Some(key) = &ex.route.key
         && let Some(path) = as_path(ex, key.as_str())
-        && !Box::pin(is_own_key_stored(ex)).await?
     {
-        ex.route.key = Some(path);
+        if !Box::pin(is_own_key_stored(ex)).await? {
+            ex.route.key = Some(path);
+        } else if ex.route.operation == Operation::DeleteObject {
+            Box::pin(refuse_ambiguous_delete(ex, &path)).await?;
+        }
     }
     if matches!(
         ex.route.operation,
@@ -69,11 +72,24 @@ pub(crate) async fn resolve_listed(
             ex.service.metadata.read_barrier().await?;
             has_passed_barrier = true;
         }
-        if !has_version(ex, ex.bucket()?, &object.key).await? {
+        if has_version(ex, ex.bucket()?, &object.key).await? {
+            refuse_ambiguous_delete(ex, &path).await?;
+        } else {
             object.key = path.into_string();
         }
     }
     Ok(())
+}
+
+/// Fails if an object is stored under `path` too, because a retry of the delete would remove that one.
+async fn refuse_ambiguous_delete(ex: &Exchange<'_, '_>, path: &ObjectKey) -> S3Result<()> {
+    if !has_version(ex, ex.bucket()?, path.as_str()).await? {
+        return Ok(());
+    }
+    Err(Code::AccessDenied.with(
+        "With MinIO compatibility, a key that begins with a slash cannot be deleted while the same key without the slash \
+         exists, because a retry would delete both. Run `hamster tune --minio-compat off` first.",
+    ))
 }
 
 async fn resolve_copy_source(ex: &mut Exchange<'_, '_>) -> S3Result<()> {

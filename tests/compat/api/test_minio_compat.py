@@ -122,9 +122,13 @@ def test_what_was_stored_under_a_leading_slash_stays_reachable(server, s3, bucke
         s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}//a")
         assert [s3.get_object(Bucket=bucket, Key=key)["Body"].read() for key in ("/a", "copy")] == [b"/a"] * 2
         s3.abort_multipart_upload(Bucket=bucket, Key="/open", UploadId=upload)
+        # A retry of these would delete the other object.
+        assert outcome(s3.delete_object, Bucket=bucket, Key="/a") == DENIED
+        assert outcome(s3.delete_objects, Bucket=bucket, Delete={"Objects": [{"Key": "/b"}]}) == DENIED
+        s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "a"}, {"Key": "b"}]})
         s3.delete_object(Bucket=bucket, Key="/a")
         s3.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "/b"}]})
-        assert keys(s3, bucket) == ["a", "b", "copy"]
+        assert keys(s3, bucket) == ["copy"]
 
 
 def test_an_import_keeps_a_leading_slash(server, s3, raw, bucket):
