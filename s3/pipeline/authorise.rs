@@ -416,7 +416,7 @@ impl Exchange<'_, '_> {
     }
 
     /// Whether the caller could be allowed to delete any object or version of the request's bucket.
-    pub(crate) fn may_delete_some_object(&self) -> bool {
+    fn may_delete_some_object(&self) -> bool {
         [Action::DELETE_OBJECT, Action::DELETE_OBJECT_VERSION]
             .into_iter()
             .any(|action| self.may_act_on_some_object(action))

@@ -49,7 +49,7 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let list_query = request.query(bucket, &marker);
     let page = if has_metadata {
         let mut page = metadata.list_objects_with_records(list_query).await?;
-        Box::pin(prepare_objects(ex, &mut page)).await?;
+        Box::pin(prepare_objects(ex, &mut page)).await;
         page
     } else {
         metadata.list_objects(list_query).await?

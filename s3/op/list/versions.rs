@@ -38,7 +38,7 @@ pub(crate) async fn list(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .list_versions(request.query(bucket, &key_marker), after_version)
         .await?;
     if has_metadata {
-        Box::pin(prepare_versions(ex, &mut page)).await?;
+        Box::pin(prepare_versions(ex, &mut page)).await;
     }
     request.check_next_marker(page.next.as_ref().map(|(key, _)| key.as_str()))?;
     let markers = (

@@ -46,7 +46,7 @@ def test_headers_and_tags_are_listed_as_by_minio(user, s3, raw, bucket, kind):
 
 
 @LISTINGS
-def test_a_page_with_tags_that_the_caller_may_not_read_is_refused(server, s3, bucket, kind):
+def test_tags_that_the_caller_may_not_read_are_left_out(server, s3, bucket, kind):
     is_secret = {"StringEquals": {"s3:ExistingObjectTag/class": "secret"}}
     caller = lister(
         server,
@@ -57,31 +57,25 @@ def test_a_page_with_tags_that_the_caller_may_not_read_is_refused(server, s3, bu
     for key in ("open", "other", "secret"):
         s3.put_object(Bucket=bucket, Key=key, Tagging=f"class={key}")
     s3.put_object(Bucket=bucket, Key="untagged")
-    assert entries(listing(caller, bucket, kind, ("prefix", "open"))) == [("open", {}, "class=open")]
-    assert entries(listing(caller, bucket, kind, ("prefix", "untagged"))) == [("untagged", {}, None)]
-    for prefix in ("other", "secret", ""):
-        reply = listing(caller, bucket, kind, ("prefix", prefix))
-        assert reply.status == 403 and "s3:GetObjectTagging" in reply.message, reply
+    assert [tags for _, _, tags in entries(listing(caller, bucket, kind))] == ["class=open", None, None, None]
 
 
 @LISTINGS
-def test_unreadable_metadata_is_left_out_unless_the_caller_may_delete(server, s3, bucket, kind):
+def test_unreadable_metadata_is_left_out(server, s3, bucket, kind):
     for key in ("closed", "open"):
         s3.put_object(Bucket=bucket, Key=key, Metadata={"keep": "yes"})
     reads = statement("GetObject", f"{bucket}/open")
     listed = entries(listing(lister(server, bucket, reads), bucket, kind))
     assert [headers.get("X-Amz-Meta-Keep") for _, headers, _ in listed] == [None, "yes"]
-    deleter = lister(server, bucket, reads, statement("DeleteObject", f"{bucket}/*"))
-    assert listing(deleter, bucket, kind).status == 403
 
 
 def test_an_older_version_needs_the_rights_for_versions(server, s3, bucket):
     s3.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     s3.put_object(Bucket=bucket, Key="k", Tagging="age=old")
     s3.delete_object(Bucket=bucket, Key="k")
-    for action, status in (("GetObjectTagging", 403), ("GetObjectVersionTagging", 200)):
+    for action, tags in (("GetObjectTagging", None), ("GetObjectVersionTagging", "age=old")):
         caller = lister(server, bucket, statement(action, f"{bucket}/*"))
-        assert listing(caller, bucket, ("versions", "")).status == status
+        assert entries(listing(caller, bucket, ("versions", ""))) == [("k", {}, tags)]
 
 
 def test_a_page_of_long_headers_ends_early_and_the_next_continues_it(user, s3, bucket):
