@@ -36,6 +36,12 @@ pub struct MinioAccount {
     /// The policy that limits a service account, in MinIO's JSON.
     #[prost(string, optional, tag = "3")]
     pub limit: Option<String>,
+    /// For a service account, the name of its user's key; empty if that user is root. An access key id can change hands.
+    #[prost(string, tag = "4")]
+    pub parent_key: String,
+    /// When that key was created, milliseconds since 1970. A later key of the same name is another user.
+    #[prost(uint64, tag = "5")]
+    pub parent_created_ms: u64,
 }
 
 /// Creates, replaces or deletes one of the [`MinioPolicies`].

@@ -417,6 +417,7 @@ fn minio_compatibility_has_frozen_bytes_and_needs_generation_9() {
             policies: vec!["a".into()],
             parent: Some("b".into()),
             limit: Some("c".into()),
+            ..Default::default()
         }),
         ..Default::default()
     };

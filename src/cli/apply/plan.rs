@@ -76,7 +76,8 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
     for (name, (place, bucket)) in &buckets {
         buckets::plan_policy(&mut plan, place, name, bucket, state)?;
     }
-    for name in state.keys.keys() {
+    // A service account's name begins with its user's, and revoking the user first would take it along.
+    for name in state.keys.keys().rev() {
         if !plan.keys.contains_key(name) {
             plan.revoke(name);
         }

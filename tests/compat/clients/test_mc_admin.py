@@ -122,6 +122,21 @@ def test_users_and_service_accounts_follow_their_policies(either):
     assert len(admin.rights(made["accessKey"], made["secretKey"])) == 4
 
 
+def test_a_service_account_follows_its_user_through_a_rotation_and_ends_with_it(admin, node):
+    """Regression: it belonged to whoever had the access key id, and got the rights of a later user of that name."""
+    admin("user add store app app-secret")
+    admin("user svcacct add store app --access-key child --secret-key child-secret")
+    admin.create_policy("own", statement("*", "one/*"))
+    admin("policy attach store own --user app")
+    node.cli("key", "rotate", "app", "--data-dir", node.data_dir)
+    admin.create_policy("own", statement("GetObject", "two/*"))
+    assert admin.rights("child", "child-secret") == {"get two"}
+    node.cli("key", "revoke", "app", "--data-dir", node.data_dir)
+    admin("user add store app other-secret")
+    admin("policy attach store readwrite --user app")
+    assert admin.rights("child", "child-secret") == set()
+
+
 def test_a_policy_that_would_allow_more_than_it_seems_to_is_refused(either):
     for wrong in (
         {"Effect": "Allow", "Action": "s3:GetObject"},

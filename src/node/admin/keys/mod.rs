@@ -566,7 +566,13 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
 /// that is needed.
 pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResult<KeyName> {
     catch_up(admin).await?;
-    find_key(admin, &name)?;
+    let user = find_key(admin, &name)?;
+    // They go first, so that repeating an interrupted command still finds them.
+    for key in admin.metadata.keys().all() {
+        if super::minio::belongs_to(&key, &user) {
+            commit(admin, &key.name, None, None).await?;
+        }
+    }
     commit(admin, &name, None, None).await?;
     Ok(KeyName { name })
 }

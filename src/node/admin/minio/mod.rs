@@ -110,6 +110,13 @@ fn parent_of(key: &KeyRecord) -> Option<&str> {
     key.minio.as_ref()?.parent.as_deref()
 }
 
+/// Whether a key is a service account of this user.
+pub(super) fn belongs_to(key: &KeyRecord, user: &KeyRecord) -> bool {
+    key.minio.as_ref().is_some_and(|account| {
+        account.parent_key == user.name && account.parent_created_ms == user.created_ms
+    })
+}
+
 fn policies_of(user: &KeyRecord) -> &[String] {
     user.minio.as_ref().map_or(&[], |account| &account.policies)
 }
@@ -174,9 +181,11 @@ async fn outdated_keys(
     let table = admin.metadata.keys();
     let mut drafts = Vec::new();
     for key in table.all() {
-        let user = match parent_of(&key) {
-            Some(parent) => table.with_id(parent),
-            None => Some(key.clone()),
+        let user = match &key.minio {
+            Some(account) if account.parent.is_some() => table
+                .named(&account.parent_key)
+                .filter(|user| belongs_to(&key, user)),
+            _ => Some(key.clone()),
         };
         if let Some(user) = user
             && key.minio.is_some()
@@ -248,6 +257,10 @@ pub(super) async fn add_service_account(
         )));
     }
     let mut policies = read_policies(admin).await?;
+    let mut account = MinioAccount {
+        parent: Some(request.user.clone()),
+        ..MinioAccount::default()
+    };
     let attached = if admin.secrets.roots.table().get(&request.user).is_some() {
         // No stored policy changes what the root credentials may do.
         policies = accounts::with_built_in(MinioPolicies::default());
@@ -257,6 +270,8 @@ pub(super) async fn add_service_account(
         if has_own_rights(&user) {
             return Err(managed_elsewhere(&user));
         }
+        account.parent_key.clone_from(&user.name);
+        account.parent_created_ms = user.created_ms;
         policies_of(&user).to_vec()
     };
     let limit = request
@@ -269,9 +284,8 @@ pub(super) async fn add_service_account(
         created_ms: unix_ms(),
         pairs: vec![keys::encrypt_pair(admin, &pair).await?],
         minio: Some(MinioAccount {
-            policies: Vec::new(),
-            parent: Some(request.user.clone()),
             limit: limit.flatten(),
+            ..account
         }),
         ..KeyRecord::default()
     };
