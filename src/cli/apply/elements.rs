@@ -39,6 +39,12 @@ fn write(name: &str, value: &Value, xml: &mut Xml<'_>) -> std::result::Result<()
             }
             xml.close(name);
         }
+        // Leaving out an element of a filter would widen it to the whole bucket.
+        Value::Array(items) if items.is_empty() => {
+            return Err(format!(
+                "{name} is an empty array: give a value, or remove it"
+            ));
+        }
         Value::Array(items) => {
             for item in items {
                 write(name, item, xml)?;

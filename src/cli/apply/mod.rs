@@ -52,6 +52,11 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         return remote.print(out, &contents, &export::text(&contents)?);
     }
     let files = read_files(&flags.files)?;
+    if flags.prune && files.iter().all(|file| file.contents.keys.is_empty()) {
+        return Err(Error::failed(
+            "--prune would revoke every key, because the file declares none: check the file, or use `hamster key revoke`",
+        ));
+    }
     let state = read_state(remote, &files)?;
     let other_keys = if flags.prune {
         OtherKeys::Revoke

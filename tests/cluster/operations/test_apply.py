@@ -154,6 +154,7 @@ BAD_FILES = [
     ("[buckets.b12\n", 1, "]"),
     ("[buckets.b12]\nversions = true", 2, "unknown field `versions`"),
     ('[buckets.b12]\nversioning = "hidden"', 2, "expected a boolean"),
+    ('[buckets.b12]\nlifecycle.Rule = { Status = "Enabled", Filter.Tag = [], Expiration.Days = 1 }', 2, "empty array"),
     ("[buckets.UPPER]", 1, "lowercase"),
     ('[buckets.b12]\nquota-bytes = "lots"', 2, "unit"),
     ('[buckets.b12]\npolicy = "{}"', 2, "policy is not valid"),
@@ -183,6 +184,7 @@ def test_a_bad_file_gets_its_line_and_changes_nothing(lab):
     for text, line, reason in BAD_FILES:
         said = node.refuses("apply", save(f"[buckets.a-good-one]\n{text}\n"))
         assert f"hamster.toml:{line + 1}: " in said and reason in said and "hidden" not in said, (text, said)
+    assert "declares none" in node.refuses("apply", "--prune", save(""))
     assert node.does("apply", "--export") == before
 
 
