@@ -188,6 +188,10 @@ def test_variables_declare_encryption_webhooks_and_public_buckets_beside_a_file(
         until(lambda: hook.handle_request() or len(received) == 2, what="both notifications")
     assert received == {("/plain", None), ("/hidden", "Bearer hidden-token")}
     assert warnings(node) == [] and "hidden" not in node.log() and key not in node.log()
+
+    s3.delete_bucket_policy(Bucket="open")
+    assert node.kill("TERM") == 0
+    assert serving(node).request(9000, "/open/a").status == 403, "a restart has opened the bucket again"
     assert node.kill("TERM") == 0
     assert serving(node).s3().get_object(Bucket="mine", Key="a")["Body"].read() == b"kept"
 

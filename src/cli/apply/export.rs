@@ -60,6 +60,7 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
     let policy = document(BucketSetting::Policy);
     let is_public = policy == Some(public_policy(&report.name).as_str());
     Ok(Bucket {
+        only_if_new: None,
         versioning: document(BucketSetting::Versioning).map(|state| state == VERSIONING_ENABLED),
         object_lock: lock.is_some().then_some(true),
         retention: retention.cloned(),

@@ -32,6 +32,7 @@ pub struct Contents {
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub struct Bucket {
+    pub only_if_new: Option<bool>,
     pub versioning: Option<bool>,
     pub object_lock: Option<bool>,
     pub retention: Option<Table>,

@@ -34,7 +34,10 @@ type Declared<'a, T> = BTreeMap<&'a str, (Place<'a>, &'a T)>;
 pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan> {
     let targets = declared(files, "targets", |contents| &contents.targets)?;
     let keys = declared(files, "keys", |contents| &contents.keys)?;
-    let buckets = declared(files, "buckets", |contents| &contents.buckets)?;
+    let mut buckets = declared(files, "buckets", |contents| &contents.buckets)?;
+    buckets.retain(|name, (_, bucket)| {
+        bucket.only_if_new != Some(true) || !state.buckets.contains_key(*name)
+    });
     let mut plan = Plan::default();
     plan_encryption(&mut plan, files, state)?;
     for (name, target) in &state.targets {
