@@ -1,7 +1,7 @@
 //! `quickstart --apply`: applies files while the node starts.
 //!
 //! A restart must not bring back credentials that the operator has revoked or rotated. So the data directory remembers
-//! which credentials each key was given last, and they are set only if the files have others.
+//! which credentials each key was given last. They are set only if the files have others, and a key is created only once.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use hamster_node::error::{Error, Result};
 use hamster_node::latch::Latch;
 use hamster_node::startup::{SetUp, signals};
 use hamster_node::{fatal, identity};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::file::File;
@@ -25,14 +26,45 @@ use super::steps::{Action, Plan};
 use super::{read_files, read_state};
 use crate::cli::remote::Remote;
 
-/// The file in the data directory with the [`Applied`] credentials, as JSON.
+/// The file in the data directory with the [`Applied`] record, as JSON.
 const APPLIED_FILE: &str = "applied-keys";
 /// How often the files are applied again if the node cannot answer, and the pause before each attempt.
 const RETRIES: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The SHA-256 of the credentials that each key was given, by the key's name.
-type Applied = BTreeMap<String, String>;
+/// What the last successful start has applied.
+#[derive(Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
+struct Applied {
+    /// The digests of the files.
+    files: Vec<String>,
+    /// The SHA-256 of the credentials that each key was given, by the key's name.
+    keys: BTreeMap<String, String>,
+    /// The record was lost with the data directory, so any declared key may have been revoked or rotated.
+    #[serde(skip)]
+    is_lost: bool,
+}
+
+impl Applied {
+    fn read(data_dir: &Path) -> Result<Applied> {
+        let path = data_dir.join(APPLIED_FILE);
+        let Some(json) = files::read_optional(&path, Secrecy::Secret)? else {
+            return Ok(Applied {
+                is_lost: identity::load(data_dir)?.record.lineage != 0,
+                ..Applied::default()
+            });
+        };
+        serde_json::from_slice(&json).map_err(|error| {
+            Error::failed(format!(
+                "{} is damaged ({error}): remove revoked keys from the file of --apply, and delete it",
+                path.display()
+            ))
+        })
+    }
+}
+
+fn digests(files: &[File]) -> Vec<String> {
+    files.iter().map(|file| file.digest.clone()).collect()
+}
 
 /// The files of a node that has not started.
 pub struct Declarations(Vec<File>);
@@ -94,31 +126,38 @@ pub fn spawn(Declarations(files): Declarations, data_dir: &Path) -> Result<Optio
 }
 
 fn apply_patiently(files: &[File], data_dir: &Path) -> Result<()> {
+    let before = Applied::read(data_dir)?;
+    let mut result = apply(files, data_dir, &before);
     for _ in 0..RETRIES {
-        match apply(files, data_dir) {
-            Err(Error::Refused(error)) => tracing::warn!(error, "cannot apply the file yet"),
-            result => return result,
-        }
+        let Err(Error::Refused(error)) = &result else {
+            break;
+        };
+        tracing::warn!(error, "cannot apply the file yet");
         park_timeout(RETRY_DELAY);
+        result = apply(files, data_dir, &before);
     }
-    apply(files, data_dir)
+    match result {
+        // Someone has changed the cluster since, and only a node that serves lets them undo that.
+        Err(Error::Failed(error)) if before.files == digests(files) => {
+            tracing::error!(
+                error,
+                "the file is unchanged, but cannot be applied again, so the node starts without it"
+            );
+            Ok(())
+        }
+        result => result,
+    }
 }
 
-fn apply(files: &[File], data_dir: &Path) -> Result<()> {
+fn apply(files: &[File], data_dir: &Path, before: &Applied) -> Result<()> {
     let remote = Remote::local(data_dir.to_owned());
-    let path = data_dir.join(APPLIED_FILE);
-    let before: Applied = match files::read_optional(&path, Secrecy::Secret)? {
-        None => Applied::new(),
-        Some(json) => serde_json::from_slice(&json).map_err(|error| {
-            Error::failed(format!(
-                "{} is damaged ({error}): remove revoked keys from the file of --apply, and delete it",
-                path.display()
-            ))
-        })?,
-    };
     let state = read_state(&remote, files)?;
     let mut plan = plan(files, &state, OtherKeys::Keep)?;
-    let after = skip_applied_credentials(&mut plan, &state, &before);
+    let after = Applied {
+        files: digests(files),
+        keys: skip_applied_credentials(&mut plan, &state, before),
+        is_lost: false,
+    };
     plan.preview(&remote, &state)?;
     for warning in &plan.warnings {
         tracing::warn!("{warning}");
@@ -127,15 +166,20 @@ fn apply(files: &[File], data_dir: &Path) -> Result<()> {
         step.run(&remote)?;
         tracing::info!("applied: {}", step.summary);
     }
-    if after != before {
+    if after != *before {
+        let path = data_dir.join(APPLIED_FILE);
         files::replace_secret(&path, serde_json::json!(after).to_string().as_bytes())?;
     }
     Ok(())
 }
 
 /// Takes the credentials out of a plan that an earlier start has set. Returns what will have been set after this one.
-fn skip_applied_credentials(plan: &mut Plan, state: &State, before: &Applied) -> Applied {
-    let mut after = before.clone();
+fn skip_applied_credentials(
+    plan: &mut Plan,
+    state: &State,
+    before: &Applied,
+) -> BTreeMap<String, String> {
+    let mut after = before.keys.clone();
     plan.steps.retain_mut(|step| {
         let Action::Key(request) = &mut step.action else {
             return true;
@@ -148,15 +192,19 @@ fn skip_applied_credentials(plan: &mut Plan, state: &State, before: &Applied) ->
             "{} {}",
             pair.access_key_id, pair.secret_access_key
         )));
-        if after.insert(name.clone(), digest.clone()) != Some(digest) {
+        let earlier = after.insert(name.clone(), digest.clone());
+        if earlier.is_none() && !before.is_lost {
             return true;
         }
         let Some(stored) = state.keys.get(name) else {
             plan.warnings.push(format!(
-                "the key {name} stays revoked: remove it from the file, or give it a new secret"
+                "the key {name} stays revoked: remove it from the file, or create it with `hamster apply`"
             ));
             return false;
         };
+        if earlier.is_some_and(|earlier| earlier != digest) {
+            return true;
+        }
         if stored.access_key_id.as_ref() != Some(&pair.access_key_id) {
             plan.warnings.push(format!(
                 "the key {name} keeps the credentials of its rotation: put them into the file"

@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 use toml::Table;
 use toml::de::DeTable;
 
+use sha2::{Digest, Sha256};
+
 use crate::cli::environment::environment;
 
 /// The contents of a file. An absent field leaves its setting as it is, except for the permissions of a key.
@@ -126,6 +128,8 @@ pub struct File {
     path: PathBuf,
     /// The line on which each table and field is first named, by its dotted path.
     lines: BTreeMap<Vec<String>, usize>,
+    /// The SHA-256 of its text, in hexadecimal.
+    pub digest: String,
     pub contents: Contents,
 }
 
@@ -153,6 +157,7 @@ impl File {
         Ok(File {
             path: path.to_owned(),
             lines,
+            digest: hex::encode(Sha256::digest(text.as_bytes())),
             contents: toml::from_str(&text).map_err(invalid)?,
         })
     }

@@ -265,12 +265,37 @@ def test_quickstart_is_ready_only_once_the_file_is_applied(lab):
 
 
 def test_a_restart_does_not_bring_back_revoked_or_rotated_credentials(lab):
-    node = quickstart(lab, save(KEY + f"[buckets.{BUCKET}]\n"))
+    path = save(KEY + f"[buckets.{BUCKET}]\n")
+    node = quickstart(lab, path)
     node.start()
     for action, warning in (("rotate", "keeps the credentials of its rotation"), ("revoke", "stays revoked")):
         node.does("key", action, "app")
         node.restart()
         assert lists(node, "first-secret") == "InvalidAccessKeyId" and warning in node.log()
+    # The secret may have been in use already, through `hamster apply`.
     node.extra_env["APP_SECRET"] = "second-secret"
     node.restart()
-    assert lists(node, "second-secret") == "ok"
+    assert lists(node, "second-secret") == "InvalidAccessKeyId"
+    node.does("apply", path)
+    node.extra_env["APP_SECRET"] = "third-secret"
+    node.restart()
+    assert lists(node, "third-secret") == "ok"
+
+    node.does("key", "revoke", "app")
+    node.kill()
+    node.does("recover", "--force")
+    (node.data_dir / "applied-keys").unlink()
+    node.start()
+    assert lists(node, "third-secret") == "InvalidAccessKeyId"
+
+
+def test_a_conflict_with_an_unchanged_file_does_not_prevent_a_start(lab):
+    path = save("[buckets.site]\npublic = true\n")
+    node = quickstart(lab, path)
+    node.start()
+    node.boto3().put_bucket_policy(Bucket="site", Policy=policy(statement("GetObject", "site/a/*", Principal="*")))
+    node.restart()
+    assert "cannot be applied again" in node.log()
+    node.kill()
+    path.write_text("[buckets.site]\npublic = true\nversioning = true\n")
+    assert "hamster.toml:2: " in node.refusal()
