@@ -143,7 +143,9 @@ def test_each_load_tool_runs_without_a_failed_request(desk):
         requests = administrator.run("hamster metrics | grep ^hamster_requests_total")
         for operation in ("PutObject", "GetObject", "DeleteObject"):
             statuses = set(re.findall(rf'operation="{operation}".*status="(\d+)"', requests))
-            assert statuses and statuses <= {"200", "204", "503"}, requests
+            # s3-benchmark draws the keys that it reads from the number of its reads, and not of its writes.
+            statuses -= {"503", "404"} if operation == "GetObject" else {"503"}
+            assert statuses in ({"200"}, {"204"}), requests
         assert "p99 ms" in administrator.follow("3. Watch the cores")
         administrator.follow("4. Clean up")
         assert client().list_buckets()["Buckets"] == []
