@@ -1,4 +1,4 @@
-"""MinIO's `metadata=true`: a listing gives headers and tags to those who may read them, and misleads nobody."""
+"""MinIO's `metadata=true`: a listing gives headers and tags to those who may read them."""
 
 import xml.etree.ElementTree as ET
 

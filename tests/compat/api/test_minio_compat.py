@@ -6,6 +6,7 @@ import pytest
 import urllib3
 
 from support.clients.access import fetch, new_key, outcome, statement
+from support.clients.wire import RawClient
 
 DENIED = "AccessDenied"
 
@@ -107,7 +108,7 @@ def test_slashes_do_not_get_round_a_policy(server, s3, bucket):
         assert post(user, bucket, "/secret/k") == 403
         # Regression: with such a header, the key was stored as it is, and hid the other from the clients that use a slash.
         for header in ({"x-hamster-bucket": "\xff"}, {"x-amz-hamster-replica": "modified=1700000000000"}):
-            reply = user.raw.request("PUT", f"/{bucket}//secret/k", headers=header)
+            reply = RawClient(user).request("PUT", f"/{bucket}//secret/k", headers=header)
             assert reply.status == 403 and "s3:PutObject" in reply.message, reply
         deleted = client.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "/secret/k"}]})
         assert deleted["Errors"][0]["Code"] == DENIED
