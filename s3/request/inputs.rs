@@ -6,10 +6,10 @@
 //! instead. A name without a row is ignored, as at AWS. [`super::ineffective`] refuses served input
 //! in the wrong form or place.
 
-use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use engine::FixedState;
+use hashbrown::HashMap;
 
 use self::Treatment::{Checked, Harmless, Needs, Refused, Served};
 use super::object_headers::storage_class_named;
