@@ -15,7 +15,6 @@ use crate::iam::access::Object;
 use crate::iam::action::Action;
 use crate::iam::context::ConditionCache;
 use crate::pipeline::Exchange;
-use crate::request::encryption::check_customer_key;
 
 /// A page ends once its objects have this many bytes of headers and tags. Escaping can make them six
 /// times as long, which is as much as a page of the longest keys takes.
@@ -104,8 +103,8 @@ impl<'a, 'r, 'w> Filter<'a, 'r, 'w> {
         };
         let allows = |action| self.ex.decide(&check_of(action)).is_allowed;
         let may_read_tags = version.tags.is_some() && allows(Action::GET_OBJECT_TAGGING);
-        // HeadObject gives the headers of an SSE-C object only to a caller with its key.
-        let may_read = allows(Action::GET_OBJECT) && check_customer_key(version, None).is_ok();
+        // Also for SSE-C, whose key does not protect headers. `mc find --metadata 'keep='` would take an omitted one for absent.
+        let may_read = allows(Action::GET_OBJECT);
         if !may_read_tags {
             version.tags = None;
         }

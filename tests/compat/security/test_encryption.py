@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from support.clients.wire import RawClient
 from support.nodes.lab import until
 from support.nodes.server import binary, temp_dir
 
@@ -141,6 +142,13 @@ def test_the_default_encryption_of_a_bucket_is_that_of_the_cluster(s3, bucket, r
     assert found() == ["AES256"]
     with refused(404, "NoSuchBucket"):
         s3.get_bucket_encryption(Bucket="no-such-bucket")
+
+
+def test_a_listing_has_the_metadata_of_an_object_with_a_clients_key(node, s3, bucket):
+    """Regression: it was left out, so `mc find --metadata 'keep='` selected the object for deletion."""
+    s3.put_object(Bucket=bucket, Key="k", Metadata={"keep": "yes"}, **client_key())
+    reply = RawClient(node).request("GET", f"/{bucket}", [("list-type", "2"), ("metadata", "true")])
+    assert b"<X-Amz-Meta-Keep>yes<" in reply.body
 
 
 @pytest.mark.parametrize("size", [0, 1000, 2 * MIB])
