@@ -65,7 +65,8 @@ pub(crate) async fn resolve_listed(
     }
     let mut has_passed_barrier = false;
     for object in objects {
-        let Some(path) = as_path(ex, &object.key) else {
+        // No import or replica sends this request, so their headers do not make its keys exact.
+        let Some(path) = path_of(&object.key) else {
             continue;
         };
         if !has_passed_barrier {
@@ -109,7 +110,12 @@ async fn resolve_copy_source(ex: &mut Exchange<'_, '_>) -> S3Result<()> {
 
 /// Returns the other key that MinIO would use; `None` if there is none, or if the request means its keys exactly.
 fn as_path(ex: &Exchange<'_, '_>, key: &str) -> Option<ObjectKey> {
-    if !key.starts_with('/') || is_exact_copy(ex.head) {
+    path_of(key).filter(|_| !is_exact_copy(ex.head))
+}
+
+/// Returns the other key that MinIO would use; `None` if there is none.
+fn path_of(key: &str) -> Option<ObjectKey> {
+    if !key.starts_with('/') {
         return None;
     }
     without_empty_segments(&ObjectKey::parse(key).ok()?)

@@ -1,6 +1,9 @@
 """What `--minio-compat` changes in S3."""
 
+import base64
 import contextlib
+import hashlib
+import re
 
 import pytest
 import urllib3
@@ -9,6 +12,7 @@ from support.clients.access import fetch, new_key, outcome, statement
 from support.clients.wire import RawClient
 
 DENIED = "AccessDenied"
+REPLICA = "x-amz-hamster-replica"
 
 
 @contextlib.contextmanager
@@ -107,9 +111,14 @@ def test_slashes_do_not_get_round_a_policy(server, s3, bucket):
             assert outcome(client.copy_object, Bucket=bucket, Key="copy", CopySource=f"{bucket}/{source}") == DENIED
         assert post(user, bucket, "/secret/k") == 403
         # Regression: with such a header, the key was stored as it is, and hid the other from the clients that use a slash.
-        for header in ({"x-hamster-bucket": "\xff"}, {"x-amz-hamster-replica": "modified=1700000000000"}):
+        for header in ({"x-hamster-bucket": "\xff"}, {REPLICA: "modified=1700000000000"}):
             reply = RawClient(user).request("PUT", f"/{bucket}//secret/k", headers=header)
             assert reply.status == 403 and "s3:PutObject" in reply.message, reply
+        described = RawClient(server).request("HEAD", f"/{bucket}", headers={REPLICA: "modified=1700000000000"})
+        identity = re.search("id=([0-9a-f]+)", described.headers[REPLICA])[1]
+        body = b"<Delete><Object><Key>/secret/k</Key></Object></Delete>"
+        headers = {"x-hamster-bucket": identity, "content-md5": base64.b64encode(hashlib.md5(body).digest()).decode()}
+        assert DENIED.encode() in RawClient(user).request("POST", f"/{bucket}", [("delete", "")], headers, body).body
         deleted = client.delete_objects(Bucket=bucket, Delete={"Objects": [{"Key": "/secret/k"}]})
         assert deleted["Errors"][0]["Code"] == DENIED
         assert keys(s3, bucket) == ["original", "secret/k"]
