@@ -30,7 +30,7 @@ pub struct MinioAccount {
     /// The names of a user's policies, sorted.
     #[prost(string, repeated, tag = "1")]
     pub policies: Vec<String>,
-    /// For a service account, the access key id of its user.
+    /// For a service account, the name of its user at MinIO.
     #[prost(string, optional, tag = "2")]
     pub parent: Option<String>,
     /// The policy that limits a service account, in MinIO's JSON.
@@ -42,6 +42,9 @@ pub struct MinioAccount {
     /// When that key was created, milliseconds since 1970. A later key of the same name is another user.
     #[prost(uint64, tag = "5")]
     pub parent_created_ms: u64,
+    /// For a user, its name at MinIO, which `${aws:username}` stands for: its access key id before any rotation.
+    #[prost(string, tag = "6")]
+    pub user: String,
 }
 
 /// Creates, replaces or deletes one of the [`MinioPolicies`].

@@ -313,7 +313,11 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             remote.call::<UpdateKey>(&request)?
         }
         Action::ImportMinio(flags) => return key_import::run(&remote, &flags, out),
-        Action::Disable { name } => disable(&remote, name)?,
+        Action::Disable { name } => {
+            let key = disable(&remote, name)?;
+            warn_of_imported_accounts(&remote, &key.name)?;
+            key
+        }
         Action::Enable { name } => remote.call::<UpdateKey>(&KeyRequest {
             name,
             is_disabled: Some(false),
@@ -329,7 +333,8 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             let text = format!(
                 "revoked {name}: no node accepts the key, its presigned URLs or its sessions"
             );
-            return remote.print(out, &serde_json::json!({ "revoked": name }), &text);
+            remote.print(out, &serde_json::json!({ "revoked": name }), &text)?;
+            return warn_of_imported_accounts(&remote, &name);
         }
         Action::List => return list(&remote, out),
         Action::Check {
@@ -377,6 +382,20 @@ fn print_key(remote: &Remote, key: &KeyReport, shows_policies: bool, out: Out<'_
     remote.print(out, key, &text)?;
     for warning in &key.warnings {
         note(format_args!("warning: {warning}"));
+    }
+    Ok(())
+}
+
+/// Names the keys `USER+ID` that still work. An import makes each service account a key of its own.
+fn warn_of_imported_accounts(remote: &Remote, user: &str) -> Result<()> {
+    let prefix = format!("{user}+");
+    for key in keys_after(remote, &prefix)?.keys {
+        if key.name.starts_with(&prefix) && !key.is_disabled() {
+            note(format_args!(
+                "warning: the key {} still works: if it is a service account of {user}, revoke it too",
+                key.name
+            ));
+        }
     }
     Ok(())
 }

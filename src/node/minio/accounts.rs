@@ -92,8 +92,13 @@ pub(crate) fn grant(
     attached: &[String],
     policies: &Policies,
 ) -> Result<Vec<String>, String> {
-    let MinioAccount { parent, limit, .. } = key.minio.clone().unwrap_or_default();
-    let user = Caller::User(parent.as_ref().unwrap_or(&key.pairs[0].access_key_id));
+    let MinioAccount {
+        parent,
+        limit,
+        user,
+        ..
+    } = key.minio.clone().unwrap_or_default();
+    let user = Caller::User(parent.as_ref().unwrap_or(&user));
     let documents: Vec<Document> = attached
         .iter()
         .filter_map(|name| policies.get(name))

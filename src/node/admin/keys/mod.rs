@@ -24,7 +24,7 @@ pub use types::{
     PreviousPair, RotateRequest,
 };
 
-use super::{Admin, unexpected};
+use super::{Admin, minio, unexpected};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::config::credentials::{self, Credentials};
 use crate::jobs::blocking;
@@ -163,6 +163,7 @@ fn report(admin: &Admin, key: &KeyRecord, secret: Option<String>) -> KeyReport {
         oidc_claims: trust.map(|trust| trust.claims.clone()).unwrap_or_default(),
         warnings: Vec::new(),
         last_used: None,
+        parent: minio::parent_key(key).map(str::to_owned),
     }
 }
 
@@ -174,7 +175,26 @@ fn report_with_warnings(admin: &Admin, key: &KeyRecord, secret: Option<String>) 
     report
 }
 
+/// Creates or replaces a key. Its service accounts are disabled with it, and expire no later.
 pub(super) async fn commit(
+    admin: &Admin,
+    old: Option<&KeyRecord>,
+    new: &KeyRecord,
+) -> RpcResult<()> {
+    // They go first, so that repeating an interrupted command still changes them.
+    if new.is_disabled || new.expires_ms.is_some() {
+        for account in minio::accounts_of(admin, new) {
+            let mut limited = KeyRecord::clone(&account);
+            minio::limit_to_user(&mut limited, new);
+            if limited != *account {
+                change_key(admin, &account.name, Some(&account), Some(&limited)).await?;
+            }
+        }
+    }
+    change_key(admin, &new.name, old, Some(new)).await
+}
+
+async fn change_key(
     admin: &Admin,
     name: &str,
     old: Option<&KeyRecord>,
@@ -255,9 +275,13 @@ pub(super) async fn apply_request(
                 "cannot limit a key to a prefix before all nodes are upgraded: finish the upgrade, or use --policy",
             ));
         }
+        let before = key.clone();
         permissions.store_in(key);
-        // Otherwise the next `mc admin policy create` would bring the earlier permissions back.
-        key.minio = None;
+        if *key != before {
+            minio::check_independent(admin, key)?;
+            // Otherwise the next `mc admin policy create` would bring the earlier permissions back.
+            key.minio = None;
+        }
     }
     if let Some(ms) = request.expires_ms {
         if ms != 0 && !(trusted_time(admin)?..LAST_SECOND * 1000).contains(&ms) {
@@ -448,7 +472,7 @@ pub(super) async fn create(admin: &Admin, mut request: KeyRequest) -> RpcResult<
     let pair = imported.clone().unwrap_or_else(credentials::random);
     key.pairs.push(encrypt_pair(admin, &pair).await?);
     let missing = missing_buckets(admin, &key).await?;
-    commit(admin, &key.name, None, Some(&key)).await?;
+    commit(admin, None, &key).await?;
     let generated_secret = match imported {
         Some(_) => None,
         None => Some(pair.secret_access_key.to_string()),
@@ -479,9 +503,20 @@ pub(super) async fn update(admin: &Admin, request: KeyRequest) -> RpcResult<KeyR
         key.pairs = vec![encrypt_pair(admin, &credentials::random()).await?];
     }
     let missing = missing_buckets(admin, &key).await?;
-    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    commit(admin, Some(&old), &key).await?;
     let mut report = report_with_warnings(admin, &key, None);
     report.warnings.extend(missing);
+    let is_extended = old.expires_ms.is_some() && old.expires_ms != key.expires_ms;
+    if is_extended || (old.is_disabled && !key.is_disabled) {
+        for account in minio::accounts_of(admin, &key) {
+            if account.is_disabled || account.expires_ms != key.expires_ms {
+                report.warnings.push(format!(
+                    "its service account {} keeps its own state and expiry: see `hamster key list`",
+                    account.name
+                ));
+            }
+        }
+    }
     if ends_sessions {
         report.warnings.push(
             "all sessions of the role have ended, because it no longer trusts everyone whom it trusted before".to_owned(),
@@ -554,7 +589,7 @@ pub(super) async fn rotate(admin: &Admin, request: RotateRequest) -> RpcResult<K
              period ends, or omit --grace"
         )));
     }
-    commit(admin, &key.name, Some(&old), Some(&key)).await?;
+    commit(admin, Some(&old), &key).await?;
     Ok(report(
         admin,
         &key,
@@ -568,12 +603,10 @@ pub(super) async fn revoke(admin: &Admin, KeyName { name }: KeyName) -> RpcResul
     catch_up(admin).await?;
     let user = find_key(admin, &name)?;
     // They go first, so that repeating an interrupted command still finds them.
-    for key in admin.metadata.keys().all() {
-        if super::minio::belongs_to(&key, &user) {
-            commit(admin, &key.name, None, None).await?;
-        }
+    for account in minio::accounts_of(admin, &user) {
+        change_key(admin, &account.name, None, None).await?;
     }
-    commit(admin, &name, None, None).await?;
+    change_key(admin, &name, None, None).await?;
     Ok(KeyName { name })
 }
 

@@ -64,7 +64,7 @@ pub(in crate::admin) async fn reconcile(
         key.pairs = vec![encrypt_pair(admin, &credentials).await?];
     }
     if key != old && !declared.dry_run {
-        commit(admin, &key.name, stored.as_deref(), Some(&key)).await?;
+        commit(admin, stored.as_deref(), &key).await?;
     }
     Ok(compare(&old, &key))
 }

@@ -181,6 +181,10 @@ pub struct KeyReport {
     /// `ShowKey` and `ListKeys` report it.
     #[prost(string, optional, tag = "21")]
     pub last_used: Option<String>,
+    /// For a service account from `mc admin`, the name of the key with which it is disabled and revoked.
+    #[prost(string, optional, tag = "22")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
 }
 
 /// Credentials in their grace period.

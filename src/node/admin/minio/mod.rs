@@ -64,7 +64,7 @@ impl Draft {
 
     async fn commit(&self, admin: &Admin) -> RpcResult<()> {
         let key = &self.new.name;
-        keys::commit(admin, key, self.old.as_deref(), Some(&self.new)).await?;
+        keys::commit(admin, self.old.as_deref(), &self.new).await?;
         for difference in &self.differences {
             tracing::warn!(key, difference, "a key's rights differ from those at MinIO");
         }
@@ -110,8 +110,54 @@ fn parent_of(key: &KeyRecord) -> Option<&str> {
     key.minio.as_ref()?.parent.as_deref()
 }
 
+/// Returns the name of the key that a service account belongs to; `None` for any other key, and for an account of root.
+pub(super) fn parent_key(key: &KeyRecord) -> Option<&str> {
+    let name = key.minio.as_ref()?.parent_key.as_str();
+    (!name.is_empty()).then_some(name)
+}
+
+/// Returns the service accounts of a user.
+pub(super) fn accounts_of(admin: &Admin, user: &KeyRecord) -> Vec<Arc<KeyRecord>> {
+    let mut keys = admin.metadata.keys().all();
+    keys.retain(|key| belongs_to(key, user));
+    keys
+}
+
+/// Disables a service account if its user is disabled, and lets it expire no later than its user.
+pub(super) fn limit_to_user(account: &mut KeyRecord, user: &KeyRecord) {
+    account.is_disabled |= user.is_disabled;
+    account.expires_ms = account.expires_ms.into_iter().chain(user.expires_ms).min();
+}
+
+/// Fails if permissions from `hamster key` would let a service account have rights that its user lacks, or outlive it.
+pub(super) fn check_independent(admin: &Admin, key: &KeyRecord) -> RpcResult<()> {
+    let name = &key.name;
+    if let Some(user) = parent_key(key) {
+        return Err(refused(format!(
+            "the key {name} is a service account, and has its permissions from the user {user}: revoke it, and create a key \
+             of its own"
+        )));
+    }
+    if let Some(account) = accounts_of(admin, key).first() {
+        return Err(refused(format!(
+            "the key {name} has service accounts, such as {}, which would keep their permissions: use `mc admin policy`, \
+             or revoke them first",
+            account.name
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the name that policies know a user by.
+fn user_name(user: &KeyRecord) -> &str {
+    match &user.minio {
+        Some(account) => &account.user,
+        None => &user.pairs[0].access_key_id,
+    }
+}
+
 /// Whether a key is a service account of this user.
-pub(super) fn belongs_to(key: &KeyRecord, user: &KeyRecord) -> bool {
+fn belongs_to(key: &KeyRecord, user: &KeyRecord) -> bool {
     key.minio.as_ref().is_some_and(|account| {
         account.parent_key == user.name && account.parent_created_ms == user.created_ms
     })
@@ -224,7 +270,10 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     let mut new = old.as_deref().cloned().unwrap_or_else(|| KeyRecord {
         name: key_name_for_minio(&pair.access_key_id, None),
         created_ms: unix_ms(),
-        minio: Some(MinioAccount::default()),
+        minio: Some(MinioAccount {
+            user: pair.access_key_id.clone(),
+            ..MinioAccount::default()
+        }),
         ..KeyRecord::default()
     });
     new.is_disabled = request.is_disabled;
@@ -261,6 +310,7 @@ pub(super) async fn add_service_account(
         parent: Some(request.user.clone()),
         ..MinioAccount::default()
     };
+    let mut owner = None;
     let attached = if admin.secrets.roots.table().get(&request.user).is_some() {
         // No stored policy changes what the root credentials may do.
         policies = accounts::with_built_in(MinioPolicies::default());
@@ -270,9 +320,10 @@ pub(super) async fn add_service_account(
         if has_own_rights(&user) {
             return Err(managed_elsewhere(&user));
         }
+        account.parent = Some(user_name(&user).to_owned());
         account.parent_key.clone_from(&user.name);
         account.parent_created_ms = user.created_ms;
-        policies_of(&user).to_vec()
+        policies_of(owner.insert(user)).to_vec()
     };
     let limit = request
         .policy
@@ -280,7 +331,7 @@ pub(super) async fn add_service_account(
         .map(checked_document)
         .transpose()?;
     let mut key = KeyRecord {
-        name: key_name_for_minio(id, Some(&request.user)),
+        name: key_name_for_minio(id, account.parent.as_deref()),
         created_ms: unix_ms(),
         pairs: vec![keys::encrypt_pair(admin, &pair).await?],
         minio: Some(MinioAccount {
@@ -294,6 +345,9 @@ pub(super) async fn add_service_account(
         ..KeyRequest::default()
     };
     keys::apply_request(admin, expiry, &mut key).await?;
+    if let Some(user) = &owner {
+        limit_to_user(&mut key, user);
+    }
     for draft in translate(vec![Draft::new(None, key, attached)], policies).await? {
         draft.commit(admin).await?;
     }
@@ -392,6 +446,7 @@ pub(super) async fn attach(
     let new = KeyRecord {
         minio: Some(MinioAccount {
             policies: attached.clone(),
+            user: user_name(&user).to_owned(),
             ..MinioAccount::default()
         }),
         ..KeyRecord::clone(&user)
