@@ -1,14 +1,17 @@
 //! `quickstart --apply`: applies files while the node starts.
 //!
 //! A restart must not bring back credentials that the operator has revoked or rotated. So the data directory remembers
-//! which credentials each key was given last. They are set only if the files have others, and a key is created only once.
+//! the credentials that each key has been given, by a start or by `hamster apply`. A start sets only those that are new, and
+//! creates a key only once.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 use std::thread::park_timeout;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
+use hamster_node::admin::api::Pair;
 use hamster_node::config::Config;
 use hamster_node::data_dir::drives;
 use hamster_node::data_dir::files::{self, Secrecy};
@@ -32,15 +35,14 @@ const APPLIED_FILE: &str = "applied-keys";
 const RETRIES: usize = 5;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// What the last successful start has applied.
+/// What has been applied on this node.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 struct Applied {
-    /// The digests of the files.
+    /// The digests of the files of the last successful start.
     files: Vec<String>,
-    /// The SHA-256 of the credentials that each key was given, by the key's name.
-    keys: BTreeMap<String, String>,
+    /// The SHA-256 of all credentials that each key was given, oldest first, by the key's name.
+    keys: BTreeMap<String, Vec<String>>,
     /// The record was lost with the data directory, so any declared key may have been revoked or rotated.
-    #[serde(skip)]
     is_lost: bool,
 }
 
@@ -60,10 +62,55 @@ impl Applied {
             ))
         })
     }
+
+    fn write(&self, data_dir: &Path) -> Result<()> {
+        let path = data_dir.join(APPLIED_FILE);
+        files::replace_secret(&path, serde_json::json!(self).to_string().as_bytes())?;
+        // The node must be able to read what root's `hamster apply` has written.
+        let handed_over = data_dir.metadata().and_then(|dir| {
+            if rustix::process::geteuid().is_root() && dir.uid() != 0 {
+                lchown(&path, Some(dir.uid()), Some(dir.gid()))?;
+            }
+            Ok(())
+        });
+        handed_over.map_err(|error| {
+            Error::failed(format!(
+                "cannot give {} to the node's user ({error}): run the command as that user",
+                path.display()
+            ))
+        })
+    }
 }
 
 fn digests(files: &[File]) -> Vec<String> {
-    files.iter().map(|file| file.digest.clone()).collect()
+    files.iter().map(File::digest).collect()
+}
+
+fn digest_of(pair: &Pair) -> String {
+    let text = format!("{} {}", pair.access_key_id, pair.secret_access_key);
+    hex::encode(Sha256::digest(text))
+}
+
+/// Records the credentials that `hamster apply` has set, so that a later start does not set them again.
+///
+/// # Errors
+/// The record cannot be read or written.
+pub(super) fn remember(data_dir: &Path, keys: &[(String, Pair)]) -> Result<()> {
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let before = Applied::read(data_dir)?;
+    let mut after = before.clone();
+    for (name, pair) in keys {
+        let digest = digest_of(pair);
+        let given = after.keys.entry(name.clone()).or_default();
+        given.retain(|other| *other != digest);
+        given.push(digest);
+    }
+    if after == before {
+        return Ok(());
+    }
+    after.write(data_dir)
 }
 
 /// The files of a node that has not started.
@@ -167,18 +214,17 @@ fn apply(files: &[File], data_dir: &Path, before: &Applied) -> Result<()> {
         tracing::info!("applied: {}", step.summary);
     }
     if after != *before {
-        let path = data_dir.join(APPLIED_FILE);
-        files::replace_secret(&path, serde_json::json!(after).to_string().as_bytes())?;
+        after.write(data_dir)?;
     }
     Ok(())
 }
 
-/// Takes the credentials out of a plan that an earlier start has set. Returns what will have been set after this one.
+/// Takes the credentials out of a plan that have been set before. Returns what will have been set after this start.
 fn skip_applied_credentials(
     plan: &mut Plan,
     state: &State,
     before: &Applied,
-) -> BTreeMap<String, String> {
+) -> BTreeMap<String, Vec<String>> {
     let mut after = before.keys.clone();
     plan.steps.retain_mut(|step| {
         let Action::Key(request) = &mut step.action else {
@@ -188,26 +234,40 @@ fn skip_applied_credentials(
             return true;
         };
         let name = &request.name;
-        let digest = hex::encode(Sha256::digest(format!(
-            "{} {}",
-            pair.access_key_id, pair.secret_access_key
-        )));
-        let earlier = after.insert(name.clone(), digest.clone());
-        if earlier.is_none() && !before.is_lost {
+        let digest = digest_of(pair);
+        let given = after.entry(name.clone()).or_default();
+        let is_unknown_key = given.is_empty();
+        let is_latest = given.last() == Some(&digest);
+        let is_new = !given.contains(&digest);
+        if is_new {
+            given.push(digest);
+        }
+        if is_unknown_key && !before.is_lost {
             return true;
         }
         let Some(stored) = state.keys.get(name) else {
+            let why = if is_unknown_key {
+                "is not created, because it may have been revoked before the data directory was restored"
+            } else {
+                "stays revoked"
+            };
             plan.warnings.push(format!(
-                "the key {name} stays revoked: remove it from the file, or create it with `hamster apply`"
+                "the key {name} {why}: remove it from the file, or create it with `hamster apply`"
             ));
             return false;
         };
-        if earlier.is_some_and(|earlier| earlier != digest) {
+        let has_same_id = stored.access_key_id.as_ref() == Some(&pair.access_key_id);
+        // A rotation changes the id. Without the record, nothing else tells that there was one.
+        if is_new && (has_same_id || !is_unknown_key) {
             return true;
         }
-        if stored.access_key_id.as_ref() != Some(&pair.access_key_id) {
+        if !has_same_id {
             plan.warnings.push(format!(
                 "the key {name} keeps the credentials of its rotation: put them into the file"
+            ));
+        } else if !is_latest {
+            plan.warnings.push(format!(
+                "the key {name} keeps its secret, which has replaced the one in the file: put it into the file"
             ));
         }
         request.pair = None;

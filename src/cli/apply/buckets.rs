@@ -141,6 +141,50 @@ fn plan_quota(
     plan.add(place, summary, Action::Quota(request))
 }
 
+/// Checks the declaration of a bucket that `only-if-new` leaves as it is, and warns if the bucket differs from it.
+pub fn check_kept(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<()> {
+    let count_steps = |state: &State| -> Result<usize> {
+        let mut trial = Plan {
+            is_encrypted: plan.is_encrypted,
+            targets: plan.targets.clone(),
+            keys: plan.keys.clone(),
+            ..Plan::default()
+        };
+        plan_settings(&mut trial, place, name, bucket, state)?;
+        plan_policy(&mut trial, place, name, bucket, state)?;
+        Ok(trial.steps.len())
+    };
+    count_steps(&State::default())?;
+    if !matches!(count_steps(state), Ok(0)) {
+        plan.warnings.push(format!(
+            "{place}: the bucket has other settings, and keeps them because of only-if-new"
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if `public = false` would leave the bucket public through its ACL, and warns if its objects may be.
+fn check_private(plan: &mut Plan, place: &Place<'_>, bucket: &BucketReport) -> Result<()> {
+    let place = place.at("public");
+    if bucket.has_public_acl {
+        return Err(place.error(
+            "the bucket's ACL makes it public: run `aws s3api put-bucket-acl --acl private` first",
+        ));
+    }
+    if bucket.honours_acls {
+        plan.warnings.push(format!(
+            "{place}: ACLs are on, so objects may still be public: set IgnorePublicAcls with `aws s3api put-public-access-block`"
+        ));
+    }
+    Ok(())
+}
+
 /// Adds the step that gives a bucket its declared policy.
 pub fn plan_policy(
     plan: &mut Plan,
@@ -149,6 +193,11 @@ pub fn plan_policy(
     bucket: &Bucket,
     state: &State,
 ) -> Result<()> {
+    if bucket.public == Some(false)
+        && let Some(stored) = state.buckets.get(name)
+    {
+        check_private(plan, place, stored)?;
+    }
     let mut planner = Planner::new(plan, place, name, state);
     let policy = place.text("policy", bucket.policy.as_ref())?;
     let present = planner.bucket.document(BucketSetting::Policy);

@@ -128,8 +128,8 @@ pub struct File {
     path: PathBuf,
     /// The line on which each table and field is first named, by its dotted path.
     lines: BTreeMap<Vec<String>, usize>,
-    /// The SHA-256 of its text, in hexadecimal.
-    pub digest: String,
+    /// The hash of its text so far, which [`File::digest`] continues.
+    hasher: Sha256,
     pub contents: Contents,
 }
 
@@ -157,9 +157,33 @@ impl File {
         Ok(File {
             path: path.to_owned(),
             lines,
-            digest: hex::encode(Sha256::digest(text.as_bytes())),
+            hasher: Sha256::new_with_prefix(text.as_bytes()),
             contents: toml::from_str(&text).map_err(invalid)?,
         })
+    }
+
+    /// Returns a SHA-256 in hexadecimal that changes with the file, and with the files and variables that it refers to.
+    pub fn digest(&self) -> String {
+        let contents = &self.contents;
+        let mut texts = Vec::from_iter(contents.buckets.values().map(|bucket| &bucket.policy));
+        for key in contents.keys.values() {
+            texts.extend([&key.access_key_id, &key.secret, &key.policy]);
+        }
+        for target in contents.targets.values() {
+            texts.extend([
+                &target.webhook,
+                &target.access_key_id,
+                &target.secret,
+                &target.ca,
+            ]);
+        }
+        let mut hasher = self.hasher.clone();
+        for text in texts.into_iter().flatten() {
+            // A text that cannot be read counts as empty here. Planning reports it.
+            let value = self.place("").text("", Some(text)).unwrap_or_default();
+            hasher.update(Sha256::digest(value.unwrap_or_default()));
+        }
+        hex::encode(hasher.finalize())
     }
 
     /// Returns the place of a table or a field at the top level.

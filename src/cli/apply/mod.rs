@@ -1,7 +1,7 @@
 //! `hamster apply`: gives a cluster the buckets, keys and targets that files declare.
 //!
 //! It reads the files and the cluster's state, plans the steps, has the node check them, and only then runs them. It
-//! keeps no record of its own, so a run that was interrupted is completed by the next, and a run without a difference
+//! depends on no record of its own, so a run that was interrupted is completed by the next, and a run without a difference
 //! commits nothing.
 
 pub(super) mod at_start;
@@ -64,6 +64,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         OtherKeys::Keep
     };
     let mut plan = plan::plan(&files, &state, other_keys)?;
+    let credentials = plan.credentials();
     plan.preview(remote, &state)?;
     if remote.connection.endpoint.is_some() {
         protect_own_key(&plan, &state)?;
@@ -76,6 +77,14 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
             step.run(remote)?;
         }
         remote.say(out, &step.summary)?;
+    }
+    if !flags.dry_run && remote.connection.endpoint.is_none() {
+        let remembered = at_start::remember(&remote.connection.data_dir, &credentials);
+        if let Err(error) = remembered {
+            note(format_args!(
+                "warning: `quickstart --apply` may restore these keys after you have revoked them: {error}"
+            ));
+        }
     }
     let changes: Vec<&String> = plan.steps.iter().map(|step| &step.summary).collect();
     let count = counted(changes.len() as u64, "change");

@@ -34,10 +34,11 @@ type Declared<'a, T> = BTreeMap<&'a str, (Place<'a>, &'a T)>;
 pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan> {
     let targets = declared(files, "targets", |contents| &contents.targets)?;
     let keys = declared(files, "keys", |contents| &contents.keys)?;
-    let mut buckets = declared(files, "buckets", |contents| &contents.buckets)?;
-    buckets.retain(|name, (_, bucket)| {
-        bucket.only_if_new != Some(true) || !state.buckets.contains_key(*name)
-    });
+    let all_buckets = declared(files, "buckets", |contents| &contents.buckets)?;
+    let (kept_buckets, buckets): (Declared<'_, _>, Declared<'_, _>) =
+        all_buckets.into_iter().partition(|(name, (_, bucket))| {
+            bucket.only_if_new == Some(true) && state.buckets.contains_key(*name)
+        });
     let mut plan = Plan::default();
     plan_encryption(&mut plan, files, state)?;
     for (name, target) in &state.targets {
@@ -79,13 +80,33 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
     for (name, (place, bucket)) in &buckets {
         buckets::plan_policy(&mut plan, place, name, bucket, state)?;
     }
-    // A service account's name begins with its user's, and revoking the user first would take it along.
-    for name in state.keys.keys().rev() {
-        if !plan.keys.contains_key(name) {
-            plan.revoke(name);
+    for (name, (place, bucket)) in &kept_buckets {
+        buckets::check_kept(&mut plan, place, name, bucket, state)?;
+    }
+    plan_revocations(&mut plan, &keys, state)?;
+    Ok(plan)
+}
+
+/// Adds a step for each key that the plan does not keep. Revoking a user takes its service accounts along, so they go first.
+fn plan_revocations(plan: &mut Plan, keys: &Declared<'_, Key>, state: &State) -> Result<()> {
+    let mut revoked = Vec::new();
+    for key in state.keys.values() {
+        if !plan.keys.contains_key(&key.name) {
+            revoked.push(key);
+        } else if let Some(user) = &key.parent
+            && !plan.keys.contains_key(user)
+            && let Some((place, _)) = keys.get(key.name.as_str())
+        {
+            return Err(place.error(format!(
+                "--prune would revoke this service account with its user {user}: declare both, or neither"
+            )));
         }
     }
-    Ok(plan)
+    revoked.sort_by_key(|key| key.parent.is_none());
+    for key in revoked {
+        plan.revoke(&key.name);
+    }
+    Ok(())
 }
 
 fn declared<'a, T>(

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
     ChangeBucket, ChangeEncryption, ChangeQuota, CreateBucket, DeclaredKey, DeclaredTarget,
-    EncryptionRequest, KeyName, KeyRequest, NewBucket, QuotaRequest, ReconcileKey, ReconcileTarget,
-    RevokeKey, SettingRequest, TargetRequest,
+    EncryptionRequest, KeyName, KeyRequest, NewBucket, Pair, QuotaRequest, ReconcileKey,
+    ReconcileTarget, RevokeKey, SettingRequest, TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
@@ -84,6 +84,19 @@ impl Plan {
             summary: format!("revoke the key {name}"),
             action: Action::Revoke(name.to_owned()),
         });
+    }
+
+    /// Returns the credentials that the steps set, with the name of each key.
+    pub fn credentials(&self) -> Vec<(String, Pair)> {
+        let mut credentials = Vec::new();
+        for step in &self.steps {
+            if let Action::Key(request) = &step.action
+                && let Some(pair) = &request.pair
+            {
+                credentials.push((request.name.clone(), pair.clone()));
+            }
+        }
+        credentials
     }
 
     /// Has the node check the steps, without changing anything. Drops those of keys and targets that are as declared.

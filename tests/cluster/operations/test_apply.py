@@ -289,6 +289,59 @@ def test_a_restart_does_not_bring_back_revoked_or_rotated_credentials(lab):
     assert lists(node, "third-secret") == "InvalidAccessKeyId"
 
 
+def test_a_restart_knows_the_credentials_of_a_manual_run(lab):
+    """Regression: only a start recorded them, so the next one created the revoked key."""
+    path = save(f"[buckets.{BUCKET}]\n")
+    node = quickstart(lab, path)
+    node.start()
+    path.write_text(KEY)
+    node.does("apply", path)
+    node.extra_env["APP_SECRET"] = "second-secret"
+    node.does("apply", path)
+    node.extra_env["APP_SECRET"] = "first-secret"
+    node.restart()
+    assert lists(node, "second-secret") == "ok" and "keeps its secret" in node.log()
+
+    path.write_text(KEY.replace("keys.app", "keys.late").replace('"app"', '"late"'))
+    node.does("apply", path)
+    node.does("key", "revoke", "late")
+    node.restart()
+    assert [key["name"] for key in node.report("key", "list")["keys"]] == ["app"]
+
+    path.write_text(KEY)
+    node.kill()
+    node.does("recover", "--force")
+    (node.data_dir / "applied-keys").unlink()
+    node.extra_env["APP_SECRET"] = "third-secret"
+    node.start()
+    assert lists(node, "third-secret") == "ok"
+
+
+def test_a_new_secret_is_not_dropped_with_a_file_that_conflicts(lab):
+    node = quickstart(lab, save(KEY + "[buckets.site]\npublic = true\n"))
+    node.start()
+    node.boto3().put_bucket_policy(Bucket="site", Policy=policy(statement("GetObject", "site/a/*", Principal="*")))
+    node.kill()
+    node.extra_env["APP_SECRET"] = "second-secret"
+    assert "hamster.toml:6: " in node.refusal()
+
+
+def test_what_a_file_leaves_unchanged_is_reported(lab):
+    node = lab.add()
+    s3 = node.boto3()
+    s3.create_bucket(Bucket="site", ObjectOwnership="ObjectWriter", ACL="public-read")
+    private = save("[buckets.site]\npublic = false\n")
+    assert "ACL makes it public" in node.refuses("apply", private)
+    s3.put_bucket_acl(Bucket="site", ACL="private")
+    assert "objects may still be public" in node.does("apply", private)
+
+    kept = "[buckets.site]\nonly-if-new = true\n"
+    assert "warning" not in node.does("apply", save(kept))
+    assert "keeps them" in node.does("apply", save(kept + "versioning = true\n"))
+    assert "unit" in node.refuses("apply", save(kept + 'quota-bytes = "lots"\n'))
+    assert "Status" not in s3.get_bucket_versioning(Bucket="site")
+
+
 def test_a_conflict_with_an_unchanged_file_does_not_prevent_a_start(lab):
     path = save("[buckets.site]\npublic = true\n")
     node = quickstart(lab, path)

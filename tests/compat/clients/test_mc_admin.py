@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import subprocess
 
 import pytest
 
@@ -135,6 +136,51 @@ def test_a_service_account_follows_its_user_through_a_rotation_and_ends_with_it(
     admin("user add store app other-secret")
     admin("policy attach store readwrite --user app")
     assert admin.rights("child", "child-secret") == set()
+
+
+def test_a_service_account_never_has_more_than_its_user(admin, node):
+    def run(*words):
+        command = [node.cli_binary, *words, "--data-dir", node.data_dir]
+        return subprocess.run(command, env=node.env(), capture_output=True, text=True, timeout=60)
+
+    admin("user add store app app-secret")
+    admin("policy attach store readwrite --user app")
+    admin("user svcacct add store app --access-key child --secret-key child-secret")
+    assert "has service accounts" in run("key", "update", "app", "--read", "two").stderr
+    assert "is a service account" in run("key", "update", "app+child", "--read", "two").stderr
+    key_command(node, "update", "app", "--expires", "2090-01-31")
+    assert key_command(node, "show", "app+child")["expires"].startswith("2090-")
+    key_command(node, "disable", "app")
+    admin("user svcacct add store app --access-key late --secret-key late-secret")
+    assert admin.rights("child", "child-secret") == admin.rights("late", "late-secret") == set()
+    assert "app+child keeps its own state" in run("key", "enable", "app").stderr
+
+    # An imported service account is a key of its own, which only its name links to its user.
+    key_command(node, "create", "app+imported")
+    assert "app+imported still works" in run("key", "disable", "app").stderr
+
+    path = admin.folder / "hamster.toml"
+    rights = json.dumps(key_command(node, "show", "app+child")["policy"])
+    path.write_text(f'[keys."app+child"]\npolicy = {rights}\n')
+    assert "declare both" in run("apply", path, "--prune").stderr
+    # The key of this account is named `minio-…`, so it does not sort after its user's.
+    admin(f"user add store {'z' * 60} long-secret")
+    admin(f"user svcacct add store {'z' * 60} --access-key other-child --secret-key child-secret")
+    path.write_text('[keys."app+imported"]\n')
+    assert run("apply", path, "--prune").returncode == 0
+    assert [key["name"] for key in key_command(node, "list")["keys"]] == ["app+imported"]
+
+
+def test_a_rotation_does_not_change_the_user_name_in_policies(admin, node):
+    admin("user add store one one-secret")
+    denied = statement("*", "${aws:username}/*", effect="Deny")
+    admin.create_policy("own", statement("*", "*"), denied)
+    admin("policy attach store own --user one")
+    key = key_command(node, "rotate", "one")
+    admin.create_policy("own", statement("GetObject", "*"), denied)
+    admin(f"user svcacct add store {key['access_key_id']} --access-key child --secret-key child-secret")
+    assert admin.rights(key["access_key_id"], key["secret_access_key"]) == {"get two"}
+    assert admin.rights("child", "child-secret") == {"get two"}
 
 
 def test_a_policy_that_would_allow_more_than_it_seems_to_is_refused(either):

@@ -76,6 +76,12 @@ pub struct BucketReport {
     /// The documents of the settings that it has, by name, as in [`SettingRequest`].
     #[prost(btree_map = "string, string", tag = "3")]
     pub settings: BTreeMap<String, String>,
+    /// Whether its ACL and those of its objects grant anything.
+    #[prost(bool, tag = "4")]
+    pub honours_acls: bool,
+    /// Whether its own ACL lets anyone in.
+    #[prost(bool, tag = "5")]
+    pub has_public_acl: bool,
 }
 
 impl BucketReport {
@@ -191,10 +197,16 @@ pub(super) async fn show(
         }
     }
     settings.retain(|_, document| !document.is_empty());
+    let without_policy = s3::iam::access::Bucket {
+        record: &bucket,
+        policy: None,
+    };
     Ok(BucketReport {
         name,
         created: iso8601_string(bucket.created_ms),
         settings,
+        honours_acls: without_policy.honours_acls(),
+        has_public_acl: without_policy.is_public(),
     })
 }
 
