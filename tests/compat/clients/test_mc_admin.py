@@ -260,3 +260,19 @@ def test_policy_set_of_an_older_mc_replaces_the_policies(admin, node):
     assert send(payload_hash=hashlib.sha256(b"other").hexdigest()).code == "XAmzContentSHA256Mismatch"
     assert send(payload_hash=hashlib.sha256().hexdigest()).status == 200
     assert admin.rights(*APP) == {"get one", "get two"}
+
+
+def test_adding_a_user_again_does_not_end_a_lockout(admin, node):
+    admin("user add store app app-secret")
+    admin("policy attach store readwrite --user app")
+    assert admin.rights(*APP)
+    key_command(node, "disable", "app")
+    admin("user add store app app-secret")
+    assert admin.rights(*APP) == set()
+
+
+def test_adding_a_user_does_not_take_over_a_key(admin, node):
+    key = key_command(node, "create", "boss", "--admin")
+    credentials = key["access_key_id"], key["secret_access_key"]
+    assert "belongs to the key boss" in admin(f"user add store {credentials[0]} another-secret", check=False)
+    assert admin.rights(*credentials) and not admin.rights(credentials[0], "another-secret")

@@ -276,7 +276,14 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
         }),
         ..KeyRecord::default()
     });
-    new.is_disabled = request.is_disabled;
+    // An init container repeats this at each start, which must not end a lockout.
+    if new.is_disabled && !request.is_disabled {
+        tracing::warn!(
+            key = new.name,
+            "`mc admin user add` leaves a key disabled: only `hamster key enable` enables it"
+        );
+    }
+    new.is_disabled |= request.is_disabled;
     let roots = admin.secrets.roots.table();
     let old_secret = old.as_ref().and_then(|old| {
         let mut roots = roots.iter();
@@ -284,6 +291,14 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     });
     // New credentials would end the user's sessions.
     if old_secret.is_none_or(|secret| secret.expose() != pair.secret_access_key.as_bytes()) {
+        if let Some(old) = old.as_deref().filter(|old| has_own_rights(old)) {
+            return Err(refused(format!(
+                "the access key id {} belongs to the key {}, which has permissions from `hamster key`: choose another id, or \
+                 change its secret with `hamster key rotate`",
+                quoted(&pair.access_key_id),
+                old.name
+            )));
+        }
         new.pairs = vec![keys::encrypt_pair(admin, &pair).await?];
     }
     let draft = Draft::new(old, new, Vec::new());
