@@ -22,6 +22,9 @@ use super::state::State;
 use super::steps::{Action, Plan};
 use crate::cli::values::parse_bucket;
 
+/// The flag of a public access block that refuses public policies.
+const BLOCK_POLICY: &str = "BlockPublicPolicy";
+
 /// Returns the policy that `public = true` stands for: anyone may download the objects, but not list them.
 pub fn public_policy(bucket: &str) -> String {
     let objects = format!("{S3_ARN}{bucket}/*");
@@ -30,7 +33,7 @@ pub fn public_policy(bucket: &str) -> String {
     json!({"Version": "2012-10-17", "Statement": [statement]}).to_string()
 }
 
-/// Adds the steps that create a bucket, and give it all declared settings except its policy.
+/// Adds the steps that create a bucket, and give it all declared settings except its policy and its public access block.
 pub fn plan_settings(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -179,13 +182,13 @@ fn check_private(plan: &mut Plan, place: &Place<'_>, bucket: &BucketReport) -> R
     }
     if bucket.honours_acls {
         plan.warnings.push(format!(
-            "{place}: ACLs are on, so objects may still be public: set IgnorePublicAcls with `aws s3api put-public-access-block`"
+            "{place}: ACLs are on, so objects may still be public: declare public-access-block.IgnorePublicAcls = true"
         ));
     }
     Ok(())
 }
 
-/// Adds the step that gives a bucket its declared policy.
+/// Adds the steps that give a bucket its declared policy and public access block.
 pub fn plan_policy(
     plan: &mut Plan,
     place: &Place<'_>,
@@ -199,6 +202,27 @@ pub fn plan_policy(
         check_private(plan, place, stored)?;
     }
     let mut planner = Planner::new(plan, place, name, state);
+    let Some(block) = &bucket.public_access_block else {
+        return set_policy(&mut planner, bucket);
+    };
+    // The block comes first, so that the policy never opens the bucket. Only the flag that would refuse the policy waits.
+    let present = from_xml(planner.bucket.document(BucketSetting::PublicAccessBlock))?;
+    let refuses_policy =
+        present.is_some_and(|present| present.get(BLOCK_POLICY) == Some(&true.into()));
+    if !refuses_policy && (bucket.public == Some(true) || bucket.policy.is_some()) {
+        let mut without_refusal = block.clone();
+        if let Some(flag) = without_refusal.get_mut(BLOCK_POLICY) {
+            *flag = false.into();
+        }
+        planner.set_block(&without_refusal)?;
+    }
+    set_policy(&mut planner, bucket)?;
+    planner.set_block(block)
+}
+
+fn set_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()> {
+    let place = planner.place;
+    let name = &planner.bucket.name.clone();
     let policy = place.text("policy", bucket.policy.as_ref())?;
     let present = planner.bucket.document(BucketSetting::Policy);
     let has_other_policy = !present.is_empty() && present != public_policy(name);
@@ -276,6 +300,13 @@ impl<'a, 'b> Planner<'a, 'b> {
         };
         self.bucket.settings.insert(setting.name().to_owned(), new);
         self.plan.add(&place, summary, Action::Setting(request))
+    }
+
+    fn set_block(&mut self, block: &toml::Table) -> Result<()> {
+        let setting = BucketSetting::PublicAccessBlock;
+        let document = to_xml("PublicAccessBlockConfiguration", block)
+            .map_err(|why| self.place.at(setting.name()).error(why))?;
+        self.set(setting, setting.name(), &document)
     }
 
     fn object_lock(&mut self, bucket: &Bucket) -> Result<()> {

@@ -92,8 +92,11 @@ pub fn from_xml(document: &str) -> Result<Option<Table>> {
     }
 }
 
-/// Returns a number if it would be written as the same text.
+/// Returns a number or a boolean if it would be written as the same text.
 fn scalar(text: String) -> Value {
+    if let Ok(flag) = text.parse() {
+        return Value::Boolean(flag);
+    }
     match text.parse::<i64>() {
         Ok(number) if number.to_string() == text => Value::Integer(number),
         _ => Value::String(text),

@@ -45,10 +45,23 @@ pub(super) fn text(contents: &Contents) -> Result<String> {
 
 /// Returns the TOML that declares one bucket.
 pub fn bucket_text(report: &BucketReport, usage: &UsageReport) -> Result<String> {
-    text(&Contents {
+    let declaration = text(&Contents {
         buckets: [(report.name.clone(), bucket(report, usage)?)].into(),
         ..Contents::default()
-    })
+    })?;
+    Ok(acl_comment(report) + &declaration)
+}
+
+/// Returns a line of comment if ACLs matter to a bucket, because a file cannot declare them.
+pub(super) fn acl_comment(report: &BucketReport) -> String {
+    let name = &report.name;
+    if report.has_public_acl {
+        format!("# Not declared here: the bucket {name} is public through its ACL.\n")
+    } else if report.honours_acls {
+        format!("# Not declared here: the bucket {name} has ACLs on, so objects may be public.\n")
+    } else {
+        String::new()
+    }
 }
 
 fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
@@ -71,6 +84,7 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
         policy: policy
             .filter(|_| !is_public)
             .map(|text| Text::Literal(text.to_owned())),
+        public_access_block: table(BucketSetting::PublicAccessBlock)?,
         tags: document(BucketSetting::Tags).map(tags).transpose()?,
         cors: table(BucketSetting::Cors)?,
         lifecycle: table(BucketSetting::Lifecycle)?,

@@ -43,6 +43,7 @@ pub struct Bucket {
     pub quota_objects: Option<u64>,
     pub public: Option<bool>,
     pub policy: Option<Text>,
+    pub public_access_block: Option<Table>,
     pub tags: Option<BTreeMap<String, String>>,
     pub cors: Option<Table>,
     pub lifecycle: Option<Table>,

@@ -48,8 +48,10 @@ pub struct Flags {
 pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     let remote = &flags.remote;
     if flags.export {
-        let contents = export::contents(&State::read(remote, |_| true)?)?;
-        return remote.print(out, &contents, &export::text(&contents)?);
+        let state = State::read(remote, |_| true)?;
+        let contents = export::contents(&state)?;
+        let comments: String = state.buckets.values().map(export::acl_comment).collect();
+        return remote.print(out, &contents, &(comments + &export::text(&contents)?));
     }
     let files = read_files(&flags.files)?;
     if flags.prune && files.iter().all(|file| file.contents.keys.is_empty()) {

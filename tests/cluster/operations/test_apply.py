@@ -332,6 +332,8 @@ def test_what_a_file_leaves_unchanged_is_reported(lab):
     s3.create_bucket(Bucket="site", ObjectOwnership="ObjectWriter", ACL="public-read")
     private = save("[buckets.site]\npublic = false\n")
     assert "ACL makes it public" in node.refuses("apply", private)
+    for command in (("apply", "--export"), ("bucket", "show", "site")):
+        assert "site is public through its ACL" in node.does(*command)
     s3.put_bucket_acl(Bucket="site", ACL="private")
     assert "objects may still be public" in node.does("apply", private)
 
@@ -352,3 +354,22 @@ def test_a_conflict_with_an_unchanged_file_does_not_prevent_a_start(lab):
     node.kill()
     path.write_text("[buckets.site]\npublic = true\nversioning = true\n")
     assert "hamster.toml:2: " in node.refusal()
+
+
+def test_an_export_keeps_a_public_policy_blocked(lab):
+    node = lab.add()
+    s3 = node.boto3()
+    node.does("apply", save("[buckets.site]\npublic = true\n"))
+    block = dict.fromkeys(("BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy", "RestrictPublicBuckets"), True)
+    s3.put_public_access_block(Bucket="site", PublicAccessBlockConfiguration=block)
+    path = save(node.does("apply", "--export"))
+    s3.delete_bucket(Bucket="site")
+
+    said = node.does("apply", path)
+    assert said.index("RestrictPublicBuckets") < said.index("policy"), "the bucket is never open"
+    s3.put_object(Bucket="site", Key="a")
+    assert s3.get_public_access_block(Bucket="site")["PublicAccessBlockConfiguration"] == block
+    assert fetch(f"{node.endpoint}/site/a") == 403
+    assert commits_nothing(node, lambda: node.does("apply", path))
+    node.does("apply", save("[buckets.site]\npublic-access-block = {}\n"))
+    assert fetch(f"{node.endpoint}/site/a") == 200

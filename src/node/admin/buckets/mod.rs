@@ -51,8 +51,8 @@ pub struct SettingRequest {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// `versioning`, `object-lock`, `encryption`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`
-    /// or `policy`.
+    /// `versioning`, `object-lock`, `encryption`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`,
+    /// `public-access-block` or `policy`.
     #[prost(string, tag = "2")]
     pub setting: String,
     /// S3's document; empty to remove the setting. For versioning it is `Enabled` or `Suspended`, and for encryption

@@ -31,12 +31,13 @@ pub enum BucketSetting {
     Website,
     Notification,
     Replication,
+    PublicAccessBlock,
     /// AWS's JSON.
     Policy,
 }
 
 impl BucketSetting {
-    pub(super) const ALL: [BucketSetting; 10] = [
+    pub(super) const ALL: [BucketSetting; 11] = [
         Self::Versioning,
         Self::ObjectLock,
         Self::Encryption,
@@ -46,6 +47,7 @@ impl BucketSetting {
         Self::Website,
         Self::Notification,
         Self::Replication,
+        Self::PublicAccessBlock,
         Self::Policy,
     ];
 
@@ -61,6 +63,7 @@ impl BucketSetting {
             Self::Website => "website",
             Self::Notification => "notification",
             Self::Replication => "replication",
+            Self::PublicAccessBlock => "public-access-block",
             Self::Policy => "policy",
         }
     }
@@ -78,6 +81,7 @@ impl BucketSetting {
             Self::Website => "s3:PutBucketWebsite",
             Self::Notification => "s3:PutBucketNotification",
             Self::Replication => "s3:PutReplicationConfiguration",
+            Self::PublicAccessBlock => "s3:PutBucketPublicAccessBlock",
             Self::Policy if document.is_empty() => "s3:DeleteBucketPolicy",
             Self::Policy => "s3:PutBucketPolicy",
         }
@@ -137,6 +141,9 @@ impl BucketSetting {
                 Setting::Notifications(Notifications { rules })
             }
             Self::Replication => Setting::Replication(xml::replication::parse(bytes).await?),
+            Self::PublicAccessBlock => {
+                Setting::PublicAccessBlock(xml::acl::parse_block(bytes).await?)
+            }
             Self::Policy => {
                 Policy::parse(document, Holder::Bucket(bucket)).map_err(|why| {
                     Code::MalformedPolicy.with(format!("the policy is not valid: {why}"))
@@ -157,6 +164,7 @@ impl BucketSetting {
             Self::Website => plain(PlainSetting::Website(Default::default())),
             Self::Notification => Setting::Notifications(Default::default()),
             Self::Replication => Setting::Replication(Default::default()),
+            Self::PublicAccessBlock => Setting::NoPublicAccessBlock(true),
             Self::Policy => Setting::Policy(String::new()),
         })
     }
@@ -175,6 +183,7 @@ impl BucketSetting {
             Self::Website => plain(PlainSetting::Website(Box::new(bucket.website()?.clone()))),
             Self::Notification => Setting::Notifications(bucket.notifications.clone()?),
             Self::Replication => Setting::Replication(bucket.replication.clone()?),
+            Self::PublicAccessBlock => Setting::PublicAccessBlock(bucket.public_access_block?),
             Self::Policy => Setting::Policy(bucket.policy.clone()?),
         })
     }
@@ -190,6 +199,7 @@ impl BucketSetting {
                 Ok(Versioning::Unversioned) | Err(_) => {}
             },
             Setting::ObjectLock(lock) => xml::object_lock::write_configuration(lock, &mut out),
+            Setting::PublicAccessBlock(block) => xml::acl::write_block(*block, &mut out),
             Setting::Policy(text) => out.extend(text.bytes()),
             Setting::Lifecycle(Lifecycle { rules, .. }) if !rules.is_empty() => {
                 xml::lifecycle::write(rules, &mut out)
