@@ -35,7 +35,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::middleware::{self, Next};
-use axum::response::{IntoResponse, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get, post};
 use error::ApiError;
 use files::{archive, downloads, objects};
@@ -163,6 +163,10 @@ async fn serve_liveness() -> Response {
 fn router(app: Arc<App>) -> Router {
     let protected = api::routes()
         .route("/", get(assets::page))
+        // Health checks and bookmarks that were made for MinIO's console ask for these.
+        .route("/login", get(async || Redirect::to("./")))
+        .route("/minio/login", get(async || Redirect::to("../")))
+        .route("/minio/index.html", get(async || Redirect::to("../")))
         .route("/assets/{*name}", get(assets::file))
         .route(
             "/api/openapi.json",

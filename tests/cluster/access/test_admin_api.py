@@ -535,3 +535,10 @@ def test_requests_whose_size_multiplies_their_cost_have_limits(node):
     # Operations beyond a key's limit wait for their turn.
     with concurrent.futures.ThreadPoolExecutor(24) as pool:
         assert set(pool.map(lambda _: call(observer, "check-key", **check)[0], range(48))) == {200}
+
+
+def test_the_addresses_of_minios_console_lead_to_the_console(lab):
+    node = lab.add()
+    for path, location in (("/login", "./"), ("/minio/login", "../"), ("/minio/index.html", "../")):
+        status, _, headers = send(node, "GET", path)
+        assert (status, headers["Location"]) == (303, location)
