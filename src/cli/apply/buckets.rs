@@ -182,7 +182,7 @@ fn check_private(plan: &mut Plan, place: &Place<'_>, bucket: &BucketReport) -> R
     }
     if bucket.honours_acls {
         plan.warnings.push(format!(
-            "{place}: ACLs are on, so objects may still be public: declare public-access-block.IgnorePublicAcls = true"
+            "{place}: ACLs are on, so objects may still be public: add public-access-block.IgnorePublicAcls = true"
         ));
     }
     Ok(())
@@ -205,19 +205,52 @@ pub fn plan_policy(
     let Some(block) = &bucket.public_access_block else {
         return set_policy(&mut planner, bucket);
     };
-    // The block comes first, so that the policy never opens the bucket. Only the flag that would refuse the policy waits.
     let present = from_xml(planner.bucket.document(BucketSetting::PublicAccessBlock))?;
-    let refuses_policy =
-        present.is_some_and(|present| present.get(BLOCK_POLICY) == Some(&true.into()));
-    if !refuses_policy && (bucket.public == Some(true) || bucket.policy.is_some()) {
-        let mut without_refusal = block.clone();
-        if let Some(flag) = without_refusal.get_mut(BLOCK_POLICY) {
-            *flag = false.into();
-        }
-        planner.set_block(&without_refusal)?;
+    let present = present.unwrap_or_default();
+    // A flag that the file does not mention stays, unless the file removes the block.
+    let mut wanted = toml::Table::new();
+    if !block.is_empty() {
+        wanted.clone_from(&present);
+        wanted.extend(block.clone());
+    }
+    if bucket.public.is_some() || bucket.policy.is_some() {
+        planner.set_block(&block_during_change(&present, &wanted))?;
     }
     set_policy(&mut planner, bucket)?;
-    planner.set_block(block)
+    planner.set_block(&wanted)
+}
+
+/// Returns the public access block that a bucket has while its policy changes. It has the flags of both, so that neither
+/// policy opens the bucket, but does not begin to refuse the new policy.
+fn block_during_change(present: &toml::Table, wanted: &toml::Table) -> toml::Table {
+    let mut both = wanted.clone();
+    for (flag, value) in present {
+        if value.as_bool() == Some(true) {
+            both.insert(flag.clone(), value.clone());
+        }
+    }
+    if present.get(BLOCK_POLICY) != Some(&true.into()) {
+        both.remove(BLOCK_POLICY);
+    }
+    both
+}
+
+/// Whether a bucket's declared policy names a key that does not exist yet.
+pub fn names_new_key(
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<bool> {
+    let Some(text) = place.text("policy", bucket.policy.as_ref())? else {
+        return Ok(false);
+    };
+    // A mistake in the policy is reported when its step is planned.
+    let policy = Policy::parse(&text, Holder::Bucket(name));
+    Ok(policy.is_ok_and(|policy| {
+        let mut keys = policy.key_names().into_iter();
+        keys.any(|key| !state.keys.contains_key(key))
+    }))
 }
 
 fn set_policy(planner: &mut Planner<'_, '_>, bucket: &Bucket) -> Result<()> {

@@ -62,8 +62,23 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
     let will_exist = |name: &str| {
         buckets.contains_key(name) || state.usage.get(name).is_some_and(|usage| !usage.is_absent)
     };
-    for (name, (place, key)) in &keys {
-        plan_key(&mut plan, place, name, key, state)?;
+    if other_keys == OtherKeys::Revoke {
+        plan.keys.retain(|name, _| keys.contains_key(name.as_str()));
+    }
+    // A new key must not precede a policy that denies it something, but a policy cannot precede a key that it names.
+    for is_new in [false, true] {
+        for (name, (place, key)) in &keys {
+            if state.keys.contains_key(*name) != is_new {
+                plan_key(&mut plan, place, name, key, state)?;
+            }
+        }
+        for (name, (place, bucket)) in &buckets {
+            if buckets::names_new_key(place, name, bucket, state)? == is_new {
+                buckets::plan_policy(&mut plan, place, name, bucket, state)?;
+            }
+        }
+    }
+    for (place, key) in keys.values() {
         for entry in key.read.iter().chain(&key.write).flatten() {
             let (bucket, _) = bucket_and_prefix(entry);
             let warning = format!(
@@ -73,12 +88,6 @@ pub fn plan(files: &[File], state: &State, other_keys: OtherKeys) -> Result<Plan
                 plan.warnings.push(warning);
             }
         }
-    }
-    if other_keys == OtherKeys::Revoke {
-        plan.keys.retain(|name, _| keys.contains_key(name.as_str()));
-    }
-    for (name, (place, bucket)) in &buckets {
-        buckets::plan_policy(&mut plan, place, name, bucket, state)?;
     }
     for (name, (place, bucket)) in &kept_buckets {
         buckets::check_kept(&mut plan, place, name, bucket, state)?;

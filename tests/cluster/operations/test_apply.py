@@ -371,5 +371,16 @@ def test_an_export_keeps_a_public_policy_blocked(lab):
     assert s3.get_public_access_block(Bucket="site")["PublicAccessBlockConfiguration"] == block
     assert fetch(f"{node.endpoint}/site/a") == 403
     assert commits_nothing(node, lambda: node.does("apply", path))
+    assert "nothing differs" in node.does("apply", save("[buckets.site]\npublic-access-block.IgnorePublicAcls = true"))
+    said = node.does("apply", save('[buckets.site]\npublic-access-block = {}\npolicy = ""\n'), "--dry-run")
+    assert said.index("site: policy") < said.index("public-access-block"), "the block is relaxed last"
     node.does("apply", save("[buckets.site]\npublic-access-block = {}\n"))
     assert fetch(f"{node.endpoint}/site/a") == 200
+
+
+def test_a_new_key_comes_after_the_policy_that_restricts_it(lab):
+    node = lab.add()
+    node.extra_env = {"APP_SECRET": "first-secret"}
+    deny = policy(statement("GetObject", "vault/*", effect="Deny", Principal="*"))
+    said = node.does("apply", save(KEY + '[buckets.vault]\npolicy = { file = "deny" }\n', deny=deny))
+    assert said.index("vault: policy") < said.index("the key app")
