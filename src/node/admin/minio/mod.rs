@@ -291,9 +291,9 @@ pub(super) async fn put_user(admin: &Admin, request: MinioUserRequest) -> RpcRes
     });
     // New credentials would end the user's sessions.
     if old_secret.is_none_or(|secret| secret.expose() != pair.secret_access_key.as_bytes()) {
-        if let Some(old) = old.as_deref().filter(|old| has_own_rights(old)) {
+        if let Some(old) = old.as_deref().filter(|old| old.minio.is_none()) {
             return Err(refused(format!(
-                "the access key id {} belongs to the key {}, which has permissions from `hamster key`: choose another id, or \
+                "the access key id {} belongs to the key {}, which `mc admin` does not manage: choose another id, or \
                  change its secret with `hamster key rotate`",
                 quoted(&pair.access_key_id),
                 old.name
