@@ -412,3 +412,9 @@ def test_a_line_of_the_environment_file_that_cannot_be_read_is_refused(minio):
     directory_with(node.volume, {"config": "# MINIO_ROOT_USER = old\nMINIO_ROOT_PASSWORD = private-word\n"})
     log = refusal(node)
     assert "line 2" in log and "private-word" not in log
+
+
+def test_a_bucket_that_a_variable_and_the_file_both_declare_is_refused_by_name(minio, folder):
+    setup = directory_with(folder / "twice", {"hamster.toml": "[buckets.photos]\nversioning = true\n"})
+    env = {"MINIO_DEFAULT_BUCKETS": "photos:download", "HAMSTER_APPLY": "/setup/hamster.toml"}
+    assert "both MINIO_DEFAULT_BUCKETS and /setup/hamster.toml" in refusal(minio(SERVER, env, files={"/setup": setup}))
