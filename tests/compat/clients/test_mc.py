@@ -26,8 +26,8 @@ def test_find_selects_by_tags_and_metadata(server, user, s3, bucket, tmp_path):
 
     remove_untagged = ("find", store, "--tags", "keep=", "--exec", "mc --config-dir config rm {}")
     blind = new_key(server, statement("ListBucket GetBucketLocation GetObject DeleteObject", bucket, f"{bucket}/*"))
-    assert "s3:GetObjectTagging" in mc(blind, tmp_path, *remove_untagged, check=False)
-    assert keys(s3, bucket) == ["kept", "other"]
+    # As at MinIO, a key that may not read tags sees none.
+    assert f"{store}/kept" in mc(blind, tmp_path, "find", store, "--tags", "keep=")
     mc(user, tmp_path, *remove_untagged)
     assert keys(s3, bucket) == ["kept"]
 
