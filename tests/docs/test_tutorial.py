@@ -4,6 +4,7 @@ import re
 import urllib.request
 
 from support.book import Page
+from support.nodes.lab import until
 from support.nodes.server import binary
 from support.terminal import field
 
@@ -88,7 +89,14 @@ def test_a_reader_kills_one_of_three_nodes_and_keeps_the_data(desk):
         terminal.follow("Prepare the terminal")
         found, join, status = page.blocks("Start three nodes")
         terminal.run(found)
-        assert "other machines cannot connect" in terminal.run(join)
+        # The tokens are made in the background, so their warning may come later.
+        printed = [terminal.run(join)]
+
+        def has_warned():
+            printed.append(terminal.run("true"))
+            return "other machines cannot connect" in "".join(printed)
+
+        until(has_warned)
         terminal.repeat(status, has_three_voters)
 
         upload, download, status = page.blocks("Store a file")

@@ -401,6 +401,8 @@ def test_a_node_is_drained_through_the_api_and_removes_itself_only_with_its_own_
     assert code == 0, said
     code, said = remote(admin, "remove", node.name)
     assert code == 1 and "needs the level local" in said, said
+    # A removal is refused until the voters have caught up with the drain.
+    lab.settle()
     node.does("remove", node.name)
     assert len(first.status()["members"]) == 3
 
