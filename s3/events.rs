@@ -13,7 +13,7 @@ use crate::http::uri::{EncodeSet, Plus, decode_str, encode_into};
 use crate::iam::access::arn;
 
 /// The name of each kind of event, without `s3:`. AWS has none for legal holds.
-const NAMES: [(EventKind, &str); 13] = [
+const NAMES: [(EventKind, &str); 14] = [
     (EventKind::Put, "ObjectCreated:Put"),
     (EventKind::Post, "ObjectCreated:Post"),
     (EventKind::Copy, "ObjectCreated:Copy"),
@@ -28,6 +28,7 @@ const NAMES: [(EventKind, &str); 13] = [
         EventKind::ExpireMarker,
         "LifecycleExpiration:DeleteMarkerCreated",
     ),
+    (EventKind::Transition, "LifecycleTransition"),
     (EventKind::PutTags, "ObjectTagging:Put"),
     (EventKind::DeleteTags, "ObjectTagging:Delete"),
     (EventKind::PutAcl, "ObjectAcl:Put"),
@@ -68,8 +69,8 @@ pub(crate) fn select(pattern: &str, name_of: fn(EventKind) -> &'static str) -> u
     let mut kinds = 0;
     for (kind, _) in NAMES {
         let name = name_of(kind);
-        let family = name.split_once(':').map(|(family, _)| family);
-        if name == pattern || pattern.strip_suffix(":*") == family {
+        let family = name.split_once(':').map_or(name, |(family, _)| family);
+        if name == pattern || pattern.strip_suffix(":*") == Some(family) {
             kinds |= kind.bit();
         }
     }
@@ -213,7 +214,10 @@ impl<'a> EventMessage<'a> {
             };
             message.request_parameters.address = &requester.address;
             message.response_elements.request_id = &requester.request_id;
-        } else if matches!(kind, EventKind::Expire | EventKind::ExpireMarker) {
+        } else if matches!(
+            kind,
+            EventKind::Expire | EventKind::ExpireMarker | EventKind::Transition
+        ) {
             message.user_identity.principal_id = LIFECYCLE_PRINCIPAL;
             message.request_parameters.address = LIFECYCLE_PRINCIPAL;
         }

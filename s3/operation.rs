@@ -130,8 +130,8 @@ macro_rules! operations {
             GetBucketCors Bucket Get ["cors"] "s3:GetBucketCORS" Other [] bucket::cors::get;
             PutBucketCors Bucket Put ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::put;
             DeleteBucketCors Bucket Delete ["cors"] "s3:PutBucketCORS" Other [] bucket::cors::delete;
-            GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
-            PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] not_implemented::not_implemented;
+            GetBucketDefaultStorageClass Bucket Get ["default-storage-class"] "s3:GetBucketDefaultStorageClass" Other [] bucket::storage_class::get;
+            PutBucketDefaultStorageClass Bucket Put ["default-storage-class"] "s3:PutBucketDefaultStorageClass" Other [] bucket::storage_class::put;
             GetBucketEncryption Bucket Get ["encryption"] "s3:GetEncryptionConfiguration" Other [] bucket::encryption::get;
             PutBucketEncryption Bucket Put ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::put;
             DeleteBucketEncryption Bucket Delete ["encryption"] "s3:PutEncryptionConfiguration" Other [] bucket::encryption::delete;

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
 use super::group::Group;
-use super::layout::{Layout, LayoutDrive, Policy, Role};
+use super::layout::{DriveClass, Layout, LayoutDrive, Policy, Role};
 use super::plan::{Condition, Topology};
 use super::{DriveId, DriveIds, PARTITIONS, Profile};
 
@@ -47,6 +47,14 @@ pub(super) fn with_role(mut drives: Vec<LayoutDrive>, node: u16, role: Role) -> 
 /// A layout with the default profile.
 pub(super) fn layout(drives: Vec<LayoutDrive>) -> Layout {
     Layout::new(drives, Policy::default())
+}
+
+pub(super) fn layout_with_classes(drives: Vec<LayoutDrive>) -> Layout {
+    let policy = Policy {
+        uses_classes: true,
+        ..Policy::default()
+    };
+    Layout::new(drives, policy)
 }
 
 pub(super) fn pinned(drives: Vec<LayoutDrive>, profile: Profile) -> Layout {
@@ -104,7 +112,8 @@ pub(super) fn profiles() -> impl Strategy<Value = Profile> {
     select(all.map(|(k, m)| profile(k, m)).to_vec())
 }
 
-/// Up to nine nodes with up to four drives each, in up to four zones. Nodes may share a host, and drives a file system.
+/// Up to nine nodes with up to four drives each, in up to four zones. Nodes may share a host, and drives a file system. Half
+/// of the layouts use classes.
 pub(super) fn layouts() -> impl Strategy<Value = Layout> {
     layouts_of(9, 4, any::<bool>())
 }
@@ -117,18 +126,24 @@ pub(super) fn layouts_of(
 ) -> impl Strategy<Value = Layout> {
     let role = |active| prop_oneof![active => Just(Role::Active), 1 => Just(Role::Out), 1 => Just(Role::Draining)];
     let file_system = prop::option::weighted(0.2, 0..2u32);
+    let class = prop::option::weighted(0.9, select(&DriveClass::ALL[..]));
     let drives = prop::collection::vec(
-        (prop_oneof![1..5u64, any::<u64>()], role(20), file_system),
+        (
+            prop_oneof![1..5u64, any::<u64>()],
+            role(20),
+            file_system,
+            class,
+        ),
         1..=drives,
     );
     let nodes = prop::collection::vec((0..12u8, 0..4u8, role(12), drives), 1..=nodes);
     let labels = (1..=4u8, any::<bool>(), are_nested);
-    let settings = (prop::option::of(profiles()), any::<bool>());
+    let settings = (prop::option::of(profiles()), any::<bool>(), any::<bool>());
     (nodes, labels, settings).prop_map(
-        |(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes))| {
+        |(nodes, (zones, shares_hosts, is_nested), (pinned, optimizes, uses_classes))| {
             let mut all = Vec::new();
             for (node, (zone, host, node_role, drives)) in (1..).zip(nodes) {
-                for (number, (weight, role, file_system)) in (0..).zip(drives) {
+                for (number, (weight, role, file_system, class)) in (0..).zip(drives) {
                     let plain = drive(node, number, &(zone % zones).to_string());
                     let host = match (shares_hosts, is_nested) {
                         (false, _) => plain.host.clone(),
@@ -145,12 +160,14 @@ pub(super) fn layouts_of(
                         host,
                         role,
                         file_system,
+                        class,
                         ..plain
                     });
                 }
             }
             let policy = Policy {
                 pinned,
+                uses_classes,
                 ..Policy::default()
             };
             let profile = Layout::new(all.clone(), policy).profile();
@@ -202,19 +219,25 @@ pub(super) struct GroupSeed {
     profile: Option<Profile>,
     is_small: bool,
     is_provisional: bool,
+    has_other_class: bool,
     /// For each shard, its drive and its fate.
     shards: Vec<(Index, u8)>,
 }
 
 pub(super) fn group_seeds() -> impl Strategy<Value = GroupSeed> {
-    let flags = (prop::bool::weighted(0.2), prop::bool::weighted(0.1));
+    let flags = (
+        prop::bool::weighted(0.2),
+        prop::bool::weighted(0.1),
+        any::<bool>(),
+    );
     let shards = prop::collection::vec((any::<Index>(), 0..30u8), 12);
     (0..PARTITIONS, prop::option::of(profiles()), flags, shards).prop_map(
-        |(partition, profile, (is_small, is_provisional), shards)| GroupSeed {
+        |(partition, profile, (is_small, is_provisional, has_other_class), shards)| GroupSeed {
             partition,
             profile,
             is_small,
             is_provisional,
+            has_other_class,
             shards,
         },
     )
@@ -245,6 +268,7 @@ impl GroupSeed {
             partition,
             is_small,
             is_provisional,
+            has_other_class,
             ..
         } = *self;
         Group {
@@ -252,6 +276,7 @@ impl GroupSeed {
             profile,
             is_small,
             is_provisional,
+            has_other_class,
             damaged,
             drives,
         }

@@ -1,12 +1,14 @@
-//! Placement groups: all blobs with the same partition, profile, drives and known damage. The blobs of a group have the
+//! Placement groups: all blobs with the same partition, profile, class, drives and known damage. The blobs of a group have the
 //! same redundancy and need the same repair, so health and planning are computed per group rather than per blob.
 
 use std::ops::{AddAssign, SubAssign};
 
+use super::layout::DriveClass;
 use super::{DriveId, DriveIds, PARTITIONS, Partition, Profile};
 
 const SMALL: u8 = 1;
 const PROVISIONAL: u8 = 2;
+const OTHER_CLASS: u8 = 4;
 
 /// A placement group. Groups are ordered by partition first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,6 +22,8 @@ pub struct Group {
     /// Whether the blobs were written while drives were down, with a profile other than the
     /// cluster's at that time.
     pub is_provisional: bool,
+    /// Whether the blobs belong on the other class of drives than their size implies.
+    pub has_other_class: bool,
     /// The shards that their drives have reported as missing or corrupt: bit i is shard i.
     pub damaged: u64,
     /// The drive of each shard; [`DriveId::NONE`] for a shard that was never written.
@@ -64,6 +68,7 @@ impl Group {
             profile: Profile { k: 0, m: 0 },
             is_small: false,
             is_provisional: false,
+            has_other_class: false,
             damaged: 0,
             drives: DriveIds::new(),
         }
@@ -87,12 +92,22 @@ impl Group {
         self.intact().filter(|drive| available(*drive)).count() as i32 - i32::from(self.profile.k)
     }
 
-    /// The profile that the group's blobs should have if large blobs should have `profile`.
-    pub fn wanted(&self, profile: Profile) -> Profile {
+    /// The profile that the group's blobs have if large blobs have `profile`.
+    pub fn variant_of(&self, profile: Profile) -> Profile {
         if self.is_small {
             profile.for_small()
         } else {
             profile
+        }
+    }
+
+    /// The class of drives on which the blobs belong.
+    pub fn class(&self) -> DriveClass {
+        let by_size = DriveClass::default_for(self.is_small);
+        if self.has_other_class {
+            by_size.other()
+        } else {
+            by_size
         }
     }
 
@@ -107,7 +122,7 @@ impl Group {
     /// |---|---|
     /// | 2 | partition |
     /// | 1, 1 | k, m |
-    /// | 1 | flags: 1 small, 2 provisional |
+    /// | 1 | flags: 1 small, 2 provisional, 4 other class (since generation 9) |
     /// | 1 per 8 shards | `damaged` |
     /// | 4 per shard | the drive |
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -117,6 +132,9 @@ impl Group {
         }
         if self.is_provisional {
             flags |= PROVISIONAL;
+        }
+        if self.has_other_class {
+            flags |= OTHER_CLASS;
         }
         out.extend_from_slice(&self.partition.to_be_bytes());
         out.extend_from_slice(&[self.profile.k, self.profile.m, flags]);
@@ -131,7 +149,8 @@ impl Group {
         let (&[high, low, k, m, flags], rest) = bytes.split_first_chunk()?;
         let partition = u16::from_be_bytes([high, low]);
         let profile = Profile { k, m };
-        if partition >= PARTITIONS || !profile.is_valid() || flags & !(SMALL | PROVISIONAL) != 0 {
+        let unknown_flags = flags & !(SMALL | PROVISIONAL | OTHER_CLASS);
+        if partition >= PARTITIONS || !profile.is_valid() || unknown_flags != 0 {
             return None;
         }
         let (damaged, rest) = rest.split_at_checked(profile.shards().div_ceil(8))?;
@@ -141,6 +160,7 @@ impl Group {
             profile,
             is_small: flags & SMALL != 0,
             is_provisional: flags & PROVISIONAL != 0,
+            has_other_class: flags & OTHER_CLASS != 0,
             damaged: damaged
                 .iter()
                 .fold(0, |mask, byte| (mask << 8) | u64::from(*byte)),
@@ -173,11 +193,17 @@ mod tests {
             0..PARTITIONS,
             1..=40u8,
             0..=24u8,
-            any::<(bool, bool, u64)>(),
+            any::<(bool, bool, bool, u64)>(),
             drives,
         )
             .prop_map(
-                |(partition, k, m, (is_small, is_provisional, damaged), drives)| {
+                |(
+                    partition,
+                    k,
+                    m,
+                    (is_small, is_provisional, has_other_class, damaged),
+                    drives,
+                )| {
                     let profile = Profile { k, m };
                     let shards = usize::from(k + m);
                     let damaged = damaged >> (64 - shards);
@@ -187,6 +213,7 @@ mod tests {
                         profile,
                         is_small,
                         is_provisional,
+                        has_other_class,
                         damaged,
                         drives,
                     }
@@ -201,6 +228,7 @@ mod tests {
             profile: Profile { k: 2, m: 1 },
             is_small: false,
             is_provisional: true,
+            has_other_class: false,
             damaged: 0b100,
             drives: [DriveId::new(0x0102, 0x0304), DriveId::NONE, DriveId::FIRST][..].into(),
         };
@@ -210,16 +238,17 @@ mod tests {
         let wide = Group {
             profile: Profile { k: 1, m: 8 },
             is_small: true,
+            has_other_class: true,
             damaged: 0x102,
             drives,
             ..group
         };
         assert_eq!(
             encoded(&wide)[..11],
-            [0x0a, 0xbc, 1, 8, 3, 1, 2, 0, 0, 0, 1]
+            [0x0a, 0xbc, 1, 8, 7, 1, 2, 0, 0, 0, 1]
         );
         // The partition, k, the number of shards and the flags.
-        for (at, byte) in [(0, 0x10), (2, 0), (3, 63), (4, 4)] {
+        for (at, byte) in [(0, 0x10), (2, 0), (3, 63), (4, 8)] {
             let mut malformed = [&golden[..], &[0; 300]].concat();
             malformed[at] = byte;
             assert_eq!(Group::decode(&malformed), None, "byte {at}");
@@ -238,7 +267,7 @@ mod tests {
 
         #[test]
         fn whatever_decodes_is_encoded_to_the_same_bytes(
-            head in [0..=20u8, 0..=255, 0..=5, 0..=5, 0..=4],
+            head in [0..=20u8, 0..=255, 0..=5, 0..=5, 0..=8],
             tail: Vec<u8>,
         ) {
             let bytes = [&head[..], &tail].concat();

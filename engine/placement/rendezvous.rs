@@ -25,16 +25,25 @@ const BISECTIONS: u32 = 48;
 /// The positions of the drives, nearest first.
 type Order = Box<[u16]>;
 
+/// A drive, as the order sees it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RankedDrive {
+    pub(super) id: DriveId,
+    /// The corrected weight.
+    pub(super) weight: u64,
+    /// Preferred drives come before all others.
+    pub(super) is_preferred: bool,
+}
+
 /// The order of the drives for each partition, computed at its first use.
 #[derive(Clone, Debug)]
 pub(super) struct Orders {
-    /// Each drive with its corrected weight.
-    drives: Vec<(DriveId, u64)>,
+    drives: Vec<RankedDrive>,
     by_partition: Box<[OnceCell<Order>]>,
 }
 
 impl Orders {
-    pub(super) fn new(drives: Vec<(DriveId, u64)>) -> Orders {
+    pub(super) fn new(drives: Vec<RankedDrive>) -> Orders {
         Orders {
             drives,
             by_partition: vec![OnceCell::new(); PARTITIONS.into()].into(),
@@ -45,10 +54,10 @@ impl Orders {
     pub(super) fn of(&self, partition: Partition) -> &[u16] {
         self.by_partition[usize::from(partition % PARTITIONS)].get_or_init(|| {
             let mut order = Vec::with_capacity(self.drives.len());
-            for (position, (id, weight)) in (0..).zip(&self.drives) {
+            for (position, drive) in (0_u16..).zip(&self.drives) {
                 order.push((
-                    u128::from(distance(partition, *id)),
-                    u128::from(*weight).max(1),
+                    u128::from(distance(partition, drive.id)),
+                    u128::from(drive.weight).max(1),
                     position,
                 ));
             }
@@ -56,6 +65,7 @@ impl Orders {
             order.sort_by(|(a_distance, a_weight, _), (b_distance, b_weight, _)| {
                 (a_distance * b_weight).cmp(&(b_distance * a_weight))
             });
+            order.sort_by_key(|(_, _, position)| !self.drives[usize::from(*position)].is_preferred);
             order.into_iter().map(|(_, _, position)| position).collect()
         })
     }

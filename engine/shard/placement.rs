@@ -21,7 +21,7 @@ use crate::frame::framed_len;
 use crate::ids::DataId;
 use crate::io::now;
 use crate::limits::{LINK_PING_INTERVAL, SMALL_BLOB_BYTES};
-use crate::placement::layout::{Layout, Placed, Role};
+use crate::placement::layout::{DriveClass, Layout, Placed, Role};
 use crate::placement::plan::Condition;
 use crate::placement::{DriveId, DriveIds, Partition, Profile};
 use crate::transport::link_pool::SkippedPeer;
@@ -50,8 +50,19 @@ pub struct Placement {
 /// the blob.
 struct Alternatives {
     cluster: ClusterView,
+    /// The class of drives that was chosen for the blob; `None` if its size decides.
+    class: Option<DriveClass>,
+    /// Whether the drives were chosen in the knowledge of the blob's size.
+    was_size_known: bool,
     /// The drives that got a copy in place of one that failed.
     substitutes: RefCell<Vec<Drive>>,
+}
+
+impl Alternatives {
+    /// Whether the blob's class depends on a size that was not known.
+    fn needs_size(&self) -> bool {
+        !self.was_size_known && self.cluster.layout().uses_classes()
+    }
 }
 
 impl Placement {
@@ -91,9 +102,11 @@ impl Placement {
     }
 
     /// Lets a small blob go to other drives of this cluster if necessary.
-    fn within(self, cluster: &ClusterView) -> Placement {
+    fn within(self, new_blob: &NewBlob<'_>) -> Placement {
         let alternatives = Alternatives {
-            cluster: cluster.clone(),
+            cluster: new_blob.cluster.clone(),
+            class: new_blob.class,
+            was_size_known: new_blob.size.is_some(),
             substitutes: RefCell::default(),
         };
         Placement {
@@ -102,15 +115,16 @@ impl Placement {
         }
     }
 
-    /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly.
+    /// Returns the placement of a blob that has turned out to be small. The first drives of a wider placement may be spread badly,
+    /// or be of the class for large blobs.
     ///
     /// # Errors
     /// The errors of [`ClusterView::place`].
     pub(crate) fn for_small(self, partition: Partition, size: u64) -> Result<Placement> {
         match &self.alternatives {
-            Some(alternatives) if self.profile.k > 1 => {
-                alternatives.cluster.place(partition, Some(size))
-            }
+            Some(alternatives) if self.profile.k > 1 || alternatives.needs_size() => alternatives
+                .cluster
+                .place(partition, Some(size), alternatives.class),
             _ => Ok(self),
         }
     }
@@ -141,10 +155,13 @@ impl Placement {
             .iter()
             .map(Drive::id)
             .collect();
-        let drive =
-            alternatives
-                .cluster
-                .place_copy(partition, self.profile.for_small(), others, &tried)?;
+        let drive = alternatives.cluster.place_copy(
+            partition,
+            self.profile.for_small(),
+            alternatives.class,
+            others,
+            &tried,
+        )?;
         alternatives.substitutes.borrow_mut().push(drive.clone());
         Some(drive)
     }
@@ -197,12 +214,18 @@ impl Placement {
 }
 
 impl ClusterView {
-    /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known.
+    /// Chooses the drives for the shards of a new blob. `size` is its length in bytes, if that is known. `class` is the class
+    /// of drives on which it belongs; `None` if its size decides.
     ///
     /// # Errors
     /// [`Error::Busy`] if too few drives work; [`Error::DiskStalled`] if the disk with this node's
     /// metadata is hung; [`Error::Full`] if the others have no room.
-    pub fn place(&self, partition: Partition, size: Option<u64>) -> Result<Placement> {
+    pub fn place(
+        &self,
+        partition: Partition,
+        size: Option<u64>,
+        class: Option<DriveClass>,
+    ) -> Result<Placement> {
         // With its metadata disk hung, this node could not apply the commit.
         if self.0.local.node_drives().system.is_hung() {
             return Err(Error::DiskStalled);
@@ -225,13 +248,15 @@ impl ClusterView {
             }
             return Ok(Placement::local(&only_drive));
         }
+        let layout = layout.for_blob(class, size);
         let target_profile = layout.profile().for_size(size.unwrap_or(u64::MAX));
         let new_blob = NewBlob {
             cluster: self,
-            layout: &layout,
+            layout,
             partition,
             target_profile,
             size,
+            class,
         };
         let placed = new_blob
             .place_on_healthy_drives()
@@ -256,7 +281,7 @@ impl ClusterView {
             ))
         );
         crate::reach!("written-narrower", profile != target_profile);
-        Ok(self.place_on(profile, &drives)?.within(self))
+        Ok(self.place_on(profile, &drives)?.within(&new_blob))
     }
 
     /// Chooses a working drive that was not `tried` yet, for one more copy of a small blob. The
@@ -265,6 +290,7 @@ impl ClusterView {
         &self,
         partition: Partition,
         profile: Profile,
+        class: Option<DriveClass>,
         others: &[DriveId],
         tried: &[DriveId],
     ) -> Option<Drive> {
@@ -274,6 +300,7 @@ impl ClusterView {
                 .is_some_and(|status| !status.is_limping())
         };
         let layout = self.layout();
+        let layout = layout.for_blob(class, Some(0));
         let id = layout
             .place_beside(partition, profile, others, |drive| {
                 writable(drive) && is_sound(drive)
@@ -303,6 +330,8 @@ struct NewBlob<'a> {
     target_profile: Profile,
     /// The blob's length in bytes, if that is known.
     size: Option<u64>,
+    /// The class of drives that was chosen for the blob; `None` if its size decides.
+    class: Option<DriveClass>,
 }
 
 impl NewBlob<'_> {

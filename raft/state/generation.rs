@@ -39,6 +39,8 @@ pub const SMALL_SHARDS_GENERATION: u32 = 9;
 pub const SIGNATURE_V2_GENERATION: u32 = 9;
 /// The generation from which `--read` and `--write` of a key may have a prefix.
 pub const KEY_PREFIX_GENERATION: u32 = 9;
+/// The generation that added the classes of drives, the default storage class of a bucket, and lifecycle transitions.
+pub const DRIVE_CLASS_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

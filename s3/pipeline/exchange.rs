@@ -148,10 +148,10 @@ impl<'r, 'w> Exchange<'r, 'w> {
 
     /// Like `existing_bucket`, but may use stale state. For requests that end in a Raft command:
     /// the command fails if another node has just deleted the bucket, so no read barrier is needed.
-    pub(crate) async fn bucket_for_write(&self) -> S3Result<&str> {
+    pub(crate) async fn bucket_for_write(&self) -> S3Result<Arc<BucketRecord>> {
         let name = self.bucket()?;
         match self.service.metadata.known_bucket(name).await? {
-            Some(_) => Ok(name),
+            Some(record) => Ok(record),
             None => Err(no_such_bucket(name)),
         }
     }

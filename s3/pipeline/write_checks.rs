@@ -82,6 +82,8 @@ impl Exchange<'_, '_> {
             | CommandKind::ChangeTopology(_)
             | CommandKind::ChangeUsage(_)
             | CommandKind::Expire(_)
+            | CommandKind::Transition(_)
+            | CommandKind::ChangeDriveClasses(_)
             | CommandKind::Join(_)
             | CommandKind::RecordKeyUse(_)
             | CommandKind::ChangeTarget(_)

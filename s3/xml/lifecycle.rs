@@ -1,8 +1,9 @@
 //! Parses and writes `LifecycleConfiguration` (AWS, "PutBucketLifecycleConfiguration").
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
-use raft::state::record::{LifecycleRule, Tag, Tags};
+use raft::state::record::{LifecycleRule, StorageClass, Tag, Tags, TransitionAction};
 
 use super::parse::malformed;
 use super::tree::Element;
@@ -57,27 +58,28 @@ pub async fn parse(document: &[u8]) -> S3Result<Vec<LifecycleRule>> {
 
 /// Parses a child that counts days or versions.
 fn parse_count(element: &Element, name: &str, max: u32) -> S3Result<Option<u32>> {
+    parse_in_range(element, name, 1..=max)
+}
+
+fn parse_in_range(
+    element: &Element,
+    name: &str,
+    range: RangeInclusive<u32>,
+) -> S3Result<Option<u32>> {
     let Some(number) = element.value_of::<i64>(name)? else {
         return Ok(None);
     };
     match u32::try_from(number) {
-        Ok(number) if (1..=max).contains(&number) => Ok(Some(number)),
+        Ok(number) if range.contains(&number) => Ok(Some(number)),
         _ => Err(invalid(format!(
-            "'{name}' must be an integer from 1 to {max}"
+            "'{name}' must be an integer from {} to {}",
+            range.start(),
+            range.end()
         ))),
     }
 }
 
 fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
-    let mut transitions = element
-        .all("Transition")
-        .chain(element.all("NoncurrentVersionTransition"));
-    if transitions.next().is_some() {
-        return Err(Code::NotImplemented.with(
-            "Hamster does not implement transitions, because it stores all storage classes in \
-             the same way. Remove the transitions from the rule.",
-        ));
-    }
     element.only(&[
         "ID",
         "Status",
@@ -86,6 +88,8 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         "Expiration",
         "NoncurrentVersionExpiration",
         "AbortIncompleteMultipartUpload",
+        "Transition",
+        "NoncurrentVersionTransition",
     ])?;
     let mut rule = LifecycleRule {
         id: element.text_of("ID")?.unwrap_or_default(),
@@ -128,7 +132,15 @@ fn parse_rule(element: &Element) -> S3Result<LifecycleRule> {
         let days = parse_count(abort, "DaysAfterInitiation", DAYS_MAX)?;
         rule.abort_days = Some(days.ok_or_else(malformed)?);
     }
+    for transition in element.all("Transition") {
+        rule.transitions.push(parse_transition(transition)?);
+    }
+    for transition in element.all("NoncurrentVersionTransition") {
+        rule.transitions
+            .push(parse_noncurrent_transition(transition)?);
+    }
     check(&rule)?;
+    check_transitions(&rule)?;
     Ok(rule)
 }
 
@@ -139,14 +151,101 @@ fn parse_expiration(expiration: &Element, rule: &mut LifecycleRule) -> S3Result<
             .with("Expiration needs exactly one of Days, Date and ExpiredObjectDeleteMarker."));
     }
     rule.days = parse_count(expiration, "Days", DAYS_MAX)?;
-    if let Some(text) = expiration.text_of("Date")? {
-        match parse_iso8601_ms(text.trim().as_bytes()) {
-            Some(ms) if ms.is_multiple_of(DAY_MS) => rule.date_ms = Some(ms),
-            _ => return Err(invalid("'Date' must be at midnight GMT, in ISO 8601")),
-        }
-    }
+    rule.date_ms = parse_date(expiration)?;
     rule.removes_markers = expiration.value_of("ExpiredObjectDeleteMarker")?;
     Ok(())
+}
+
+fn parse_date(action: &Element) -> S3Result<Option<u64>> {
+    let Some(text) = action.text_of("Date")? else {
+        return Ok(None);
+    };
+    match parse_iso8601_ms(text.trim().as_bytes()) {
+        Some(ms) if ms.is_multiple_of(DAY_MS) => Ok(Some(ms)),
+        _ => Err(invalid("'Date' must be at midnight GMT, in ISO 8601")),
+    }
+}
+
+fn parse_transition(transition: &Element) -> S3Result<TransitionAction> {
+    transition.only(&["Days", "Date", "StorageClass"])?;
+    let action = TransitionAction {
+        days: parse_in_range(transition, "Days", 0..=DAYS_MAX)?,
+        date_ms: parse_date(transition)?,
+        storage_class: parse_target(transition)?,
+        ..TransitionAction::default()
+    };
+    if action.days.is_some() == action.date_ms.is_some() {
+        return Err(Code::MalformedXML.with("Transition needs exactly one of Days and Date."));
+    }
+    Ok(action)
+}
+
+fn parse_noncurrent_transition(transition: &Element) -> S3Result<TransitionAction> {
+    transition.only(&["NoncurrentDays", "NewerNoncurrentVersions", "StorageClass"])?;
+    let action = TransitionAction {
+        is_for_noncurrent: true,
+        days: parse_in_range(transition, "NoncurrentDays", 0..=DAYS_MAX)?,
+        noncurrent_kept: parse_count(transition, "NewerNoncurrentVersions", NONCURRENT_KEPT_MAX)?,
+        storage_class: parse_target(transition)?,
+        date_ms: None,
+    };
+    if action.days.is_none() && action.noncurrent_kept.is_none() {
+        return Err(malformed());
+    }
+    Ok(action)
+}
+
+/// Parses the storage class of a transition, and returns its name.
+fn parse_target(transition: &Element) -> S3Result<String> {
+    let name = transition.required("StorageClass")?.text()?;
+    match StorageClass::named(name.trim().as_bytes()) {
+        Some(class) if class.is_transition_target() => Ok(class.name().to_owned()),
+        _ => {
+            let targets = StorageClass::ALL
+                .into_iter()
+                .filter(|class| class.is_transition_target());
+            let names: Vec<_> = targets.map(StorageClass::name).collect();
+            let why = format!(
+                "The StorageClass of a transition must be one of {}. Hamster has no remote tiers.",
+                names.join(", ")
+            );
+            Err(Code::InvalidStorageClass
+                .with(why)
+                .field("StorageClassRequested", name))
+        }
+    }
+}
+
+/// Refuses the transitions of a rule that could never take effect, as AWS does.
+fn check_transitions(rule: &LifecycleRule) -> S3Result<()> {
+    let mut seen = BTreeSet::new();
+    for action in &rule.transitions {
+        let class = &action.storage_class;
+        if !seen.insert((action.is_for_noncurrent, class)) {
+            return Err(Code::InvalidRequest.with(format!(
+                "A rule has two transitions to {class}: each must have a different StorageClass."
+            )));
+        }
+        let expires_first = if action.is_for_noncurrent {
+            action.noncurrent_kept >= rule.noncurrent_kept
+                && is_no_later(rule.noncurrent_days, action.days)
+        } else {
+            is_no_later(rule.days, action.days) || is_no_later(rule.date_ms, action.date_ms)
+        };
+        if expires_first {
+            return Err(invalid(format!(
+                "A rule's expiration must be later than its transition to {class}."
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether both times are given, and the first is not after the second.
+fn is_no_later<T: Ord>(first: Option<T>, second: Option<T>) -> bool {
+    first
+        .zip(second)
+        .is_some_and(|(first, second)| first <= second)
 }
 
 fn parse_tag(tag: &Element) -> S3Result<Tag> {
@@ -208,7 +307,11 @@ fn check(rule: &LifecycleRule) -> S3Result<()> {
             "ObjectSizeGreaterThan must be less than ObjectSizeLessThan.",
         ));
     }
-    if !has_expiration(rule) && !has_noncurrent_expiration(rule) && rule.abort_days.is_none() {
+    let has_action = has_expiration(rule)
+        || has_noncurrent_expiration(rule)
+        || rule.abort_days.is_some()
+        || !rule.transitions.is_empty();
+    if !has_action {
         return Err(
             Code::InvalidRequest.with("At least one action needs to be specified in a rule")
         );
@@ -263,9 +366,28 @@ pub fn write(rules: &[LifecycleRule], out: &mut Vec<u8>) {
             xml.number("DaysAfterInitiation", days.into());
             xml.close("AbortIncompleteMultipartUpload");
         }
+        for action in &rule.transitions {
+            write_transition(action, &mut xml);
+        }
         xml.close("Rule");
     }
     xml.close("LifecycleConfiguration");
+}
+
+fn write_transition(action: &TransitionAction, xml: &mut Xml<'_>) {
+    let (element, days) = if action.is_for_noncurrent {
+        ("NoncurrentVersionTransition", "NoncurrentDays")
+    } else {
+        ("Transition", "Days")
+    };
+    xml.open(element);
+    xml.optional_number(days, action.days);
+    if let Some(ms) = action.date_ms {
+        xml.time("Date", ms);
+    }
+    xml.optional_number("NewerNoncurrentVersions", action.noncurrent_kept);
+    xml.text("StorageClass", &action.storage_class);
+    xml.close(element);
 }
 
 fn write_filter(rule: &LifecycleRule, xml: &mut Xml<'_>) {

@@ -6,12 +6,12 @@
 
 use engine::io::yield_now;
 use raft::state::catalog::list::{Listed, ListedObject, ListedVersion, Page, VersionMarker};
-use raft::state::record::{BucketRecord, Checksum, ObjectLock, VersionRecord};
+use raft::state::record::{BucketRecord, Checksum, ObjectLock, StorageClass, VersionRecord};
 
 use super::write::Xml;
 use super::{Owner, write_spec, write_storage_class};
 use crate::http::uri::{EncodeSet, encode_into};
-use crate::request::object_headers::{Overrides, RESTORED_UNTIL_S, is_archive, system_headers};
+use crate::request::object_headers::{Overrides, RESTORED_UNTIL_S, system_headers};
 use crate::request::object_lock::{hold_name, mode_name};
 
 /// A listing yields whenever it has written this many bytes.
@@ -92,7 +92,7 @@ impl ListEcho<'_> {
     }
 
     fn write_restore_status(&self, storage_class: Option<&str>, xml: &mut Xml<'_>) {
-        if self.has_restore_status && is_archive(storage_class) {
+        if self.has_restore_status && StorageClass::from_stored(storage_class).is_archive() {
             xml.open("RestoreStatus");
             xml.boolean("IsRestoreInProgress", false);
             xml.time("RestoreExpiryDate", RESTORED_UNTIL_S * 1000);

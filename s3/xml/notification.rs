@@ -28,11 +28,10 @@ const ELEMENTS: [(RuleElement, &str, &str); 3] = [
     ),
 ];
 
-/// The families of events that are never sent. Hamster has no tiers and does not log reads, but `mc event add` asks for
+/// The families of events that are never sent. Hamster has no remote tiers and does not log reads, but `mc event add` asks for
 /// reads by default. So a rule may name these beside an event that is sent.
-const SILENT_FAMILIES: [&str; 6] = [
+const SILENT_FAMILIES: [&str; 5] = [
     "s3:IntelligentTiering",
-    "s3:LifecycleTransition",
     "s3:ObjectAccessed",
     "s3:ObjectRestore",
     "s3:ObjectTransition",

@@ -165,6 +165,9 @@ def test_lifecycle_rules_and_quotas_are_set_and_removed(desk):
         terminal.save("lifecycle.json", *page.blocks("Expire objects", "json"))
         terminal.follow("Expire objects")
         terminal.repeat(*page.blocks("See when objects are deleted"))
+        terminal.save("transition.json", *page.blocks("Move objects to hard drives", "json"))
+        terminal.follow("Move objects to hard drives")
+        assert client().get_bucket_lifecycle_configuration(Bucket="logs")["Rules"][0]["Transitions"]
         terminal.follow("Remove the rules")
         assert "Expiration" not in client().head_object(Bucket="logs", Key="debug/today.log")
 

@@ -5,15 +5,17 @@ use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use engine::drives::{Disk, DriveConfig};
+use engine::drives::{Device, Disk, DriveConfig};
+use engine::ids::mix64;
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, NodeId};
 use engine::io::{ALIGNMENT, read_small_file};
 use engine::placement::DriveId;
+use engine::placement::layout::DriveClass;
 use hamster_node::data_dir::drives::{DriveSource, FoundDrive, MARKER_FILE};
 use raft::state::record::DriveRecord;
 
-use crate::machine::DATA_DIR;
+use crate::machine::{DATA_DIR, Setup};
 
 /// What a drive may have lost, from least to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +37,8 @@ pub struct Drive {
     pub disk: NodeId,
     /// The number of its stores.
     pub stores: u16,
+    /// The class that its node detects.
+    pub class: Option<DriveClass>,
     /// Its node has given it up for another drive.
     pub is_retired: Cell<bool>,
     /// An operator is draining it.
@@ -60,16 +64,18 @@ pub fn path(id: DriveId) -> PathBuf {
 }
 
 impl Drive {
-    /// Creates an empty drive on a machine. Every drive but the data directory gets a disk of `disk_bytes` bytes.
-    pub fn new(machine: NodeId, id: DriveId, disk_bytes: u64, stores: usize) -> Drive {
+    /// Creates an empty drive on a machine. Every drive but the data directory gets a disk of its own.
+    pub fn new(machine: NodeId, id: DriveId, setup: &Setup, stores: usize) -> Drive {
+        let class_from = |seed: u64| DriveClass::ALL[mix64(seed ^ u64::from(id.0)) as usize % 2];
         Drive {
             id,
             disk: if id.number() == 0 {
                 machine
             } else {
-                control::add_disk(machine, &path(id), disk_bytes)
+                control::add_disk(machine, &path(id), setup.disk_bytes)
             },
             stores: stores as u16,
+            class: setup.class_seed.map(class_from),
             is_retired: Cell::default(),
             is_leaving: Cell::default(),
             is_destroyed: Cell::default(),
@@ -143,6 +149,10 @@ impl Drive {
         } else {
             Disk::new(&path)
         };
+        disk.set_device(Device {
+            class: self.class,
+            ..Device::default()
+        });
         if self.detached.get() > 0 {
             disk.set_missing("its directory is empty or absent".to_owned());
         } else if !self.is_system() {

@@ -22,7 +22,7 @@ pub const OVERRIDE: &str = "replaced";
 
 const USER_PREFIX: &str = "x-amz-meta-";
 const CLASS: &str = "x-amz-storage-class";
-const CLASSES: [&str; 3] = ["STANDARD_IA", "GLACIER", "INTELLIGENT_TIERING"];
+const CLASSES: [&str; 3] = ["STANDARD_IA", "GLACIER", "EXPRESS_ONEZONE"];
 
 /// The headers and the storage class of a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

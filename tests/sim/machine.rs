@@ -61,6 +61,8 @@ pub struct Setup {
     pub snapshot_every: u64,
     /// The capacity of the row cache.
     pub row_cache_bytes: usize,
+    /// Decides the class of each drive; `None` if no class can be detected.
+    pub class_seed: Option<u64>,
 }
 
 /// What becomes of the history of a node's starts when its log is deleted.
@@ -260,7 +262,7 @@ impl Machine {
         // The data directory is drive 0.
         let drives = (count.min(1)..=count)
             .map(|drive| DriveId::new(number, drive))
-            .map(|drive| Rc::new(Drive::new(id, drive, setup.disk_bytes, stores)));
+            .map(|drive| Rc::new(Drive::new(id, drive, &setup, stores)));
         Machine {
             id,
             setup,
@@ -371,7 +373,7 @@ impl Machine {
             self.number,
             drives.last().map_or(1, |last| last.id.number() + 1),
         );
-        let drive = Rc::new(Drive::new(self.id, id, self.setup.disk_bytes, stores));
+        let drive = Rc::new(Drive::new(self.id, id, &self.setup, stores));
         drives.push(drive.clone());
         drive
     }

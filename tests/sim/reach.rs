@@ -12,6 +12,8 @@ const FEW_SEEDS: u64 = 200;
 
 /// The states that a run of [`MANY_SEEDS`] seeds must reach.
 pub const REACHED: &[&str] = &[
+    "version-transitioned",
+    "moved-to-its-class",
     "change-log-overflows",
     "change-log-removed",
     "consumer-taken-over",

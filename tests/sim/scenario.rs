@@ -105,6 +105,7 @@ fn choose(random: &mut Random, only: Option<Fault>, long: bool) -> Params {
         wal_segment_bytes: [64 << 10, 128 << 10, 1 << 20][random.index(3)],
         snapshot_every: [20, 100, 1000][random.index(3)],
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
+        class_seed: None,
     };
     let all = Fault::SINGLE_NODE;
     let any = all[random.index(all.len())];

@@ -8,6 +8,7 @@ mod counters;
 mod detector;
 mod history;
 
+use crate::placement::layout::DriveClass;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
@@ -121,8 +122,8 @@ pub struct Device {
     pub file_system_id: u64,
     /// The device numbers of the whole disks that hold the file system.
     pub disks: Vec<u64>,
-    /// Whether one of them is a hard drive.
-    pub is_rotational: bool,
+    /// `Hdd` if one of them is a hard drive, and `Ssd` if all are SSDs.
+    pub class: Option<DriveClass>,
 }
 
 /// The progress of a trial.

@@ -8,13 +8,17 @@
 //!
 //! A profile that the drives cannot hold is *narrowed*: it keeps its parity and gets fewer data shards, so 8+4 becomes 7+4.
 
-use std::cell::{Ref, RefCell};
+mod class;
+
+use std::cell::{OnceCell, Ref, RefCell};
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::rendezvous::{Candidate, Orders, correct_weights};
+use self::class::ClassView;
+pub use self::class::DriveClass;
+use super::rendezvous::{Candidate, Orders, RankedDrive, correct_weights};
 use super::spread::{
     self, Crowding, Domains, FILE_SYSTEM, HOST, LEVELS, Limit, NODE, Positions, Spread, Thresholds,
     Tolerated, ZONE,
@@ -57,6 +61,8 @@ pub struct LayoutDrive {
     pub file_system: Option<u32>,
     /// The drive's state.
     pub role: Role,
+    /// The drive's class; `None` if it is not known.
+    pub class: Option<DriveClass>,
 }
 
 /// The settings that decide the profile and the placement.
@@ -73,6 +79,8 @@ pub struct Policy {
     /// Whether to choose the profile as generations before 8 did. The profile decides which rows
     /// apply writes, so a replay of their log entries needs it.
     pub is_legacy: bool,
+    /// Whether blobs prefer the drives of their class; see [`Layout::for_class`].
+    pub uses_classes: bool,
 }
 
 /// For each drive of a layout, whether it may get a shard.
@@ -100,7 +108,11 @@ pub struct Layout {
     policy: Policy,
     profile: Profile,
     required_parity: u8,
+    /// The class whose drives are considered first.
+    preferred_class: Option<DriveClass>,
     /// The following are computed at their first use.
+    class_views: OnceCell<Option<Box<[ClassView; 2]>>>,
+    min_outside_class: RefCell<BTreeMap<Profile, usize>>,
     rules: RefCell<BTreeMap<Profile, Rule>>,
     usual_placements: RefCell<BTreeMap<(Partition, Profile), Placed>>,
     tolerances: RefCell<BTreeMap<Profile, Tolerated>>,
@@ -153,6 +165,9 @@ impl Layout {
             policy,
             profile: Profile::for_nodes(1),
             required_parity: 0,
+            preferred_class: None,
+            class_views: OnceCell::new(),
+            min_outside_class: RefCell::default(),
             rules: RefCell::default(),
             usual_placements: RefCell::default(),
             tolerances: RefCell::default(),
@@ -648,8 +663,15 @@ impl Layout {
         }
         let (_, thresholds) = self.search(profile, |position| self.is_active(position));
         let weights = self.weights(profile, thresholds);
-        let ids = self.drives.iter().map(|drive| drive.id);
-        let orders = Orders::new(ids.zip(weights).collect());
+        let drives = weights
+            .into_iter()
+            .enumerate()
+            .map(|(position, weight)| RankedDrive {
+                id: self.drives[position].id,
+                weight,
+                is_preferred: self.is_preferred(position),
+            });
+        let orders = Orders::new(drives.collect());
         self.rules
             .borrow_mut()
             .insert(profile, Rule { thresholds, orders });
@@ -674,12 +696,20 @@ impl Layout {
             .and_then(|level| thresholds[level])
             .map_or(usize::MAX, usize::from);
         let mut weights = vec![1; self.drives.len()];
-        for (position, weight) in correct_weights(&active, profile.shards(), group_limit) {
-            weights[position] = weight;
+        // A drive competes only with the drives of its own class.
+        let (preferred, others): (Vec<Candidate>, Vec<Candidate>) = active
+            .into_iter()
+            .partition(|candidate| self.is_preferred(candidate.position));
+        for candidates in [preferred, others] {
+            for (position, weight) in correct_weights(&candidates, profile.shards(), group_limit) {
+                weights[position] = weight;
+            }
         }
         weights
     }
 }
 
+#[cfg(test)]
+mod class_tests;
 #[cfg(test)]
 mod tests;

@@ -5,7 +5,7 @@
 //! group; the planner is then asked again. While the topology stays the same, the number of steps
 //! is finite, because each step makes progress: it restores a missing shard, moves a shard off a
 //! draining drive, spreads the shards better over the failure domains, or keeps their spread and
-//! moves a shard to a drive that ranks higher for the partition.
+//! moves a shard to the blob's class of drives, or to a drive that ranks higher for the partition.
 
 use std::rc::Rc;
 
@@ -76,6 +76,8 @@ pub enum Reason {
     Drain,
     /// The shards share more failure domains than necessary.
     Spread,
+    /// A shard is not on the class of drives on which the blob belongs.
+    Transition,
     /// `hamster optimize` asked for the cluster's profile.
     Optimize,
     /// A shard is not on one of the drives that the layout chooses for its partition.
@@ -84,13 +86,19 @@ pub enum Reason {
 
 impl Reason {
     /// All reasons, in order.
-    pub const ALL: [Reason; 5] = [
+    pub const ALL: [Reason; 6] = [
         Reason::Repair,
         Reason::Drain,
         Reason::Spread,
+        Reason::Transition,
         Reason::Optimize,
         Reason::Rebalance,
     ];
+
+    /// Whether the step restores redundancy or empties a drive. Only such steps may use the room that clients must leave.
+    pub fn is_urgent(self) -> bool {
+        matches!(self, Reason::Repair | Reason::Drain)
+    }
 
     /// The name in `status`, in metrics and in the log.
     pub fn name(self) -> &'static str {
@@ -98,6 +106,7 @@ impl Reason {
             Reason::Repair => "repair",
             Reason::Drain => "drain",
             Reason::Spread => "spread",
+            Reason::Transition => "transition",
             Reason::Optimize => "optimize",
             Reason::Rebalance => "rebalance",
         }
@@ -197,11 +206,7 @@ impl Topology {
     /// Whether a group has a shard on an unavailable drive, and another drive can take the shard
     /// once the unavailable drive is marked out.
     pub fn is_rebuilt_when_out(&self, group: &Group) -> bool {
-        let planner = Planner {
-            topology: self,
-            layout: &self.layout,
-            group,
-        };
+        let planner = Planner::new(self, group);
         let available = group
             .drives
             .iter()
@@ -215,7 +220,7 @@ impl Topology {
         if !has_shard_down {
             return false;
         }
-        let target = self
+        let target = planner
             .layout
             .best(group.partition, group.profile, &others, |position| {
                 planner.accepts_repairs(position)
@@ -225,11 +230,7 @@ impl Topology {
 
     /// Returns the next step for a group; `None` if it needs nothing, or nothing can be done now.
     pub fn plan(&self, group: &Group) -> Option<Step> {
-        let planner = Planner {
-            topology: self,
-            layout: &self.layout,
-            group,
-        };
+        let planner = Planner::new(self, group);
         let margin = group.margin(|drive| self.is_available(drive));
         let (reason, action) = planner.next()?;
         // A draining drive that is down has left its blobs degraded.
@@ -249,31 +250,49 @@ impl Topology {
 
 /// Returns why a group must be re-encoded, or why an operator wants it to be.
 pub fn reencode_reason(layout: &Layout, group: &Group) -> Option<Reason> {
-    let target_profile = group.wanted(layout.profile());
+    let target_profile = layout.wanted_profile(group);
     if group.profile == target_profile {
         None
     } else if group.profile.m < layout.required_parity() || group.is_provisional {
         Some(Reason::Repair)
-    } else if !layout.may_keep(group.profile, target_profile) {
+    } else if !layout.may_keep(group.profile, group.variant_of(layout.profile())) {
         Some(Reason::Drain)
+    } else if is_too_wide_for_class(layout.for_group(group), group) {
+        Some(Reason::Transition)
     } else {
         layout.is_optimizing().then_some(Reason::Optimize)
     }
 }
 
+/// Whether a group's blobs fit on their class of drives only with the class's profile, which is no less safe.
+fn is_too_wide_for_class(class_layout: &Layout, group: &Group) -> bool {
+    !group.is_small
+        && class_layout.min_outside_class(group.profile) > 0
+        && !class_layout.is_safer(group.profile, class_layout.profile())
+}
+
 struct Planner<'a> {
     topology: &'a Topology,
+    /// The topology's layout for the group's class.
     layout: &'a Layout,
     group: &'a Group,
 }
 
-impl Planner<'_> {
+impl<'a> Planner<'a> {
+    fn new(topology: &'a Topology, group: &'a Group) -> Planner<'a> {
+        Planner {
+            topology,
+            layout: topology.layout.for_group(group),
+            group,
+        }
+    }
+
     fn next(&self) -> Option<(Reason, Action)> {
-        let reencode = reencode_reason(self.layout, self.group)
+        let reencode = reencode_reason(&self.topology.layout, self.group)
             .and_then(|reason| Some((reason, self.reencode(reason)?)));
         if reencode
             .as_ref()
-            .is_some_and(|(reason, _)| *reason != Reason::Optimize)
+            .is_some_and(|(reason, _)| reason.is_urgent())
         {
             return reencode;
         }
@@ -290,15 +309,21 @@ impl Planner<'_> {
         let mut draining = shards().filter(|shard| {
             self.role(*shard) == Some(Role::Draining) || self.is_on_corrupting_drive(*shard)
         });
-        let drain = draining
-            .find_map(|shard| self.relocate(shard))
-            .map(|action| (Reason::Drain, action));
+        let drain =
+            draining
+                .find_map(|shard| self.relocate(shard))
+                .map(|relocation| match &reencode {
+                    // The shard would otherwise go to the other class, only to leave it again.
+                    Some((Reason::Transition, action)) => (Reason::Drain, action.clone()),
+                    _ => (Reason::Drain, relocation),
+                });
         // The optional steps wait until the group is whole, so that they never compete with its repair.
         if drain.is_some() || !self.is_whole() {
             return drain;
         }
         reencode
             .or_else(|| Some((Reason::Spread, self.spread()?)))
+            .or_else(|| Some((Reason::Transition, self.transition()?)))
             .or_else(|| Some((Reason::Rebalance, self.rebalance()?)))
     }
 
@@ -355,10 +380,10 @@ impl Planner<'_> {
             .group
             .margin(|drive| self.topology.condition(drive) != Condition::Down);
         let needed_sources = usize::from(self.group.profile.k) + usize::from(intact_margin < 0);
-        let profile = self.group.wanted(self.layout.profile());
+        let profile = self.topology.layout.wanted_profile(self.group);
         // A provisional blob may have been written to avoid a full drive, so it must not use that
         // drive's repair headroom.
-        let is_urgent = reason != Reason::Optimize && !self.group.is_provisional;
+        let is_urgent = reason.is_urgent() && !self.group.is_provisional;
         let accepts = |position| {
             if is_urgent {
                 self.accepts_repairs(position)
@@ -371,6 +396,9 @@ impl Planner<'_> {
         if !is_possible {
             return None;
         }
+        if reason == Reason::Transition && !self.completes_transition(profile, &to) {
+            return None;
+        }
         let action = Action::Reencode { profile, to };
         if self.can_wait(reason)
             && !self.are_all_drives_usable()
@@ -381,6 +409,13 @@ impl Planner<'_> {
             return None;
         }
         Some(action)
+    }
+
+    /// Whether a blob with this profile on these drives lies wholly on its class, and is as safe as the group.
+    fn completes_transition(&self, profile: Profile, drives: &[DriveId]) -> bool {
+        let before = (self.group.profile, &self.group.drives[..]);
+        self.layout.count_outside_class(drives) == 0
+            && self.layout.is_as_safe((profile, drives), before)
     }
 
     /// Whether the group is safe enough to put off its re-encoding. A drain also waits for a node that holds one of the
@@ -399,7 +434,7 @@ impl Planner<'_> {
 
     /// Returns how the group would be re-encoded if all active drives worked and had room.
     fn ideal_reencoding(&self) -> Option<Action> {
-        let profile = self.group.wanted(self.layout.profile());
+        let profile = self.topology.layout.wanted_profile(self.group);
         let to = self
             .layout
             .choose(self.group.partition, profile, |position| {
@@ -410,8 +445,8 @@ impl Planner<'_> {
 
     /// Returns how a shard would leave its drive if all active drives worked and had room.
     fn ideal_relocation(&self, shard: usize) -> Option<Action> {
-        let must_reencode = reencode_reason(self.layout, self.group)
-            .is_some_and(|reason| reason != Reason::Optimize);
+        let must_reencode =
+            reencode_reason(&self.topology.layout, self.group).is_some_and(Reason::is_urgent);
         if must_reencode && let Some(action) = self.ideal_reencoding() {
             return Some(action);
         }
@@ -555,36 +590,63 @@ impl Planner<'_> {
         })
     }
 
-    /// Moves a shard to one of the drives that a new blob would get if all active drives worked.
+    /// Moves a shard from the other class of drives to the group's own, if possible to a drive on which it can stay.
+    fn transition(&self) -> Option<Action> {
+        let outside = self.layout.count_outside_class(&self.group.drives);
+        // Re-encoding will move all shards at once, when the class has room.
+        if outside == 0 || is_too_wide_for_class(self.layout, self.group) {
+            return None;
+        }
+        let ideal_drives = self.ideal_drives();
+        let enters_class =
+            |from, to| !self.layout.is_preferred(from) && self.layout.is_preferred(to);
+        self.optional_move(|from, to| {
+            enters_class(from, to) && ideal_drives.contains(&self.layout.drives()[to].id)
+        })
+        .or_else(|| self.optional_move(enters_class))
+    }
+
+    /// Moves a shard to one of the drives that a new blob would get, within its present class.
     fn rebalance(&self) -> Option<Action> {
+        let ideal_drives = self.ideal_drives();
+        if self.group.drives.iter().all(|id| ideal_drives.contains(id)) {
+            return None;
+        }
+        let is_ideal = |position: usize| ideal_drives.contains(&self.layout.drives()[position].id);
+        self.optional_move(|from, to| {
+            !is_ideal(from)
+                && is_ideal(to)
+                && self.layout.is_preferred(from) == self.layout.is_preferred(to)
+        })
+    }
+
+    /// The drives that a new blob of the group's profile would get if all active drives worked.
+    fn ideal_drives(&self) -> DriveIds {
+        let is_active = |position| self.is_active(position);
+        self.layout
+            .choose(self.group.partition, self.group.profile, is_active)
+    }
+
+    /// Finds a move between two positions that `is_wanted`, and spreads the shards no worse.
+    fn optional_move(&self, is_wanted: impl Fn(usize, usize) -> bool) -> Option<Action> {
         let Group {
             partition,
             profile,
             drives,
             ..
         } = self.group;
-        let ideal_drives = self
-            .layout
-            .choose(*partition, *profile, |position| self.is_active(position));
-        (0..drives.len())
-            .filter(|shard| !ideal_drives.contains(&drives[*shard]))
-            .find_map(|shard| {
-                let from = self.layout.position(drives[shard])?;
-                let others = self.others(shard);
-                let is_target = |position: usize| {
-                    self.accepts_shards(position)
-                        && ideal_drives.contains(&self.layout.drives()[position].id)
-                };
-                let to = self.layout.best(*partition, *profile, &others, is_target)?;
-                let is_no_worse = self.layout.crowding(*profile, to, &others)
-                    <= self.layout.crowding(*profile, from, &others);
-                (is_no_worse && !self.move_lowers_tolerance(&others, from, to)).then(|| {
-                    Action::Move {
-                        shard,
-                        to: self.layout.drives()[to].id,
-                    }
-                })
+        (0..drives.len()).find_map(|shard| {
+            let from = self.layout.position(drives[shard])?;
+            let others = self.others(shard);
+            let is_target = |to: usize| self.accepts_shards(to) && is_wanted(from, to);
+            let to = self.layout.best(*partition, *profile, &others, is_target)?;
+            let is_no_worse = self.layout.crowding(*profile, to, &others)
+                <= self.layout.crowding(*profile, from, &others);
+            (is_no_worse && !self.move_lowers_tolerance(&others, from, to)).then(|| Action::Move {
+                shard,
+                to: self.layout.drives()[to].id,
             })
+        })
     }
 }
 

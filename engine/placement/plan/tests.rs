@@ -85,7 +85,9 @@ fn check_move(topology: &Topology, group: &Group, step: &Step, shard: usize) {
     }
     let is_all_up = (layout.drives().iter().zip(&topology.conditions))
         .all(|(drive, condition)| drive.role != Role::Active || *condition == Condition::Up);
-    if step.reason == Reason::Rebalance || (step.reason == Reason::Spread && !is_all_up) {
+    if matches!(step.reason, Reason::Rebalance | Reason::Transition)
+        || (step.reason == Reason::Spread && !is_all_up)
+    {
         let widest_first = |it: Tolerance| [it.zones, it.hosts, it.nodes, it.drives];
         assert!(widest_first(new) >= widest_first(old), "{old:?} to {new:?}");
     }
@@ -117,13 +119,18 @@ fn follow(topology: &Topology, mut group: Group) -> Group {
             Action::Reencode { profile, to } => {
                 assert_eq!(
                     (*profile, to.len()),
-                    (group.wanted(layout.profile()), profile.shards())
+                    (layout.wanted_profile(&group), profile.shards())
                 );
-                let is_forced = !layout.may_keep(group.profile, *profile);
+                let is_forced = !layout.may_keep(group.profile, group.variant_of(layout.profile()));
+                let is_transition = reencode_reason(layout, &group) == Some(Reason::Transition);
+                if is_transition {
+                    assert!(layout.is_as_safe((*profile, to), (group.profile, &group.drives)));
+                }
                 assert!(
                     layout.required_parity() > group.profile.m
                         || group.is_provisional
                         || is_forced
+                        || is_transition
                         || layout.is_optimizing()
                 );
                 to
@@ -170,10 +177,15 @@ proptest! {
         let is_readable = group.margin(|drive| topology.is_available(drive)) >= 0;
         let end = follow(&topology, group);
         let layout = &topology.layout;
-        let own = layout.choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
-        let wanted = end.wanted(layout.profile());
+        let own = layout.for_group(&end).choose(end.partition, end.profile, |at| layout.drives()[at].role == Role::Active);
+        let wanted = layout.wanted_profile(&end);
         if is_readable && own.len() == end.profile.shards() {
-            prop_assert_eq!((end.damaged, sorted(&end.drives)), (0, sorted(&own)));
+            prop_assert_eq!(end.damaged, 0);
+            // A group may wait until its class can take it as a whole, or keep more shards there than a new blob gets.
+            let outside = |drives| layout.for_group(&end).count_outside_class(drives);
+            if reencode_reason(layout, &end) != Some(Reason::Transition) && outside(&end.drives) >= outside(&own) {
+                prop_assert_eq!(sorted(&end.drives), sorted(&own));
+            }
         }
         if is_readable && layout.drives().iter().all(|drive| drive.role != Role::Out) && !own.is_empty() {
             prop_assert_eq!(topology.assess(&topology, &end).state, State::Healthy);
@@ -182,14 +194,14 @@ proptest! {
     }
 
     #[test]
-    fn a_new_blob_needs_no_step(layout in layouts(), partition in 0..4096u16, is_small: bool) {
+    fn a_new_blob_needs_no_step(layout in layouts(), partition in 0..4096u16, is_small: bool, has_other_class: bool) {
         let topology = Topology::healthy(Rc::new(layout));
         let is_active = |id| topology.layout.drive(id).is_some_and(|drive| drive.role == Role::Active);
-        let large = topology.layout.profile();
-        let wanted = if is_small { large.for_small() } else { large };
-        let placed = topology.layout.place(partition, wanted, is_active);
+        let kind = Group { is_small, has_other_class, ..Group::first_of(partition) };
+        let wanted = topology.layout.wanted_profile(&kind);
+        let placed = topology.layout.for_group(&kind).place(partition, wanted, is_active);
         if let Some((profile, drives)) = placed.filter(|(profile, _)| *profile == wanted) {
-            let group = Group { profile, is_small, drives, ..Group::first_of(partition) };
+            let group = Group { profile, drives, ..kind };
             prop_assert_eq!(topology.plan(&group), None);
         }
     }

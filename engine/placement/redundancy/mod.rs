@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::DriveId;
 use super::group::{BlobCount, Group};
-use super::layout::Role;
+use super::layout::{DriveClass, Role};
 use super::plan::{Reason, Topology, reencode_reason};
 use super::spread::tolerated;
 
@@ -63,6 +63,23 @@ pub struct Tolerance {
     pub zones: u32,
 }
 
+impl Tolerance {
+    /// The failures that both tolerate.
+    fn min(self, other: Tolerance) -> Tolerance {
+        Tolerance {
+            drives: self.drives.min(other.drives),
+            nodes: self.nodes.min(other.nodes),
+            hosts: self.hosts.min(other.hosts),
+            zones: self.zones.min(other.zones),
+        }
+    }
+
+    /// Lowers `lowest`, which is `None` before the first group, to this tolerance.
+    fn limit(self, lowest: &mut Option<Tolerance>) {
+        *lowest = Some(lowest.map_or(self, |lowest| lowest.min(self)));
+    }
+}
+
 /// The state of one group in one topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Assessment {
@@ -79,6 +96,19 @@ pub struct Assessment {
     pub has_other_profile: bool,
     /// Whether that profile is too narrow, so that repair re-encodes the group.
     pub is_too_narrow: bool,
+    /// Whether more shards are on the other class of drives than fault tolerance requires.
+    pub is_outside_class: bool,
+}
+
+/// The sum of the assessments of the groups that belong on one class of drives.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ClassRedundancy {
+    /// All blobs of these groups.
+    pub blobs: BlobCount,
+    /// Those with shards on the other class that cannot move now, because their own class is full or down.
+    pub spilled: BlobCount,
+    /// The failures that all these blobs tolerate; `None` without blobs.
+    pub tolerance: Option<Tolerance>,
 }
 
 /// The sum of the assessments of all groups.
@@ -98,6 +128,8 @@ pub struct Redundancy {
     pub too_narrow: BlobCount,
     /// The failures that all blobs tolerate; `None` without blobs.
     pub tolerance: Option<Tolerance>,
+    /// The blobs of each [`DriveClass`].
+    pub classes: [ClassRedundancy; DriveClass::ALL.len()],
     /// For each drive that records name: the number of its shards, and their size in bytes.
     pub drives: BTreeMap<DriveId, BlobCount>,
 }
@@ -120,12 +152,13 @@ impl Redundancy {
         if assessment.is_too_narrow {
             self.too_narrow += count;
         }
-        let lowest = self.tolerance.get_or_insert(assessment.tolerance);
-        let group_tolerance = assessment.tolerance;
-        lowest.drives = lowest.drives.min(group_tolerance.drives);
-        lowest.nodes = lowest.nodes.min(group_tolerance.nodes);
-        lowest.hosts = lowest.hosts.min(group_tolerance.hosts);
-        lowest.zones = lowest.zones.min(group_tolerance.zones);
+        assessment.tolerance.limit(&mut self.tolerance);
+        let class = &mut self.classes[group.class() as usize];
+        class.blobs += count;
+        if assessment.is_outside_class && assessment.work.is_none() {
+            class.spilled += count;
+        }
+        assessment.tolerance.limit(&mut class.tolerance);
         for drive in group.drives.iter().filter(|drive| **drive != DriveId::NONE) {
             *self.drives.entry(*drive).or_default() += BlobCount {
                 bytes: group.shard_bytes(count),
@@ -154,9 +187,18 @@ impl Topology {
             tolerance: self.tolerance(group),
             work,
             awaits_out_delay: work.is_none() && self.is_rebuilt_when_out(group),
-            has_other_profile: group.profile != group.wanted(self.layout.profile()),
+            has_other_profile: group.profile != self.layout.wanted_profile(group),
             is_too_narrow: reencode_reason(&self.layout, group) == Some(Reason::Repair),
+            is_outside_class: self.is_outside_class(group),
         }
+    }
+
+    fn is_outside_class(&self, group: &Group) -> bool {
+        let layout = self.layout.for_group(group);
+        let outside = layout.count_outside_class(&group.drives);
+        outside > 0
+            && (outside > layout.min_outside_class(group.profile)
+                || reencode_reason(&self.layout, group) == Some(Reason::Transition))
     }
 
     /// Whether a group has a shard on a drive that is not active, or has a step that is needed for

@@ -1,7 +1,7 @@
 //! Lifecycle rules and their evaluation (AWS, "Lifecycle configuration elements"), and the commands and saved state of the
 //! lifecycle job.
 //!
-//! The job only proposes candidates. Apply decides whether a candidate expires, using the rules, the rows and the quorum of
+//! The job only proposes candidates. Apply decides whether a candidate is due, using the rules, the rows and the quorum of
 //! clocks at the command's place in the log.
 
 use crate::Result;
@@ -11,9 +11,12 @@ use crate::state::catalog::lock::Governance;
 use crate::state::catalog::object::apply::delete_marker;
 use crate::state::changes::read::{ReplicationStatus, replication_status};
 use crate::state::command::{AbortUpload, Outcome};
+use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION};
 use crate::state::key::Name;
 use crate::state::kv::Reader;
-use crate::state::record::{Bytes16, EventKind, Record, Tag, Tags, VersionRecord, Versioning};
+use crate::state::record::{
+    Bytes16, EventKind, Record, StorageClass, Tag, Tags, VersionRecord, Versioning,
+};
 use crate::state::{key, read};
 
 /// A bucket's lifecycle configuration.
@@ -25,9 +28,13 @@ pub struct Lifecycle {
     /// A random number that distinguishes this configuration from the bucket's earlier ones.
     #[prost(fixed64, tag = "2")]
     pub revision: u64,
-    /// The client chose `varies_by_storage_class` as the default minimum size for transitions. Only reported back.
+    /// The client chose `varies_by_storage_class` as the default minimum size for transitions.
     #[prost(bool, tag = "3")]
     pub minimum_size_varies: bool,
+    /// The client asked for a default minimum size for transitions. If not, objects of any size transition. Since
+    /// generation 9.
+    #[prost(bool, tag = "4")]
+    pub has_minimum_size: bool,
 }
 
 /// A filter, and the actions for the versions and uploads that match it.
@@ -72,6 +79,53 @@ pub struct LifecycleRule {
     /// The age in days at which an upload is aborted.
     #[prost(uint32, optional, tag = "13")]
     pub abort_days: Option<u32>,
+    /// The changes of the storage class. Since generation 9.
+    #[prost(message, repeated, tag = "14")]
+    pub transitions: Vec<TransitionAction>,
+}
+
+/// A `Transition` or a `NoncurrentVersionTransition` of a rule.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+pub struct TransitionAction {
+    /// The name of the new [`StorageClass`].
+    #[prost(string, tag = "1")]
+    pub storage_class: String,
+    /// Whether the action applies to noncurrent versions, and not to current ones.
+    #[prost(bool, tag = "2")]
+    pub is_for_noncurrent: bool,
+    /// The days since the version was written, or became noncurrent.
+    #[prost(uint32, optional, tag = "3")]
+    pub days: Option<u32>,
+    /// The time from which current versions transition, milliseconds since 1970.
+    #[prost(uint64, optional, tag = "4")]
+    pub date_ms: Option<u64>,
+    /// The number of a key's newest noncurrent objects that keep their class whatever their age.
+    #[prost(uint32, optional, tag = "5")]
+    pub noncurrent_kept: Option<u32>,
+}
+
+/// The default minimum size for transitions, bytes (AWS, "Transitioning objects using Amazon S3 Lifecycle").
+const TRANSITION_MINIMUM_BYTES: u64 = 128 << 10;
+
+impl TransitionAction {
+    /// The new storage class.
+    pub fn target(&self) -> StorageClass {
+        StorageClass::from_stored(Some(&self.storage_class))
+    }
+
+    fn due_ms(&self, version: &VersionRecord, position: Position) -> Option<u64> {
+        match position {
+            Position::Current { .. } if !self.is_for_noncurrent => {
+                let by_age = self.days.map(|days| after_days(version.modified_ms, days));
+                by_age.or(self.date_ms)
+            }
+            Position::Noncurrent { since_ms, newer } if self.is_for_noncurrent => {
+                let is_excess = newer >= self.noncurrent_kept.unwrap_or(0);
+                is_excess.then(|| after_days(since_ms, self.days.unwrap_or(0)))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The position of a version in its key's version list.
@@ -105,9 +159,12 @@ impl LifecycleRule {
         self.prefix.as_deref().unwrap_or_default()
     }
 
+    fn filters_by_size(&self) -> bool {
+        self.larger_than.is_some() || self.smaller_than.is_some()
+    }
+
     fn matches(&self, version: &VersionRecord) -> bool {
-        let filters_by_size = self.larger_than.is_some() || self.smaller_than.is_some();
-        if version.is_delete_marker() && filters_by_size {
+        if version.is_delete_marker() && self.filters_by_size() {
             return false;
         }
         self.larger_than.is_none_or(|bound| version.size > bound)
@@ -155,6 +212,68 @@ impl Lifecycle {
         matching
             .filter_map(|rule| Some((rule.due_ms(version, position)?, rule)))
             .min_by_key(|(due_ms, _)| *due_ms)
+    }
+
+    /// Whether any rule has a transition.
+    pub fn has_transitions(&self) -> bool {
+        self.rules.iter().any(|rule| !rule.transitions.is_empty())
+    }
+
+    pub(crate) fn generation(&self) -> u32 {
+        if self.has_transitions() {
+            DRIVE_CLASS_GENERATION
+        } else {
+            OLDEST_GENERATION
+        }
+    }
+
+    /// Returns the storage class to which the rules move a version at `now_ms`, milliseconds since 1970. Of several, it is the
+    /// coldest, as at AWS.
+    pub fn transition(
+        &self,
+        key: &str,
+        version: &VersionRecord,
+        position: Position,
+        now_ms: u64,
+    ) -> Option<StorageClass> {
+        if version.is_delete_marker() {
+            return None;
+        }
+        let present = StorageClass::from_stored(version.storage_class.as_deref());
+        let mut coldest = present;
+        let matching = self
+            .enabled()
+            .filter(|rule| key.starts_with(rule.key_prefix()) && rule.matches(version));
+        for rule in matching {
+            for action in &rule.transitions {
+                let due_ms = action.due_ms(version, position);
+                if due_ms.is_some_and(|due_ms| due_ms <= now_ms)
+                    && version.size >= self.minimum_size(rule, action.target())
+                {
+                    coldest = coldest.max(action.target());
+                }
+            }
+        }
+        (coldest > present).then_some(coldest)
+    }
+
+    /// Returns the size below which a rule does not move objects to a class, bytes.
+    fn minimum_size(&self, rule: &LifecycleRule, target: StorageClass) -> u64 {
+        let is_exempt = rule.filters_by_size() || (self.minimum_size_varies && target.is_archive());
+        if self.has_minimum_size && !is_exempt {
+            TRANSITION_MINIMUM_BYTES
+        } else {
+            0
+        }
+    }
+
+    /// The most noncurrent objects of a key that any action spares.
+    fn max_noncurrent_kept(&self) -> u32 {
+        let by_rule = self.enabled().flat_map(|rule| {
+            let by_transition = rule.transitions.iter().map(|action| action.noncurrent_kept);
+            by_transition.chain([rule.noncurrent_kept])
+        });
+        by_rule.flatten().max().unwrap_or(0)
     }
 
     /// Returns the earliest time at which a rule aborts an upload that began at `created_ms`, and that rule.
@@ -264,6 +383,27 @@ pub struct Expire {
     pub seen_ms: u64,
 }
 
+/// Changes the storage class of a version, if it is unchanged since the lifecycle job read it and is
+/// due under the bucket's current rules.
+#[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
+#[allow(missing_docs, reason = "some fields are self-explanatory")]
+pub struct Transition {
+    #[prost(string, tag = "1")]
+    pub bucket: String,
+    #[prost(string, tag = "2")]
+    pub key: String,
+    /// The id of the version, even if it is the null version.
+    #[prost(message, required, tag = "3")]
+    pub id: Bytes16,
+    /// The version was its key's newest.
+    #[prost(bool, tag = "4")]
+    pub was_current: bool,
+    /// The time by the job's clock, milliseconds since 1970. Both this time and a quorum of clocks
+    /// must have passed the transition.
+    #[prost(uint64, tag = "5")]
+    pub seen_ms: u64,
+}
+
 /// Saves the given state of the lifecycle job.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct SaveLifecycle {
@@ -318,7 +458,9 @@ impl<R: Reader> Transaction<'_, R> {
                 changes,
             );
         }
-        let Some((version, position)) = self.locate(name, &command, rules)? else {
+        let found = self.locate(name, command.id, command.was_current, rules)?;
+        let Some((version, position)) = found.filter(|(version, _)| version.tags == command.tags)
+        else {
             engine::reach!("changed-before-its-expiry");
             return Ok(Outcome::NotExpired);
         };
@@ -352,6 +494,38 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(Outcome::Done)
     }
 
+    /// Changes a version's storage class. The outcomes are those of [`Self::expire`]. A lock does not prevent it.
+    pub(crate) fn transition(
+        &mut self,
+        command: &Transition,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Ok(name) = Name::new(&command.bucket, &command.key) else {
+            return Ok(Outcome::InvalidKey);
+        };
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let Some(rules) = &bucket.lifecycle else {
+            return Ok(Outcome::NotExpired);
+        };
+        let found = self.locate(name, command.id, command.was_current, rules)?;
+        let Some((mut version, position)) = found else {
+            return Ok(Outcome::NotExpired);
+        };
+        let target_at = |ms| rules.transition(&command.key, &version, position, ms);
+        let Some(target) = target_at(command.seen_ms) else {
+            return Ok(Outcome::NotExpired);
+        };
+        if target_at(command.seen_ms.min(self.passed_ms)) != Some(target) {
+            return Ok(Outcome::ExpiryUnconfirmed);
+        }
+        self.set_storage_class(name, &mut version, target.to_stored(), changes)?;
+        self.rewrite(name, &bucket, version, EventKind::Transition, changes)?;
+        engine::reach!("version-transitioned");
+        Ok(Outcome::Done)
+    }
+
     fn refuse_expiry(&self, due_ms: Option<u64>, seen_ms: u64) -> Option<Outcome> {
         match due_ms.filter(|due_ms| *due_ms <= seen_ms) {
             None => Some(Outcome::NotExpired),
@@ -359,33 +533,29 @@ impl<R: Reader> Transaction<'_, R> {
         }
     }
 
-    /// Returns the candidate's row and position; `None` if it is gone or has changed.
+    /// Returns the candidate's row and position; `None` if it is gone, or is no longer in the same place.
     fn locate(
         &self,
         name: Name<'_>,
-        command: &Expire,
+        id: Bytes16,
+        was_current: bool,
         rules: &Lifecycle,
     ) -> Result<Option<(VersionRecord, Position)>> {
         let Some(newest) = read::newest_row(&self.rows, name)? else {
             return Ok(None);
         };
-        if command.was_current {
-            if newest.version_id != command.id || newest.tags != command.tags {
+        if was_current {
+            if newest.version_id != id {
                 return Ok(None);
             }
             let is_only = newest.is_delete_marker()
                 && read::next_older_row(&self.rows, name, &newest)?.is_none();
             return Ok(Some((newest, Position::Current { is_only })));
         }
-        let version = self.record::<VersionRecord>(&name.version(command.id))?;
-        let Some(version) = version.filter(|version| version.tags == command.tags) else {
+        let Some(version) = self.record::<VersionRecord>(&name.version(id))? else {
             return Ok(None);
         };
-        let max_kept_versions = rules
-            .enabled()
-            .filter_map(|rule| rule.noncurrent_kept)
-            .max()
-            .unwrap_or(0);
+        let max_kept_versions = rules.max_noncurrent_kept();
         let mut next = version.newer;
         let mut since_ms = None;
         let mut newer = 0;

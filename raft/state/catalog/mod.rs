@@ -13,5 +13,6 @@ pub(crate) mod lock;
 pub(crate) mod minio;
 pub(crate) mod multipart;
 pub(crate) mod object;
+pub(crate) mod storage_class;
 pub(crate) mod usage;
 pub(crate) mod version;

@@ -36,6 +36,8 @@ pub enum EventKind {
     PutRetention = 12,
     /// Its legal hold was set or released.
     PutLegalHold = 13,
+    /// A lifecycle rule has changed its storage class. Since generation 9.
+    Transition = 14,
 }
 
 impl EventKind {

@@ -163,7 +163,9 @@ impl ReplicationRule {
     /// Whether the replica must follow an event. The deletes of lifecycle rules never reach it, as at AWS.
     fn follows(&self, kind: EventKind, key: &str, version: &VersionRecord) -> bool {
         let is_followed = match kind {
-            EventKind::Blank | EventKind::Expire | EventKind::PutAcl => false,
+            EventKind::Blank | EventKind::Expire | EventKind::PutAcl | EventKind::Transition => {
+                false
+            }
             // The replica must restore the object too, which its own rules may have expired.
             EventKind::Delete if version.is_expiry => {
                 return self.is_enabled && key.starts_with(&self.prefix);

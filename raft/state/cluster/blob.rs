@@ -64,6 +64,10 @@ pub struct BlobRecord {
     /// re-encode it. Set by apply.
     #[prost(bool, tag = "14")]
     pub is_provisional: bool,
+    /// Whether the object's storage class puts the blob on the other class of drives than its size
+    /// does. Set by apply. Since generation 9.
+    #[prost(bool, tag = "15")]
+    pub has_other_class: bool,
 }
 
 /// The number of partitions, which can never change.
@@ -163,6 +167,7 @@ impl BlobRecord {
             profile,
             is_small,
             is_provisional: self.is_provisional,
+            has_other_class: self.has_other_class,
             damaged,
             drives,
         })
@@ -290,6 +295,7 @@ impl<R: Reader> Transaction<'_, R> {
             old,
             mut new,
         } = command;
+        new.has_other_class = old.has_other_class;
         let is_reencoded = old.data_id != new.data_id;
         let is_valid = new.check().is_ok()
             && new.size == old.size

@@ -342,10 +342,10 @@ impl<R: Reader> Transaction<'_, R> {
                 engine::reach!("blob-on-one-of-several-nodes");
                 return false;
             }
-            let profile = layout.profile().for_size(blob.size);
-            let has_cluster_profile =
-                blob.k == u32::from(profile.k) && blob.m == u32::from(profile.m);
-            blob.is_provisional = !layout.drives().is_empty() && !has_cluster_profile;
+            let has_usual_profile = blob
+                .to_ref()
+                .is_some_and(|blob| layout.is_usual_profile(blob.profile, blob.size));
+            blob.is_provisional = !layout.drives().is_empty() && !has_usual_profile;
         }
         true
     }

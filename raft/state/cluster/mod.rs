@@ -7,6 +7,7 @@ pub(crate) mod blob;
 pub(crate) mod ca;
 pub mod census;
 pub(crate) mod check;
+pub(crate) mod drive_class;
 pub mod group_counts;
 pub(crate) mod incarnation;
 pub mod index;

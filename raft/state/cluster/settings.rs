@@ -8,7 +8,9 @@ use crate::Result;
 use crate::limits::{OUT_AFTER, SCRUB_INTERVAL};
 use crate::state::apply::{Change, Transaction};
 use crate::state::command::{Outcome, TopologyRefusal};
-use crate::state::generation::{MINIO_GENERATION, OLDEST_GENERATION, SIGNATURE_V2_GENERATION};
+use crate::state::generation::{
+    DRIVE_CLASS_GENERATION, MINIO_GENERATION, OLDEST_GENERATION, SIGNATURE_V2_GENERATION,
+};
 use crate::state::kv::Reader;
 use crate::state::record::{Cors, Ownership, Record};
 use crate::state::{key, read};
@@ -124,6 +126,9 @@ pub struct SettingsRecord {
     /// S3 behaves as MinIO does where MinIO's clients depend on that. Since generation 9.
     #[prost(bool, tag = "21")]
     pub is_minio_compatible: bool,
+    /// Blobs prefer the drives of their class. It is on in a cluster that was founded with generation 9 or later.
+    #[prost(bool, tag = "22")]
+    pub uses_drive_classes: bool,
 }
 
 impl SettingsRecord {
@@ -290,6 +295,9 @@ pub struct ChangeSettings {
     /// Whether S3 behaves as MinIO does. Since generation 9.
     #[prost(bool, optional, tag = "15")]
     pub is_minio_compatible: Option<bool>,
+    /// Whether blobs prefer the drives of their class. Since generation 9.
+    #[prost(bool, optional, tag = "16")]
+    pub uses_drive_classes: Option<bool>,
 }
 
 impl ChangeSettings {
@@ -298,6 +306,8 @@ impl ChangeSettings {
             SIGNATURE_V2_GENERATION
         } else if self.is_minio_compatible.is_some() {
             MINIO_GENERATION
+        } else if self.uses_drive_classes.is_some() {
+            DRIVE_CLASS_GENERATION
         } else {
             OLDEST_GENERATION
         }
@@ -322,6 +332,7 @@ impl ChangeSettings {
             ("limit of change logs", self.change_log_limit.is_some()),
             ("Signature Version 2", self.refuses_signature_v2.is_some()),
             ("MinIO compatibility", self.is_minio_compatible.is_some()),
+            ("drive classes", self.uses_drive_classes.is_some()),
             ("confirmation of the recovery", self.end_recovery),
         ];
         let mut changed = Vec::new();
@@ -370,6 +381,7 @@ impl<R: Reader> Transaction<'_, R> {
             is_minio_compatible: command
                 .is_minio_compatible
                 .unwrap_or(old.is_minio_compatible),
+            uses_drive_classes: command.uses_drive_classes.unwrap_or(old.uses_drive_classes),
             is_recovering: old.is_recovering && !command.end_recovery,
             ..old
         };

@@ -26,6 +26,7 @@ pub fn layout(members: &[Member], settings: &SettingsRecord) -> Layout {
         kept: settings.kept_profile.and_then(ProfileRecord::profile),
         optimize_to: settings.optimize_to.and_then(ProfileRecord::profile),
         is_legacy: is_legacy(settings.raised_generation),
+        uses_classes: settings.uses_drive_classes,
     };
     Layout::new(members.iter().flat_map(drives_of).collect(), policy)
 }
@@ -136,6 +137,7 @@ fn drives_of(Member { number, record }: &Member) -> Vec<LayoutDrive> {
             host: record.host.clone(),
             file_system: (drive.file_system != 0).then_some(drive.file_system),
             role,
+            class: drive.class(),
         })
     });
     drives.collect()

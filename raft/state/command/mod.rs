@@ -19,7 +19,7 @@ pub use super::catalog::access_key::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
 pub use super::catalog::encryption::ChangeEncryption;
-pub use super::catalog::lifecycle::{Expire, SaveLifecycle};
+pub use super::catalog::lifecycle::{Expire, SaveLifecycle, Transition};
 pub use super::catalog::minio::ChangeMinioPolicy;
 pub use super::catalog::multipart::command::{
     AbortUpload, CompleteUpload, CompletedPart, CreateUpload, PutPart,
@@ -36,6 +36,7 @@ pub use super::changes::command::{
 pub use super::cluster::blob::{ChangeBlob, RewrapKeys, RewrappedKey};
 pub use super::cluster::ca::{CaStep, ChangeCa};
 pub use super::cluster::check::CheckRows;
+pub use super::cluster::drive_class::ChangeDriveClasses;
 pub use super::cluster::incarnation::{Noop, StartIncarnation};
 pub use super::cluster::member::command::{ChangeMember, Join, ReportDrives};
 pub use super::cluster::reclaim::Reclaimed;

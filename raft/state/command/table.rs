@@ -21,7 +21,7 @@
 use super::*;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
-use crate::state::generation::{CHECK_GENERATION, MINIO_GENERATION};
+use crate::state::generation::{CHECK_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
 
@@ -289,6 +289,12 @@ commands! {
     /// Creates, replaces or deletes a named policy of `mc admin`: [`Outcome::Done`].
     ChangeMinioPolicy(ChangeMinioPolicy) = 53, since MINIO_GENERATION, Cluster, Internal, known, no_blob, described
         => transaction.change_minio_policy(command);
+    /// Gives a version the storage class that a lifecycle rule chooses: [`Outcome::Done`].
+    Transition(Box<Transition>) = 54, since DRIVE_CLASS_GENERATION, Key(command), Internal, known, no_blob, undescribed
+        => transaction.transition(&command, changes);
+    /// Records the classes of a member's drives: [`Outcome::Done`].
+    ChangeDriveClasses(ChangeDriveClasses) = 55, since DRIVE_CLASS_GENERATION, Cluster, Internal, checked, no_blob, described
+        => transaction.change_drive_classes(&command, changes);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

@@ -21,7 +21,7 @@ pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAcces
 pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
 pub use super::catalog::encryption::{EncryptionRecord, WrappedKey};
 pub use super::catalog::lifecycle::{
-    ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position,
+    ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position, TransitionAction,
 };
 pub use super::catalog::lock::{BucketLock, DefaultRetention, LockMode, ObjectLock, Retention};
 pub use super::catalog::minio::{MinioAccount, MinioPolicies};
@@ -29,6 +29,7 @@ pub use super::catalog::multipart::record::{PartRecord, PolicyHeaders, UploadRec
 pub use super::catalog::object::checksum::{Checksum, ChecksumSpec, ChecksumType};
 pub use super::catalog::object::headers::{ObjectHeaders, UserMetadata};
 pub use super::catalog::object::tag::{Tag, Tags};
+pub use super::catalog::storage_class::StorageClass;
 pub use super::catalog::usage::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{
     ListedFields, VersionKind, VersionPointer, VersionRecord, public_id, write_etag,
@@ -50,6 +51,7 @@ pub use super::changes::target::{
 };
 pub use super::cluster::blob::BlobRecord;
 pub use super::cluster::ca::{CaPhase, CaRecord};
+pub use super::cluster::drive_class::StoredDriveClass;
 pub use super::cluster::incarnation::{DigestRecord, ExecutedCommands, IncarnationRecord};
 pub use super::cluster::index::{CensusRecord, IndexRecord, Totals};
 pub use super::cluster::member::record::{

@@ -9,19 +9,27 @@ use crate::error::{Code, S3Result};
 use crate::pipeline::{Exchange, xml_body};
 use crate::xml::lifecycle as xml;
 
-/// A setting for transitions, which Hamster lacks. It is stored anyway, because Terraform waits
-/// until it can read the value back.
+/// Keeps small objects from transitions. Unlike AWS, Hamster has no minimum unless this header asks
+/// for one: to move small objects off the SSDs is the main use of a transition.
 const MINIMUM_SIZE: &str = "x-amz-transition-default-minimum-object-size";
 const SAME_FOR_ALL_CLASSES: &str = "all_storage_classes_128K";
 const VARIES_BY_CLASS: &str = "varies_by_storage_class";
 
-fn with_minimum_size(mut reply: Reply, varies: bool) -> Reply {
-    let value = if varies {
-        VARIES_BY_CLASS
+/// Returns the value of [`MINIMUM_SIZE`] in a reply; `None` if objects of any size transition.
+fn minimum_size(lifecycle: &Lifecycle) -> Option<&'static str> {
+    if lifecycle.has_transitions() && !lifecycle.has_minimum_size {
+        None
+    } else if lifecycle.minimum_size_varies {
+        Some(VARIES_BY_CLASS)
     } else {
-        SAME_FOR_ALL_CLASSES
-    };
-    reply.lines().header(MINIMUM_SIZE, value);
+        Some(SAME_FOR_ALL_CLASSES)
+    }
+}
+
+fn with_minimum_size(mut reply: Reply, value: Option<&str>) -> Reply {
+    if let Some(value) = value {
+        reply.lines().header(MINIMUM_SIZE, value);
+    }
     reply
 }
 
@@ -31,7 +39,7 @@ pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         return Err(Code::NoSuchLifecycleConfiguration.field("BucketName", ex.bucket()?));
     };
     let reply = Reply::xml(|out| xml::write(&lifecycle.rules, out));
-    Ok(with_minimum_size(reply, lifecycle.minimum_size_varies))
+    Ok(with_minimum_size(reply, minimum_size(lifecycle)))
 }
 
 /// Handles PutBucketLifecycleConfiguration.
@@ -50,13 +58,18 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     for rule in rules.iter_mut().filter(|rule| rule.id.is_empty()) {
         rule.id = format!("{:016x}", random_u64());
     }
-    let lifecycle = Lifecycle {
+    let mut lifecycle = Lifecycle {
         rules,
         revision: random_u64(),
         minimum_size_varies,
+        has_minimum_size: false,
     };
+    // Rules without transitions must stay readable for the earlier generation.
+    lifecycle.has_minimum_size =
+        lifecycle.has_transitions() && ex.head.header(MINIMUM_SIZE).is_some();
+    let value = minimum_size(&lifecycle);
     let reply = ex.change_bucket(Setting::Lifecycle(lifecycle), 200).await?;
-    Ok(with_minimum_size(reply, minimum_size_varies))
+    Ok(with_minimum_size(reply, value))
 }
 
 /// Handles DeleteBucketLifecycle.

@@ -10,6 +10,7 @@ pub(super) mod object_lock;
 pub(super) mod ownership;
 pub(super) mod policy;
 pub(super) mod replication;
+pub(super) mod storage_class;
 pub(super) mod tagging;
 pub(super) mod unconfigured;
 pub(super) mod versioning;

@@ -3,11 +3,12 @@
 
 pub(super) mod complete;
 
+use crate::pipeline::receive::Destination;
 use std::sync::Arc;
 
-use engine::placement::{self, Partition};
+use engine::placement;
 use raft::state::command::{AbortUpload, CommandKind, CreateUpload, Outcome, Precondition};
-use raft::state::record::{Bytes16, ChecksumSpec, UploadRecord};
+use raft::state::record::{Bytes16, ChecksumSpec, StorageClass, UploadRecord};
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Error, S3Result};
@@ -29,6 +30,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     if let Some(precondition) = &precondition {
         headers::check_precondition(ex, precondition, current.as_deref())?;
     }
+    let bucket_default = ex.bucket_for_write().await?.default_storage_class();
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let bucket = ex.bucket()?.to_owned();
@@ -42,7 +44,7 @@ pub(crate) async fn create(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         created_ms: ex.now_ms,
         headers: Some(headers),
         checksum: checksum_spec,
-        storage_class,
+        storage_class: storage_class.unwrap_or(bucket_default).to_stored(),
         lock,
         tags,
         grants,
@@ -113,13 +115,16 @@ pub(crate) async fn upload(ex: &Exchange<'_, '_>, id: Bytes16) -> S3Result<Arc<U
     }
 }
 
-/// The partition of a part's blob.
-pub(crate) fn part_partition(ex: &Exchange<'_, '_>, number: PartNumber) -> S3Result<Partition> {
-    Ok(placement::partition_of_part(
-        ex.bucket()?,
-        ex.key()?.as_bytes(),
-        number.get(),
-    ))
+/// The destination of a part's blob.
+pub(crate) fn part_destination(
+    ex: &Exchange<'_, '_>,
+    upload: &UploadRecord,
+    number: PartNumber,
+) -> S3Result<Destination> {
+    Ok(Destination {
+        partition: placement::partition_of_part(ex.bucket()?, ex.key()?.as_bytes(), number.get()),
+        storage_class: StorageClass::from_stored(upload.storage_class.as_deref()),
+    })
 }
 
 /// Handles UploadPart.
@@ -141,9 +146,9 @@ pub(crate) async fn upload_part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
             checksum::name(part_algorithm).to_lowercase()
         )));
     }
-    let partition = part_partition(ex, number)?;
+    let destination = part_destination(ex, &upload, number)?;
     let algorithm = upload_algorithm.unwrap_or(checksum::DEFAULT);
-    let received = receive::receive(ex, partition, algorithm, customer_key.as_ref()).await?;
+    let received = receive::receive(ex, destination, algorithm, customer_key.as_ref()).await?;
     let checksum = received.checksum();
     let part = received.put_part(ex, id, number).await?;
     let mut reply = Reply::empty(200);

@@ -9,22 +9,21 @@ use std::time::Duration;
 use engine::hash::{ChecksumAlgorithm, Plan};
 use engine::io::{self, Permit};
 use engine::limits::SMALL_BLOB_BYTES;
-use engine::placement::Partition;
 use raft::state::command::{
     ChangeVersion, CommandKind, NewMetadata, Outcome, Precondition, Selector, VersionChange,
 };
 use raft::state::generation::FAILOVER_GENERATION;
 use raft::state::record::{
-    BucketRecord, Bytes16, ObjectHeaders, ObjectLock, Tags, VersionRecord, Versioning,
+    BucketRecord, Bytes16, ObjectHeaders, ObjectLock, StorageClass, Tags, VersionRecord, Versioning,
 };
 
 use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply};
 use crate::error::{Code, S3Result};
 use crate::http::response::ResponseHead;
-use crate::op::multipart::{part_number, part_partition, upload, upload_id};
+use crate::op::multipart::{part_destination, part_number, upload, upload_id};
 use crate::pipeline::copy_source::find_source;
-use crate::pipeline::receive::{self, NewObject, Received};
+use crate::pipeline::receive::{self, Destination, NewObject, Received};
 use crate::pipeline::{Exchange, expiry, headers, outcome};
 use crate::request::copy_source::CopySource;
 use crate::request::encryption::{self, CustomerKey};
@@ -90,7 +89,8 @@ fn copied_headers(
 /// The parameters of a CopyObject.
 struct CopyRequest {
     directive: MetadataDirective,
-    storage_class: Option<String>,
+    /// `None` if the copy gets the default of its bucket.
+    storage_class: Option<StorageClass>,
     algorithm: Option<ChecksumAlgorithm>,
     /// `None` if the copy gets the tags of its source.
     new_tags: Option<Option<Tags>>,
@@ -117,6 +117,11 @@ impl CopyRequest {
         })
     }
 
+    fn storage_class(&self) -> StorageClass {
+        self.storage_class
+            .unwrap_or_else(|| self.bucket.default_storage_class())
+    }
+
     /// Returns and authorises the metadata that a copy of `source` gets.
     async fn metadata(
         &self,
@@ -131,7 +136,7 @@ impl CopyRequest {
         let grants = ex.authorise_new_object(tags.as_ref(), self.lock).await?;
         Ok(NewMetadata {
             headers,
-            storage_class: self.storage_class.clone(),
+            storage_class: self.storage_class().to_stored(),
             tags,
             grants,
         })
@@ -228,8 +233,12 @@ impl CopyRequest {
             .algorithm
             .or(algorithm_of(&source.version))
             .unwrap_or(checksum::DEFAULT);
+        let destination = Destination {
+            partition: ex.partition()?,
+            storage_class: StorageClass::from_stored(metadata.storage_class.as_deref()),
+        };
         let new_blob = source
-            .copy(ex, ex.partition()?, algorithm, customer_key)
+            .copy(ex, destination, algorithm, customer_key)
             .await?;
         let mut version_id = ex.service.new_id(ex.now_ms).into();
         let mut precondition = self.precondition.take();
@@ -245,7 +254,7 @@ impl CopyRequest {
         let new_object = NewObject {
             version_id,
             headers: metadata.headers,
-            storage_class: metadata.storage_class,
+            storage_class: destination.storage_class,
             lock: self.lock,
             tags: metadata.tags,
             grants: metadata.grants,
@@ -365,9 +374,9 @@ pub(crate) async fn part(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         .checksum
         .and_then(|spec| spec.algorithm())
         .unwrap_or(checksum::DEFAULT);
-    let partition = part_partition(ex, number)?;
+    let destination = part_destination(ex, &upload, number)?;
     let new_blob = source
-        .copy(ex, partition, algorithm, customer_key.as_ref())
+        .copy(ex, destination, algorithm, customer_key.as_ref())
         .await?;
     // As at AWS, the reply has a checksum only if the upload has asked for one.
     let checksum = upload.checksum.and(new_blob.checksum());
@@ -484,11 +493,11 @@ impl Source {
         }
     }
 
-    /// Copies the source into a new blob of `partition`.
+    /// Copies the source into a new blob.
     async fn copy(
         mut self,
         ex: &mut Exchange<'_, '_>,
-        partition: Partition,
+        destination: Destination,
         checksum: ChecksumAlgorithm,
         customer_key: Option<&CustomerKey>,
     ) -> S3Result<Box<Received>> {
@@ -498,7 +507,7 @@ impl Source {
             ..Plan::default()
         };
         let (mut writer, key) =
-            receive::new_writer(ex, partition, Some(self.size), plan, customer_key)?;
+            receive::new_writer(ex, destination, Some(self.size), plan, customer_key)?;
         let known_md5 = self.md5;
         let copy = async move {
             while self.stream.left() > 0 {

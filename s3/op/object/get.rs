@@ -7,7 +7,7 @@ use engine::ids::DataId;
 use engine::limits::SMALL_BLOB_BYTES;
 use raft::metadata::Resolved;
 use raft::state::command::Selector;
-use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, VersionRecord};
+use raft::state::record::{ChecksumType, ObjectHeaders, ObjectLock, StorageClass, VersionRecord};
 
 use crate::conn::object_stream::{BlobAccess, Reclaimed};
 use crate::conn::{ObjectStream, Reply, ReplyBody};
@@ -369,7 +369,7 @@ impl<'h> ReadRequest<'h> {
         object_headers::write_headers(stored_headers, &self.overrides, &mut lines);
         if let Some(class) = &version.storage_class {
             lines.header("x-amz-storage-class", class);
-            if object_headers::is_archive(Some(class)) {
+            if StorageClass::from_stored(Some(class)).is_archive() {
                 let until = http_date_string(object_headers::RESTORED_UNTIL_S);
                 let status = format!("ongoing-request=\"false\", expiry-date=\"{until}\"");
                 lines.header("x-amz-restore", status);

@@ -250,8 +250,13 @@ async fn store(
         checksum: Some(declared.algorithm().unwrap_or(checksum::DEFAULT)),
         ..Plan::default()
     };
-    let (mut writer, key) =
-        receive::new_writer(ex, ex.partition()?, None, plan, customer_key.as_ref())?;
+    let (mut writer, key) = receive::new_writer(
+        ex,
+        new_object.destination(ex)?,
+        None,
+        plan,
+        customer_key.as_ref(),
+    )?;
     let max_size = OBJECT_PUT_BYTES_MAX.min(*sizes.end());
     loop {
         let (length, is_last) = form.file_content(buffer.buffered());

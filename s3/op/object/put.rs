@@ -31,9 +31,9 @@ pub(crate) async fn put(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     {
         Box::pin(check_quota(ex, size)).await?;
     }
-    let partition = ex.partition()?;
+    let destination = new_object.destination(ex)?;
     let received =
-        receive::receive(ex, partition, checksum::DEFAULT, customer_key.as_ref()).await?;
+        receive::receive(ex, destination, checksum::DEFAULT, customer_key.as_ref()).await?;
     let (_version, reply) = commit(ex, received, new_object, customer_key.as_ref()).await?;
     Ok(reply)
 }
@@ -47,7 +47,8 @@ pub(crate) async fn describe(
     let tags = tags::from_head(ex.head)?;
     let customer_key = ex.customer_key_for_write()?;
     let precondition = import::add_to(ex, headers::write_precondition(ex).await?)?;
-    ex.bucket_for_write().await?;
+    let bucket = ex.bucket_for_write().await?;
+    let storage_class = storage_class.unwrap_or_else(|| bucket.default_storage_class());
     let lock = ex.new_object_lock().await?;
     let grants = ex.authorise_new_object(tags.as_ref(), lock).await?;
     let new_object = Box::new(NewObject {

@@ -1,12 +1,13 @@
-//! RestoreObject (AWS, "RestoreObject"). Storage classes are only labels, so an archived object is
-//! always restored already, and nothing changes.
+//! RestoreObject (AWS, "RestoreObject"). An object of an archive class is always readable, so it is
+//! restored already, and nothing changes.
+
+use raft::state::record::StorageClass;
 
 use crate::conn::Reply;
 use crate::error::{Code, S3Result};
 use crate::limits::SETTING_XML_BYTES_MAX;
 use crate::pipeline::lookup::existing_object;
 use crate::pipeline::{Exchange, xml_body};
-use crate::request::object_headers::is_archive;
 use crate::xml::tree::Element;
 
 /// The children of `RestoreRequest` that ask for a query of the object.
@@ -24,7 +25,7 @@ pub(crate) async fn restore(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         }
     }
     let object = existing_object(ex).await?;
-    if !is_archive(object.version.storage_class.as_deref()) {
+    if !StorageClass::from_stored(object.version.storage_class.as_deref()).is_archive() {
         return Err(Code::InvalidObjectState.into());
     }
     Ok(Reply::empty(200))

@@ -9,8 +9,8 @@ use engine::io;
 use engine::placement::Partition;
 use raft::state::command::{CommandKind, Outcome, Precondition, PutPart, PutVersion};
 use raft::state::record::{
-    BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord, Tags,
-    VersionKind, VersionRecord, WrappedKey,
+    BlobRecord, Bytes16, Checksum, ChecksumType, ObjectHeaders, ObjectLock, PartRecord,
+    StorageClass, Tags, VersionKind, VersionRecord, WrappedKey,
 };
 
 use super::{Exchange, outcome};
@@ -38,8 +38,7 @@ pub(crate) struct Received {
 pub(crate) struct NewObject {
     pub(crate) version_id: Bytes16,
     pub(crate) headers: Option<ObjectHeaders>,
-    /// `None` means STANDARD.
-    pub(crate) storage_class: Option<String>,
+    pub(crate) storage_class: StorageClass,
     pub(crate) lock: Option<ObjectLock>,
     pub(crate) tags: Option<Tags>,
     /// The grants of the object's ACL.
@@ -47,12 +46,29 @@ pub(crate) struct NewObject {
     pub(crate) precondition: Option<Precondition>,
 }
 
-/// Reads the request's body into a new blob of `partition`, encrypted with the client's key if it
+impl NewObject {
+    /// The destination of the object's only blob.
+    pub(crate) fn destination(&self, ex: &Exchange<'_, '_>) -> S3Result<Destination> {
+        Ok(Destination {
+            partition: ex.partition()?,
+            storage_class: self.storage_class,
+        })
+    }
+}
+
+/// What decides the drives of a new blob, besides its size.
+#[derive(Clone, Copy)]
+pub(crate) struct Destination {
+    pub(crate) partition: Partition,
+    pub(crate) storage_class: StorageClass,
+}
+
+/// Reads the request's body into a new blob, encrypted with the client's key if it
 /// sends one. `default_algorithm` is the checksum to compute if the client sent none; a part is
 /// always stored with it. An error leaves nothing behind.
 pub(crate) async fn receive(
     ex: &mut Exchange<'_, '_>,
-    partition: Partition,
+    destination: Destination,
     default_algorithm: ChecksumAlgorithm,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<Box<Received>> {
@@ -70,7 +86,7 @@ pub(crate) async fn receive(
         chunks: ex.body.has_signed_chunks(),
         checksum: Some(declared.algorithm().unwrap_or(default_algorithm)),
     };
-    let (mut writer, key) = new_writer(ex, partition, size, plan, customer_key)?;
+    let (mut writer, key) = new_writer(ex, destination, size, plan, customer_key)?;
     // A part is stored with its upload's algorithm, even if the client sends another checksum.
     let needs_two_checksums =
         ex.route.operation == Operation::UploadPart && plan.checksum != Some(default_algorithm);
@@ -94,17 +110,19 @@ pub(crate) async fn receive(
 /// SSE-C or by cluster encryption.
 pub(crate) fn new_writer(
     ex: &Exchange<'_, '_>,
-    partition: Partition,
+    destination: Destination,
     size: Option<u64>,
     plan: Plan,
     customer_key: Option<&CustomerKey>,
 ) -> S3Result<(Box<BlobWriter>, Option<Box<WrappedKey>>)> {
+    let partition = destination.partition;
+    let drive_class = destination.storage_class.drive_class();
     let data_id = ex.service.metadata.new_data_id();
     let master = ex.service.master_key();
     let (encryptor, key) = new_data_key(&ex.service.keys, master, customer_key, data_id)?.unzip();
     let mut writer = BlobWriter::new(
         &ex.service.shard_store,
-        ex.service.cluster.place(partition, size)?,
+        ex.service.cluster.place(partition, size, drive_class)?,
         ex.holder,
         partition,
         data_id,
@@ -319,7 +337,7 @@ impl Received {
             size: self.blob.size,
             md5,
             headers,
-            storage_class,
+            storage_class: storage_class.to_stored(),
             lock,
             tags,
             grants,

@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use raft::state::record::{ObjectHeaders, UserMetadata};
+use raft::state::record::{ObjectHeaders, StorageClass, UserMetadata};
 
 use crate::error::{Code, S3Error};
 use crate::http::head::{RequestHead, strip_prefix_ignoring_case};
@@ -250,46 +250,25 @@ pub fn metadata_directive(head: &RequestHead) -> Result<MetadataDirective, S3Err
     }
 }
 
-/// The storage classes of AWS's general purpose buckets. The class is recorded but does not affect
-/// storage.
-const STORAGE_CLASSES: [&str; 8] = [
-    "STANDARD",
-    "STANDARD_IA",
-    "INTELLIGENT_TIERING",
-    "ONEZONE_IA",
-    "REDUCED_REDUNDANCY",
-    "GLACIER_IR",
-    "GLACIER",
-    "DEEP_ARCHIVE",
-];
-
 /// The end of every restore, 2099-12-31, in seconds since 1970. Clients expect a date, although the
 /// object stays readable for good.
 pub const RESTORED_UNTIL_S: u64 = 4_102_358_400;
 
-/// Whether clients read an object of this class only if it is reported as restored.
-pub fn is_archive(class: Option<&str>) -> bool {
-    matches!(class, Some("GLACIER" | "DEEP_ARCHIVE"))
-}
-
-pub(super) fn storage_class_named(value: &[u8]) -> Result<&'static str, S3Error> {
-    let class = STORAGE_CLASSES
-        .into_iter()
-        .find(|name| name.as_bytes() == value);
-    class.ok_or_else(|| {
+/// Parses the name of a storage class.
+///
+/// # Errors
+/// `InvalidStorageClass`.
+pub fn storage_class_named(value: &[u8]) -> Result<StorageClass, S3Error> {
+    StorageClass::named(value).ok_or_else(|| {
         Code::InvalidStorageClass.field("StorageClassRequested", String::from_utf8_lossy(value))
     })
 }
 
-/// Parses `x-amz-storage-class` into the form that records use: `None` for STANDARD.
-pub fn storage_class(head: &RequestHead) -> Result<Option<String>, S3Error> {
-    let class = head
-        .header("x-amz-storage-class")
+/// Parses `x-amz-storage-class`. Without it, an object gets the default of its bucket.
+pub fn storage_class(head: &RequestHead) -> Result<Option<StorageClass>, S3Error> {
+    head.header("x-amz-storage-class")
         .map(storage_class_named)
-        .transpose()?;
-    Ok(class
-        .filter(|name| *name != STORAGE_CLASSES[0])
-        .map(str::to_owned))
+        .transpose()
 }
 
 #[cfg(test)]

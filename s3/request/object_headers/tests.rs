@@ -138,7 +138,8 @@ fn storage_classes_keep_their_name_and_standard_is_not_stored() {
             storage_class(&head).is_ok(),
             "{class}"
         );
-        storage_class(&head).map_err(|error| error.code())
+        let class = storage_class(&head).map_err(|error| error.code())?;
+        Ok(class.expect("the header is there").to_stored())
     };
     assert_eq!(
         (storage_class(&head("")), of("STANDARD")),
@@ -149,6 +150,7 @@ fn storage_classes_keep_their_name_and_standard_is_not_stored() {
         "GLACIER",
         "DEEP_ARCHIVE",
         "REDUCED_REDUNDANCY",
+        "EXPRESS_ONEZONE",
     ] {
         assert_eq!(of(class), Ok(Some(class.to_owned())));
     }

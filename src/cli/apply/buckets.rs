@@ -62,6 +62,9 @@ pub fn plan_settings(
     }
     planner.object_lock(bucket)?;
     planner.encryption(bucket.encryption)?;
+    if let Some(class) = &bucket.storage_class {
+        planner.set(BucketSetting::StorageClass, "storage-class", class)?;
+    }
     if let Some(tags) = &bucket.tags {
         planner.set(BucketSetting::Tags, "tags", &tags_document(tags))?;
     }

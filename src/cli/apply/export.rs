@@ -78,6 +78,7 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
         object_lock: lock.is_some().then_some(true),
         retention: retention.cloned(),
         encryption: document(BucketSetting::Encryption).map(|_| true),
+        storage_class: document(BucketSetting::StorageClass).map(str::to_owned),
         quota_bytes: usage.quota_bytes.map(Size::of),
         quota_objects: usage.quota_objects,
         public: is_public.then_some(true),

@@ -39,6 +39,7 @@ pub struct Bucket {
     pub object_lock: Option<bool>,
     pub retention: Option<Table>,
     pub encryption: Option<bool>,
+    pub storage_class: Option<String>,
     pub quota_bytes: Option<Size>,
     pub quota_objects: Option<u64>,
     pub public: Option<bool>,

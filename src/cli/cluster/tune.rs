@@ -46,6 +46,10 @@ pub struct Flags {
     /// init containers [default: off]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     minio_compat: Option<bool>,
+    /// Place objects on SSDs or hard drives by their size and storage class [default: on, unless
+    /// version 0.3 has founded the cluster]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch_on_by_default)]
+    drive_classes: Option<bool>,
     /// Changes that a bucket keeps for targets and watchers that are behind [default: 10000000]
     #[arg(long, value_name = "COUNT", value_parser = count_or("default"))]
     change_log_limit: Option<u64>,
@@ -91,6 +95,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         change_log_limit: flags.change_log_limit,
         signature_v2: flags.signature_v2,
         minio_compat: flags.minio_compat,
+        drive_classes: flags.drive_classes,
         trust_clock: flags.trust_clock,
         node: flags.node,
         zone: flags.zone,
@@ -114,6 +119,9 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     }
     if flags.minio_compat == Some(!settings.minio_compat) {
         return Err(ignored_by_node("--minio-compat"));
+    }
+    if flags.drive_classes == Some(!settings.drive_classes) {
+        return Err(ignored_by_node("--drive-classes"));
     }
     if flags.change_log_limit.is_some() && settings.change_log_limit == 0 {
         return Err(ignored_by_node("--change-log-limit"));
@@ -144,6 +152,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         format!(
             "minio-compat {}",
             if settings.minio_compat { "on" } else { "off" }
+        ),
+        format!(
+            "drive-classes {}",
+            if settings.drive_classes { "on" } else { "off" }
         ),
         format!("change-log-limit {}", settings.change_log_limit),
         format!(

@@ -5,6 +5,7 @@ use hamster_node::admin::api::{
     QuotaRequest, SettingRequest, ShowBucket, VERSIONING_ENABLED,
 };
 use hamster_node::error::Result;
+use raft::state::record::StorageClass;
 
 use crate::cli::access::quota;
 use crate::cli::remote::Remote;
@@ -33,6 +34,10 @@ enum Action {
         /// Turn on Object Lock and versioning; neither can be turned off again
         #[arg(long)]
         object_lock: bool,
+        /// Storage class of objects that are written without one: EXPRESS_ONEZONE keeps them on
+        /// SSDs, and STANDARD_IA on hard drives
+        #[arg(long, value_name = "CLASS", value_parser = StorageClass::ALL.map(StorageClass::name))]
+        storage_class: Option<String>,
     },
     /// List the buckets with their usage
     List,
@@ -55,18 +60,25 @@ pub fn run(Flags { remote, action }: Flags, out: Out<'_>) -> Result<()> {
             name,
             versioning,
             object_lock,
+            storage_class,
         } => {
             remote.call::<CreateBucket>(&NewBucket {
                 name: name.clone(),
                 object_lock,
             })?;
-            if versioning {
-                remote.call::<ChangeBucket>(&SettingRequest {
-                    bucket: name.clone(),
-                    setting: BucketSetting::Versioning.name().to_owned(),
-                    document: VERSIONING_ENABLED.to_owned(),
-                    dry_run: false,
-                })?;
+            let versioning = versioning.then(|| VERSIONING_ENABLED.to_owned());
+            for (setting, document) in [
+                (BucketSetting::Versioning, versioning),
+                (BucketSetting::StorageClass, storage_class),
+            ] {
+                if let Some(document) = document {
+                    remote.call::<ChangeBucket>(&SettingRequest {
+                        bucket: name.clone(),
+                        setting: setting.name().to_owned(),
+                        document,
+                        dry_run: false,
+                    })?;
+                }
             }
             let text = format!("created the bucket {name}");
             remote.print(out, &serde_json::json!({ "created": name }), &text)

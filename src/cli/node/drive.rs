@@ -1,8 +1,11 @@
-//! `hamster drive`: adds, replaces and lists the drives of a running node.
+//! `hamster drive`: adds, replaces and lists the drives of a running node, and sets their class.
 
 use std::path::{Path, PathBuf};
 
-use hamster_node::admin::api::{AddDrive, AddDriveRequest, GetStatus, StatusRequest};
+use hamster_node::admin::api::{
+    AddDrive, AddDriveRequest, DETECTED_CLASS, DriveClassRequest, GetStatus, SetDriveClass,
+    StatusRequest,
+};
 use hamster_node::error::{Error, Result};
 
 use crate::cli::Out;
@@ -39,6 +42,14 @@ enum Action {
     },
     /// List the drives of the node, with their devices and fault counts
     List,
+    /// Set the class of a drive, if the node detects none or the wrong one
+    Class {
+        /// Number or path of the drive
+        drive: String,
+        /// Class of the drive; auto restores the detected one
+        #[arg(value_parser = ["ssd", "hdd", DETECTED_CLASS])]
+        class: String,
+    },
 }
 
 /// Runs an action.
@@ -51,6 +62,18 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     match action {
         Action::Add { path } => add(&remote, &path, None, yes, out),
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
+        Action::Class { drive, class } => {
+            let report = remote.call::<SetDriveClass>(&DriveClassRequest { drive, class })?;
+            let mut lines = vec![match &report.class {
+                Some(class) => format!("drive {} is an {class}", report.number),
+                None => format!(
+                    "the class of drive {} cannot be detected, so it counts as an hdd",
+                    report.number
+                ),
+            }];
+            lines.extend_from_slice(&report.facts);
+            remote.print(out, &report, &lines.join("\n"))
+        }
         Action::List => {
             let status = remote.call::<GetStatus>(&StatusRequest { local_only: true })?;
             let own_member = status

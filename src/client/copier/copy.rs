@@ -38,7 +38,8 @@ const STORED_HEADERS: [&str; 7] = [
     "x-amz-website-redirect-location",
 ];
 /// The storage classes that need no restore before a read.
-const STORAGE_CLASSES: [&str; 6] = [
+const STORAGE_CLASSES: [&str; 7] = [
+    "EXPRESS_ONEZONE",
     "STANDARD",
     "REDUCED_REDUNDANCY",
     "STANDARD_IA",

@@ -11,7 +11,7 @@ use super::settings::Adapted;
 use crate::copier::client::{Failure, Result};
 use crate::copier::listing::ServerKind;
 
-/// The actions that Hamster lacks. Without them a rule deletes less, or the same.
+/// The actions that Hamster lacks, and transitions, which name the other server's tiers. Without them a rule deletes less, or the same.
 const UNKNOWN_ACTIONS: [&str; 5] = [
     "AllVersionsExpiration",
     "DelMarkerExpiration",

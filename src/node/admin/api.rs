@@ -21,6 +21,7 @@ pub use super::buckets::{
 pub use super::can_stop::{CanStopRequest, StopVerdict};
 pub use super::damaged::{Damage, DamagedObject, DamagedPage, DamagedRequest, DamagedSet};
 pub use super::differences::Differences;
+pub use super::drive_class::{DETECTED_CLASS, DriveClassReport, DriveClassRequest};
 pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
 pub use super::keys::reconcile::DeclaredKey;
@@ -49,8 +50,8 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, buckets, ca, can_stop, damaged, drives, encryption, failure, keys, locate,
-    minio, progress, quota, recovery, settings, status, targets, token, topology, trace,
+    Admin, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure, keys,
+    locate, minio, progress, quota, recovery, settings, status, targets, token, topology, trace,
 };
 pub use crate::changes::targets::{
     KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
@@ -364,6 +365,8 @@ operations! {
     /// Gives named policies to a user of `mc admin`, or takes them away.
     AttachMinioPolicies = 115: MinioAttachRequest => MinioAttachReport, TIMEOUT,
         minio::attach, Operate;
+    /// Sets the class of a drive of the node that is asked.
+    SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {

@@ -53,25 +53,31 @@ pub struct AddedDrive {
 }
 
 /// The drives of this node that were not removed.
-fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
+pub(super) fn own_drives(admin: &Admin) -> RpcResult<Vec<DriveRecord>> {
     let mut drives = admin.own_member()?.record.drives;
     drives.retain(|drive| drive.state() != DriveState::Removed);
     Ok(drives)
 }
 
-/// Finds the drive to replace by its number or path.
-fn find_drive_to_replace(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
+/// Finds a drive of this node by its number or path.
+pub(super) fn find_drive<'a>(drives: &'a [DriveRecord], text: &str) -> RpcResult<&'a DriveRecord> {
     let is_named = |drive: &&DriveRecord| text.parse() == Ok(drive.number) || drive.path == text;
-    match drives.iter().rfind(is_named) {
-        None => Err(ErrorCode::NotFound.with(format!(
+    drives.iter().rfind(is_named).ok_or_else(|| {
+        ErrorCode::NotFound.with(format!(
             "this node has no drive {text}: `hamster drive list` shows its drives"
-        ))),
-        Some(drive) if drive.is_retired => Err(ErrorCode::FailedPrecondition.with(format!(
+        ))
+    })
+}
+
+fn find_drive_to_replace(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
+    let drive = find_drive(drives, text)?;
+    if drive.is_retired {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
             "drive {} has already been replaced: to add another drive, run `hamster drive add`",
             drive.number
-        ))),
-        Some(drive) => Ok(drive.number as u16),
+        )));
     }
+    Ok(drive.number as u16)
 }
 
 /// Returns a warning if objects would take more space after `change` to this node's drives.

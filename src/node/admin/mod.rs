@@ -12,6 +12,7 @@ mod damaged;
 pub mod default_cors;
 mod dependents;
 mod differences;
+mod drive_class;
 mod drives;
 mod encryption;
 mod failure;

@@ -255,9 +255,8 @@ pub(super) async fn optimize(admin: &Admin, request: JobRequest) -> RpcResult<Pr
         admin.change_settings(change).await?;
     }
     let topology = admin.current_topology().await?;
-    let profile = topology.layout.profile();
     let mut progress = planner_progress(admin, &topology, |group| {
-        group.profile != group.wanted(profile)
+        group.profile != topology.layout.wanted_profile(group)
     })
     .await;
     if progress.state() == ProgressState::Running && !topology.layout.is_optimizing() {
@@ -290,7 +289,7 @@ async fn check_optimize(admin: &Admin, joining: Option<String>) -> RpcResult<()>
     let visit = |group: Group, count| {
         // Repair and drains re-encode some groups even without `optimize`, so skip those groups.
         if reencode_reason(&layout, &group).is_none()
-            && layout.is_safer(group.profile, group.wanted(layout.profile()))
+            && layout.is_safer(group.profile, layout.wanted_profile(&group))
         {
             weakened += count;
         }

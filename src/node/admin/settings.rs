@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::plan::{Reason, reencode_reason};
+use engine::placement::plan::reencode_reason;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::command::{
     ChangeLabels, ChangeSettings, CommandKind, Outcome, SaveLifecycle, TopologyRefusal,
@@ -81,6 +81,9 @@ pub struct TuneRequest {
     /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
     #[prost(bool, optional, tag = "16")]
     pub minio_compat: Option<bool>,
+    /// Whether objects are placed on SSDs or hard drives by their size and storage class.
+    #[prost(bool, optional, tag = "17")]
+    pub drive_classes: Option<bool>,
 }
 
 impl TuneRequest {
@@ -144,6 +147,9 @@ pub struct Settings {
     /// Whether S3 behaves as MinIO does where MinIO's clients depend on that.
     #[prost(bool, tag = "12")]
     pub minio_compat: bool,
+    /// Whether objects are placed by class, once the cluster has both SSDs and hard drives.
+    #[prost(bool, tag = "13")]
+    pub drive_classes: bool,
 }
 
 /// A node's labels. Field numbers are frozen.
@@ -240,6 +246,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         change_log_limit,
         signature_v2,
         minio_compat,
+        drive_classes,
     } = request;
     let default_cors = if origins.is_empty() {
         None
@@ -281,6 +288,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         change_log_limit,
         refuses_signature_v2: signature_v2.map(|is_on| !is_on),
         is_minio_compatible: minio_compat,
+        uses_drive_classes: drive_classes,
         ..ChangeSettings::default()
     };
     if change != ChangeSettings::default() {
@@ -307,6 +315,7 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
         change_log_limit: settings.change_log_limit(),
         signature_v2: Some(!settings.refuses_signature_v2),
         minio_compat: settings.is_minio_compatible,
+        drive_classes: settings.uses_drive_classes,
         node: labels,
     })
 }
@@ -437,9 +446,9 @@ pub(super) async fn profile(admin: &Admin, request: ProfileRequest) -> RpcResult
     let mut reencoded_by_optimize = BlobCount::default();
     let profile = after.profile();
     let visit = |group: Group, count| match reencode_reason(&after, &group) {
-        Some(Reason::Repair | Reason::Drain | Reason::Optimize) => reencoded_now += count,
-        _ if group.profile != group.wanted(profile) => reencoded_by_optimize += count,
-        _ => {}
+        Some(_) => reencoded_now += count,
+        None if group.profile != after.wanted_profile(&group) => reencoded_by_optimize += count,
+        None => {}
     };
     admin.metadata.census().for_each(|_| true, visit).await;
     let mut facts = profile_change(&before, &after);

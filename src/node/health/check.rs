@@ -87,6 +87,8 @@ pub enum CheckKind {
     DriveFull,
     /// A drive has little room left.
     DriveAlmostFull,
+    /// Blobs stay on the other class of drives, because drives are full or down.
+    ClassSpilled,
     /// A background job failed recently.
     JobFailing,
     /// The operator has not confirmed a recovery.
@@ -139,6 +141,12 @@ pub enum CheckKind {
     OtherProfile,
     /// Shards are moving to even out the drives.
     Rebalance,
+    /// Blobs are moving to their class of drives.
+    Transition,
+    /// The drives of a class are too few to hold its blobs alone.
+    ClassTooSmall,
+    /// The cluster has both classes of drives, but does not place blobs by class.
+    ClassesUnused,
 }
 
 impl CheckKind {
@@ -180,6 +188,7 @@ impl CheckKind {
             | Self::DriveSlow
             | Self::DriveFull
             | Self::DriveAlmostFull
+            | Self::ClassSpilled
             | Self::JobFailing
             | Self::RecoveryUnconfirmed
             | Self::TargetFailing
@@ -206,6 +215,9 @@ impl CheckKind {
             | Self::PinnedProfile
             | Self::KeptProfile
             | Self::OtherProfile
+            | Self::Transition
+            | Self::ClassTooSmall
+            | Self::ClassesUnused
             | Self::Rebalance => Severity::Ok,
         }
     }

@@ -12,11 +12,11 @@ use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use raft::Metadata;
 
-use super::report::{Drive, Status, json_name};
+use super::report::{Class, Drive, Status, json_name};
 use super::{Health, Severity};
 use crate::cluster::peer_pool::PeerPool;
 use crate::limits::REPORT_INTERVAL;
-use crate::telemetry::metrics::{ClusterStats, DriveStats, StatsRegistry};
+use crate::telemetry::metrics::{ClassStats, ClusterStats, DriveStats, StatsRegistry};
 
 /// For this long after the monitor starts, the verdict is not logged: the links and the drives'
 /// checks are not complete yet.
@@ -100,6 +100,20 @@ impl ClusterMonitor {
     }
 }
 
+fn class_stats(class: &Class, own_drives: &[&Drive]) -> ClassStats {
+    let drives = own_drives
+        .iter()
+        .filter(|drive| drive.class.as_ref() == Some(&class.name));
+    ClassStats {
+        name: class.name.clone(),
+        blob_bytes: class.blobs.bytes,
+        spilled_bytes: class.spilled.bytes,
+        tolerates: class.tolerates.by_domain().into(),
+        own_used_bytes: drives.clone().map(|drive| drive.used_bytes).sum(),
+        own_room_bytes: drives.filter_map(|drive| drive.room_bytes).sum(),
+    }
+}
+
 fn drive_stats(drive: &Drive) -> DriveStats {
     let counts = drive.counts.unwrap_or_default();
     let mut history = DriveHistory::default();
@@ -137,14 +151,16 @@ fn cluster_stats(status: &Status) -> ClusterStats {
         .members
         .iter()
         .filter(|member| member.number == status.number);
-    let drives = own_member
-        .flat_map(|member| &member.drives)
-        .map(drive_stats);
+    let own_drives: Vec<&Drive> = own_member.flat_map(|member| &member.drives).collect();
+    let classes = status.data.classes.iter();
     ClusterStats {
         health: status.health.status,
         checks,
         tolerates: status.data.tolerates.by_domain().into(),
-        drives: drives.collect(),
+        drives: own_drives.iter().copied().map(drive_stats).collect(),
+        classes: classes
+            .map(|class| class_stats(class, &own_drives))
+            .collect(),
         generation: status.generation,
         members: status.members.len(),
         voters: status.raft.as_ref().map_or(0, |raft| raft.voters.len()),

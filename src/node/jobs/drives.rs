@@ -4,6 +4,8 @@
 //! A new drive is recorded in the data directory first, then opened, and then reported to the
 //! metadata. Only then does it get shards. After a crash in between, the next start reports it.
 
+use engine::placement::DriveId;
+use raft::state::generation::DRIVE_CLASS_GENERATION;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,8 +18,8 @@ use engine::drives::DriveConfig;
 use engine::io::{Instant, Semaphore, now, spawn};
 use engine::segment::Sizes;
 use engine::shard::LocalDrive;
-use raft::state::command::{CommandKind, Outcome, ReportDrives};
-use raft::state::record::{DriveRecord, DriveState};
+use raft::state::command::{ChangeDriveClasses, CommandKind, Outcome, ReportDrives};
+use raft::state::record::{DriveRecord, DriveState, MemberState, StoredDriveClass};
 
 use super::{Context, Job, JobError, Next, blocking};
 use crate::data_dir::drives::{DriveSource, FileSystem, FoundDrive};
@@ -202,8 +204,54 @@ impl DriveKeeper {
         Ok(drive)
     }
 
-    /// Commits the records that the metadata may lack. The caller holds `changing`.
+    /// Commits what the metadata may lack about the drives. The caller holds `changing`.
     async fn report(&self) -> Result<(), JobError> {
+        self.report_records().await?;
+        self.report_classes().await
+    }
+
+    /// Commits the detected classes that differ from the recorded ones.
+    async fn report_classes(&self) -> Result<(), JobError> {
+        let Context {
+            metadata,
+            shards,
+            cluster,
+            ..
+        } = &self.context;
+        if metadata.generation() < DRIVE_CLASS_GENERATION {
+            return Ok(());
+        }
+        let members = metadata.members();
+        let own_member = members.iter().filter(|member| {
+            member.number == cluster.number() && member.record.state() != MemberState::Removed
+        });
+        let mut classes = BTreeMap::new();
+        for record in own_member.flat_map(|member| &member.record.drives) {
+            let drive = shards.drive(DriveId::new(cluster.number(), record.number as u16));
+            let detected = drive.and_then(|drive| drive.disk().device()?.class);
+            if record.state() != DriveState::Removed
+                && detected.is_some()
+                && detected != record.detected_class().class()
+            {
+                classes.insert(record.number, StoredDriveClass::from(detected).into());
+            }
+        }
+        if classes.is_empty() {
+            return Ok(());
+        }
+        let change = ChangeDriveClasses {
+            node: cluster.number().into(),
+            classes,
+            is_detected: true,
+        };
+        // A refusal means that a drive has just been removed. The next step leaves it out.
+        metadata
+            .commit(CommandKind::ChangeDriveClasses(change))
+            .await?;
+        Ok(())
+    }
+
+    async fn report_records(&self) -> Result<(), JobError> {
         let Context {
             metadata, cluster, ..
         } = &self.context;

@@ -103,7 +103,7 @@ impl TopologyMaintenance {
                 .census()
                 .for_each(
                     |_| true,
-                    |group, _| is_done &= group.profile == group.wanted(layout.profile()),
+                    |group, _| is_done &= group.profile == layout.wanted_profile(&group),
                 )
                 .await;
         }

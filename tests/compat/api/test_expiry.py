@@ -68,10 +68,37 @@ def test_replies_say_when_an_object_or_an_upload_ends(s3, bucket):
     assert s3.create_multipart_upload(Bucket=bucket, Key="k")["AbortRuleId"] == "1"
 
 
+def test_small_objects_transition_unless_the_client_asks_for_a_minimum_size(s3, bucket):
+    field = "TransitionDefaultMinimumObjectSize"
+    for key, size in (("a-small", 1), ("b-large", 128 << 10)):
+        s3.put_object(Bucket=bucket, Key=key, Body=bytes(size))
+
+    def storage_class(key):
+        return s3.head_object(Bucket=bucket, Key=key).get("StorageClass")
+
+    rule = {"ID": "cool", "Status": "Enabled", "Filter": {"Prefix": ""}}
+    rule["Transitions"] = [{**PAST, "StorageClass": "STANDARD_IA"}]
+    rule["NoncurrentVersionTransitions"] = [
+        {"NoncurrentDays": 0, "NewerNoncurrentVersions": 2, "StorageClass": "GLACIER"}
+    ]
+    request = {"Bucket": bucket, "LifecycleConfiguration": {"Rules": [rule]}}
+    s3.put_bucket_lifecycle_configuration(**request, **{field: "all_storage_classes_128K"})
+    stored = s3.get_bucket_lifecycle_configuration(Bucket=bucket)
+    assert (stored["Rules"], stored[field]) == ([rule], "all_storage_classes_128K")
+    until(lambda: storage_class("b-large") == "STANDARD_IA")
+    assert storage_class("a-small") is None
+    assert field not in s3.put_bucket_lifecycle_configuration(**request)
+    until(lambda: storage_class("a-small") == "STANDARD_IA")
+
+
 @pytest.mark.parametrize(
     "rule,code",
     [
-        ({"Transitions": [{"Days": 1, "StorageClass": "GLACIER"}], "Expiration": {"Days": 2}}, "NotImplemented"),
+        ({"Transitions": [{"Days": 2, "StorageClass": "GLACIER"}], "Expiration": {"Days": 2}}, "InvalidArgument"),
+        ({"Transitions": [{"Days": 1, "StorageClass": "WARM-TIER"}]}, "InvalidStorageClass"),
+        ({"Transitions": [{"Days": 1, "StorageClass": "STANDARD"}]}, "InvalidStorageClass"),
+        ({"Transitions": [{"Days": days, "StorageClass": "GLACIER"} for days in (1, 2)]}, "InvalidRequest"),
+        ({"Transitions": [{"StorageClass": "GLACIER"}]}, "MalformedXML"),
         ({"Expiration": {"Days": 0}}, "InvalidArgument"),
         ({"Expiration": {"Days": 1, **PAST}}, "MalformedXML"),
         ({"Filter": {"Prefix": "a", "Tag": TAG}, "Expiration": PAST}, "MalformedXML"),

@@ -135,6 +135,11 @@ fn squeeze(command: &mut Command) {
             squeeze_id(&mut c.id);
             squeeze_id(&mut c.marker_version_id);
         }
+        Some(CommandKind::Transition(c)) => {
+            squeeze_object(&mut c.bucket, &mut c.key);
+            squeeze_id(&mut c.id);
+        }
+        Some(CommandKind::ChangeDriveClasses(c)) => c.node %= 4,
         Some(CommandKind::ChangeTarget(c)) => squeeze_target(c),
         Some(CommandKind::WatchBucket(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::TrimLog(c)) => squeeze_name(&mut c.bucket),

@@ -27,7 +27,9 @@ pub struct Summary {
 
 /// Returns the stored form of a blob's placement group.
 fn group_of(blob: &BlobRecord) -> Vec<u8> {
-    let flags = u8::from(blob.size <= SMALL_BLOB_BYTES as u64) + 2 * u8::from(blob.is_provisional);
+    let flags = u8::from(blob.size <= SMALL_BLOB_BYTES as u64)
+        + 2 * u8::from(blob.is_provisional)
+        + 4 * u8::from(blob.has_other_class);
     let mut group = (blob.partition as u16).to_be_bytes().to_vec();
     group.extend([blob.k as u8, blob.m as u8, flags]);
     group.extend(&blob.damaged.to_be_bytes()[8 - (blob.k + blob.m).div_ceil(8) as usize..]);

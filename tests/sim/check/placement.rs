@@ -1,5 +1,6 @@
 //! Checks shard placement. Each shard of a blob is on a different drive, and with several nodes the loss of any one leaves k.
-//! In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes. The rules are implemented again
+//! In a healthy cluster every blob is fully redundant and spread over zones, hosts and nodes, and lies on its class of drives
+//! unless that would cost tolerance. The rules are implemented again
 //! here, so that a bug in the server's version cannot hide.
 
 use std::cell::RefCell;
@@ -7,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
+use engine::placement::layout::DriveClass;
 use raft::state::kv::{Kv, MemoryKv};
 use raft::state::read;
 use raft::state::record::{BlobRecord, DriveRecord, DriveState, Member, MemberState};
@@ -62,6 +64,7 @@ pub struct Site {
     pub host: String,
     pub is_out: bool,
     pub is_draining: bool,
+    pub class: Option<DriveClass>,
 }
 
 impl Site {
@@ -84,6 +87,7 @@ pub struct Topology {
     pub sites: Vec<Site>,
     pinned: Option<Profile>,
     kept: Option<Profile>,
+    is_class_setting_on: bool,
     /// The results of [`Topology::best_tolerance`].
     best: RefCell<BTreeMap<(Profile, Vec<DriveId>), Tolerated>>,
 }
@@ -114,12 +118,14 @@ impl Topology {
                 is_out: state == MemberState::Out || drive.state() == DriveState::Out,
                 is_draining: state == MemberState::Draining
                     || drive.state() == DriveState::Draining,
+                class: drive.class(),
             }));
         }
         let settings = read::settings(&kv.snapshot()).expect("the rows are valid");
         Topology {
             sites,
             kept: settings.kept_profile.map(|profile| (profile.k, profile.m)),
+            is_class_setting_on: settings.uses_drive_classes,
             best: RefCell::default(),
             pinned: settings.profile.map(|profile| (profile.k, profile.m)),
         }
@@ -298,11 +304,75 @@ impl Topology {
         best
     }
 
-    /// The profile of a new blob of this one's size.
-    pub fn profile_of(&self, blob: &BlobRecord) -> Profile {
+    /// The drives of a class that stay; none unless the cluster places blobs by class.
+    fn drives_of(&self, class: DriveClass) -> Vec<DriveId> {
+        let staying = || self.sites.iter().filter(|site| !site.is_draining);
+        let has_both = DriveClass::ALL
+            .into_iter()
+            .all(|class| staying().any(|site| site.class == Some(class)));
+        let is_nested = self.sites.iter().all(|one| {
+            let mut on_host = self.sites.iter().filter(|other| other.host == one.host);
+            on_host.all(|other| other.zone == one.zone)
+        });
+        if !(self.is_class_setting_on && has_both && is_nested) {
+            return Vec::new();
+        }
+        staying()
+            .filter(|site| site.class.unwrap_or(DriveClass::Hdd) == class)
+            .map(|site| site.id)
+            .collect()
+    }
+
+    /// Whether a profile tolerates as much on these drives as on all that stay.
+    fn fits_on(&self, (k, m): Profile, drives: &[DriveId]) -> bool {
+        self.room(drives, m) >= k + m
+            && self.best_tolerance((k, m), drives) == self.best_tolerance((k, m), &self.staying())
+    }
+
+    /// The profile of the large blobs of a class, if its drives can hold them alone.
+    fn class_profile(&self, class: DriveClass) -> Option<Profile> {
         let (k, m) = self.profile();
-        let is_small = blob.size <= SMALL_BLOB_BYTES as u64;
-        if is_small { (1, m) } else { (k, m) }
+        let drives = self.drives_of(class);
+        let mut narrower = (1..=k).rev().map(|k| (k, m));
+        narrower
+            .find(|profile| self.fits_on(*profile, &drives) && self.is_as_safe(*profile, (k, m)))
+    }
+
+    /// The profile of a new blob of this one's size and class.
+    pub fn profile_of(&self, blob: &BlobRecord) -> Profile {
+        self.profile_in(class_of(blob), blob)
+    }
+
+    fn profile_in(&self, class: DriveClass, blob: &BlobRecord) -> Profile {
+        let (k, m) = self.class_profile(class).unwrap_or(self.profile());
+        if is_small(blob) { (1, m) } else { (k, m) }
+    }
+
+    /// Whether a blob has the profile of a new blob of its size, in either class.
+    pub fn has_usual_profile(&self, blob: &BlobRecord) -> bool {
+        let mut classes = DriveClass::ALL.into_iter();
+        classes.any(|class| self.profile_in(class, blob) == (blob.k, blob.m))
+    }
+
+    /// Checks that a whole blob lies on its class, if the class is `live` and can hold it as safely.
+    fn check_class(&self, blob: &BlobRecord, live: &[DriveId]) -> Result<(), String> {
+        let class = class_of(blob);
+        let drives = self.drives_of(class);
+        let own = (blob.k, blob.m);
+        let can_hold = match self.class_profile(class) {
+            _ if is_small(blob) => self.fits_on(own, &drives),
+            Some(profile) => {
+                self.fits_on(own, &drives) || (profile.1 >= own.1 && self.is_as_safe(profile, own))
+            }
+            None => false,
+        };
+        let are_all_live = self.staying().iter().all(|drive| live.contains(drive));
+        if can_hold && are_all_live && shards_on(blob, &drives) < blob.k + blob.m {
+            return Err(format!(
+                "placement: a blob is not on its {class} drives {drives:?}: {blob:?}"
+            ));
+        }
+        Ok(())
     }
 
     fn holders(&self, blob: &BlobRecord) -> impl Iterator<Item = &Site> {
@@ -328,8 +398,13 @@ impl Topology {
             .collect();
         let own = (blob.k, blob.m);
         let (k, m) = self.profile_of(blob);
+        let usual = if is_small(blob) {
+            (k, m)
+        } else {
+            self.profile()
+        };
         let is_weaker =
-            || blob.m == m && self.is_as_safe((k, m), own) && !self.is_as_safe(own, (k, m));
+            || blob.m == m && self.is_as_safe(usual, own) && !self.is_as_safe(own, usual);
         let may_keep = profiles == Profiles::AlsoEarlier
             && !blob.is_provisional
             && blob.m >= self.required_parity()
@@ -372,7 +447,19 @@ impl Topology {
                 "placement: a blob tolerates {found:?} where {best:?} is possible: {blob:?}"
             ));
         }
-        Ok(())
+        self.check_class(blob, &live)
+    }
+}
+
+fn is_small(blob: &BlobRecord) -> bool {
+    blob.size <= SMALL_BLOB_BYTES as u64
+}
+
+fn class_of(blob: &BlobRecord) -> DriveClass {
+    if is_small(blob) == blob.has_other_class {
+        DriveClass::Hdd
+    } else {
+        DriveClass::Ssd
     }
 }
 

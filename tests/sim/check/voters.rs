@@ -114,6 +114,7 @@ pub fn check_settled(
     // A draining member keeps its vote only if no other can take it, wherever it is.
     members.retain(|member| member.record.state() == MemberState::Active);
     let site = |Member { number, record }| Site {
+        class: None,
         id: DriveId::new(number, 0),
         zone: record.zone,
         host: record.host,

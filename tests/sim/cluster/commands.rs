@@ -7,8 +7,9 @@ use std::time::Duration;
 use engine::io::sim::{Fault, Random, control};
 use engine::io::{now, sleep};
 use hamster_node::admin::api::{
-    ChangeProfile, ChangeRequest, Drain, GetRemovalProgress, JobAction, JobRequest, Operation,
-    Optimize, ProfileRequest, ProgressState, Remove, Scrub, Target, Tune, TuneRequest, Undrain,
+    ChangeProfile, ChangeRequest, Drain, DriveClassRequest, GetRemovalProgress, JobAction,
+    JobRequest, Operation, Optimize, ProfileRequest, ProgressState, Remove, Scrub, SetDriveClass,
+    Target, Tune, TuneRequest, Undrain,
 };
 use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::state::record::{DriveState, MemberState};
@@ -147,8 +148,28 @@ pub async fn act(cluster: &Cluster, node: Rc<Node>, random: &mut Random) -> Resu
         }
         (9, _) => cluster.insist::<Optimize>(&action).await.map(drop),
         (10, _) => cluster.insist::<Scrub>(&action).await.map(drop),
+        _ if cluster.setup.class_seed.is_some() && random.one_in(2) => {
+            change_class(&node, random).await;
+            Ok(())
+        }
         _ => tune(cluster, &node, random).await,
     }
+}
+
+/// Asks for another class of a drive, and turns classes on. The checks read from the rows whether that has happened.
+async fn change_class(node: &Node, random: &mut Random) {
+    let request = DriveClassRequest {
+        drive: node.any_drive(random).id.number().to_string(),
+        class: ["ssd", "hdd", "auto"][random.index(3)].to_owned(),
+    };
+    let turn_on = TuneRequest {
+        drive_classes: Some(true),
+        ..TuneRequest::default()
+    };
+    control::record_fault(Fault::Operator, &format!("{request:?}"));
+    let changed = operator::call::<SetDriveClass>(node, &request).await;
+    let tuned = operator::call::<Tune>(node, &turn_on).await;
+    control::trace(|| format!("{changed:?}, {:?}", tuned.map(drop)));
 }
 
 async fn tune(cluster: &Cluster, node: &Node, random: &mut Random) -> Result<(), String> {

@@ -467,6 +467,7 @@ pub fn choose(random: &mut Random) -> Setup {
         wal_segment_bytes: [128 << 10, 1 << 20][random.index(2)],
         snapshot_every: [20, 100, 1000][random.index(3)],
         row_cache_bytes: [2 << 10, 64 << 10, 1 << 20][random.index(3)],
+        class_seed: (!random.one_in(3)).then(|| random.below(u64::MAX)),
     }
 }
 

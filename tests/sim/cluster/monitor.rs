@@ -175,7 +175,7 @@ fn check_placed(
     if old.is_none() {
         placement::check_write_quorum(blob)?;
     }
-    let has_other_profile = |view: &View| (blob.k, blob.m) != view.topology.profile_of(blob);
+    let has_other_profile = |view: &View| !view.topology.has_usual_profile(blob);
     if old.is_none()
         && !blob.is_provisional
         && has_other_profile(before)

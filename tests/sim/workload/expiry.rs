@@ -3,6 +3,7 @@
 //! One client changes the versions of a few keys while the lifecycle job works on them. The model knows, by the true time,
 //! which versions a rule may have removed. Every other version must be listed, and nothing that is gone may return.
 
+use raft::state::generation::DRIVE_CLASS_GENERATION;
 use std::rc::Rc;
 
 use engine::io::sim::{Random, control};
@@ -26,6 +27,12 @@ const RULES: &str = "<LifecycleConfiguration>\
     <Rule><Status>Enabled</Status><Filter><And><Prefix>tagged/</Prefix><Tag><Key>expires</Key><Value>yes</Value></Tag></And></Filter>\
     <NoncurrentVersionExpiration><NoncurrentDays>1</NoncurrentDays></NoncurrentVersionExpiration></Rule>\
     </LifecycleConfiguration>";
+
+/// A rule that changes nothing that the model knows.
+const TRANSITION_RULE: &str = "<Rule><Status>Enabled</Status><Filter><Prefix></Prefix></Filter>\
+    <Transition><Days>0</Days><StorageClass>STANDARD_IA</StorageClass></Transition>\
+    <NoncurrentVersionTransition><NoncurrentDays>0</NoncurrentDays><StorageClass>GLACIER</StorageClass>\
+    </NoncurrentVersionTransition></Rule></LifecycleConfiguration>";
 
 /// The rule that covers a key.
 #[derive(Clone, Copy, PartialEq)]
@@ -148,7 +155,15 @@ impl Tenants {
         let bucket = Request::new("PUT", BUCKET.to_owned());
         self.insist(bucket.header("x-amz-bucket-object-lock-enabled", "true"))
             .await;
-        self.set_lifecycle(BUCKET, RULES).await;
+        let machines = (self.machines)();
+        if machines.iter().all(|machine| {
+            machine.generation.get() >= DRIVE_CLASS_GENERATION && machine.setup.class_seed.is_some()
+        }) {
+            let rules = RULES.replace("</LifecycleConfiguration>", TRANSITION_RULE);
+            self.set_lifecycle(BUCKET, &rules).await;
+        } else {
+            self.set_lifecycle(BUCKET, RULES).await;
+        }
         let mut random = control::random();
         let mut keys = Rule::ALL.map(|rule| Key::new(rule, 0));
         let mut abandoned = 0;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use engine::drives::{Disk, NodeDrive, NodeDrives};
 use engine::io::{Event, Instant, Semaphore, WaitQueue, now, spawn, spawn_urgent, timeout};
 use engine::limits::DISK_TIMEOUT;
-use engine::placement::layout::{Layout, Role};
+use engine::placement::layout::{DriveClass, Layout, Role};
 use follower::{Follower, copy_entries, remove_copy};
 use futures_lite::future;
 
@@ -440,6 +440,9 @@ impl Copies {
                     .path()
                     .parent()
                     .is_some_and(|parent| disk.path().starts_with(parent));
+                let recorded_class = layout.drive(drive.id).and_then(|drive| drive.class);
+                let class = recorded_class.or_else(|| disk.device()?.class);
+                let is_on_hard_drive = class == Some(DriveClass::Hdd);
                 let is_new = follower_on(drive).is_none();
                 let room = self.drives.status(drive).room_bytes;
                 let takes_room_of_repair = is_new
@@ -451,7 +454,7 @@ impl Copies {
                     takes_room_of_repair,
                     is_leaving,
                     is_sick,
-                    disk.device().is_some_and(|device| device.is_rotational),
+                    is_on_hard_drive,
                     is_new,
                     !is_listed(drive),
                     failed_at(drive),

@@ -18,6 +18,7 @@ mod plain_settings;
 mod random;
 mod replicas;
 mod scan;
+mod storage_class;
 mod tenancy;
 mod topology;
 

@@ -182,11 +182,11 @@ impl Setting {
             | Setting::Replication(_)
             | Setting::Policy(_)
             | Setting::LegacyCors(_)
-            | Setting::Lifecycle(_)
             | Setting::PublicAccessBlock(_)
             | Setting::NoPublicAccessBlock(_)
             | Setting::Ownership(_)
             | Setting::Grants(_) => OLDEST_GENERATION,
+            Setting::Lifecycle(lifecycle) => lifecycle.generation(),
             Setting::Notifications(notifications) => notifications.generation(),
             Setting::Plain(stored) => stored
                 .setting

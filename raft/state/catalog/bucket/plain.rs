@@ -8,8 +8,8 @@
 //! command and field. Old log entries and records still have that legacy form. A record is
 //! converted when it next changes, so readers accept both forms.
 
-use crate::state::generation::OLDEST_GENERATION;
-use crate::state::record::{BucketRecord, Cors, Tags, Website};
+use crate::state::generation::{DRIVE_CLASS_GENERATION, OLDEST_GENERATION};
+use crate::state::record::{BucketRecord, Cors, StorageClass, Tags, Website};
 use std::mem::{discriminant, take};
 
 /// A plain setting with its value. An empty value deletes the setting. Tag numbers are frozen.
@@ -27,13 +27,16 @@ pub enum PlainSetting {
     /// The bucket's website configuration.
     #[prost(message, boxed, tag = "4")]
     Website(Box<Website>),
+    /// The name of the storage class of new objects whose requests name none; empty for STANDARD.
+    #[prost(string, tag = "5")]
+    DefaultStorageClass(String),
 }
 
 /// The form of a [`PlainSetting`] in a command and in the bucket record.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct StoredSetting {
     /// The setting; `None` if only a later version knows it.
-    #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "PlainSetting", tags = "1, 2, 3, 4, 5")]
     pub setting: Option<PlainSetting>,
 }
 
@@ -46,6 +49,11 @@ impl From<PlainSetting> for StoredSetting {
 }
 
 impl PlainSetting {
+    /// Returns the setting that makes this class a bucket's default.
+    pub fn default_storage_class(class: StorageClass) -> PlainSetting {
+        PlainSetting::DefaultStorageClass(class.to_stored().unwrap_or_default())
+    }
+
     /// The first generation that knows this setting as a [`StoredSetting`].
     pub(super) fn generation(&self) -> u32 {
         match self {
@@ -53,6 +61,7 @@ impl PlainSetting {
             | PlainSetting::Cors(_)
             | PlainSetting::EncryptionConfigured(_)
             | PlainSetting::Website(_) => OLDEST_GENERATION,
+            PlainSetting::DefaultStorageClass(_) => DRIVE_CLASS_GENERATION,
         }
     }
 
@@ -63,6 +72,7 @@ impl PlainSetting {
             PlainSetting::Cors(_) => "CORS rules",
             PlainSetting::EncryptionConfigured(_) => "default encryption",
             PlainSetting::Website(_) => "website configuration",
+            PlainSetting::DefaultStorageClass(_) => "default storage class",
         }
     }
 
@@ -72,6 +82,7 @@ impl PlainSetting {
             PlainSetting::Cors(cors) => cors.rules.is_empty(),
             PlainSetting::EncryptionConfigured(is_configured) => !is_configured,
             PlainSetting::Website(website) => **website == Website::default(),
+            PlainSetting::DefaultStorageClass(name) => name.is_empty(),
         }
     }
 }
@@ -115,6 +126,16 @@ impl BucketRecord {
             }
         }
         None
+    }
+
+    /// Returns the storage class of new objects whose requests name none.
+    pub fn default_storage_class(&self) -> StorageClass {
+        for setting in self.plain_settings() {
+            if let PlainSetting::DefaultStorageClass(name) = setting {
+                return StorageClass::from_stored(Some(name));
+            }
+        }
+        StorageClass::Standard
     }
 
     fn plain_settings(&self) -> impl Iterator<Item = &PlainSetting> {

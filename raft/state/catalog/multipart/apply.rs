@@ -95,11 +95,10 @@ impl<R: Reader> Transaction<'_, R> {
         if self.bucket(&command.bucket)?.is_none() {
             return Ok(self.refuse(Outcome::NoSuchBucket, new_blobs, changes));
         }
-        let ended = self.rows.get(&name.upload(command.upload_id))?.is_none();
-        if ended {
+        let Some(upload) = self.record::<UploadRecord>(&name.upload(command.upload_id))? else {
             engine::reach!("part-of-an-ended-upload");
             return Ok(self.refuse(Outcome::NoSuchUpload, new_blobs, changes));
-        }
+        };
         if !self.are_encrypted(new_blobs)? {
             return Ok(self.refuse(Outcome::NotEncrypted, new_blobs, changes));
         }
@@ -121,6 +120,9 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("part-replaced");
             self.release(&replaced.blob, changes);
         }
+        let mut part = command.part;
+        part.blob.has_other_class =
+            self.has_other_class(upload.storage_class.as_deref(), part.blob.size);
         self.index_blob(row.clone(), &part.blob);
         self.rows.put(row, part.to_row());
         Ok(Outcome::Done)

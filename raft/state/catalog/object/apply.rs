@@ -70,6 +70,10 @@ impl<R: Reader> Transaction<'_, R> {
         if !self.accept_blobs(&mut version.blobs) {
             return Ok(self.refuse(Outcome::LayoutChanged, &version.blobs, changes));
         }
+        for blob in &mut version.blobs {
+            blob.has_other_class =
+                self.has_other_class(version.storage_class.as_deref(), blob.size);
+        }
         let version = self.add_version(name, &record, state, version, EventKind::Put, changes)?;
         Ok(Outcome::Written { version })
     }
@@ -209,6 +213,7 @@ impl<R: Reader> Transaction<'_, R> {
             *changed_ms = as_of_ms.unwrap_or(self.now_ms.max(changed_ms.saturating_add(1)));
         }
         let kind = event_kind(&change);
+        let mut new_storage_class = None;
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),
             VersionChange::Grants(grants) => version.grants = grants,
@@ -224,7 +229,8 @@ impl<R: Reader> Transaction<'_, R> {
                 version.modified_ms = modified_ms(self.now_ms, Some(&version));
                 version.rewritten_by = Some(self.command_id);
                 version.headers = new.headers;
-                version.storage_class = new.storage_class;
+                version.storage_class.clone_from(&new.storage_class);
+                new_storage_class = Some(new.storage_class);
                 version.tags = new.tags;
                 version.grants = new.grants;
             }
@@ -245,6 +251,9 @@ impl<R: Reader> Transaction<'_, R> {
         }
         if version.check().is_err() {
             return Ok(Outcome::InvalidRecord);
+        }
+        if let Some(storage_class) = new_storage_class {
+            self.set_storage_class(name, &mut version, storage_class, changes)?;
         }
         self.rewrite(name, &bucket, version, kind, changes)
     }

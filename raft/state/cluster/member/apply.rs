@@ -14,7 +14,7 @@ use crate::state::cluster::topology::{Consent, settings_after};
 use crate::state::command::{
     ChangeMember, Join, JoinRefusal, Outcome, ReportDrives, TopologyRefusal,
 };
-use crate::state::generation::is_legacy;
+use crate::state::generation::{DRIVE_CLASS_GENERATION, is_legacy};
 use crate::state::kv::Reader;
 use crate::state::record::{
     DriveRecord, DriveState, Member, MemberRecord, MemberState, Record, SettingsRecord, TokenRecord,
@@ -383,8 +383,12 @@ impl<R: Reader> Transaction<'_, R> {
             .unwrap_or(0);
         let settings = read::settings(&self.rows)?;
         if raised_generation > settings.raised_generation {
+            // An upgrade alone must not start to move data.
+            let is_new_cluster = settings.raised_generation == 0;
             let settings = SettingsRecord {
                 raised_generation,
+                uses_drive_classes: settings.uses_drive_classes
+                    || (is_new_cluster && raised_generation >= DRIVE_CLASS_GENERATION),
                 ..settings
             };
             self.rows.put(key::SETTINGS.to_vec(), settings.to_row());

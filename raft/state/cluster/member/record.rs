@@ -1,7 +1,7 @@
 //! Membership records: the cluster's nodes (`s/member` rows), used join tokens (`s/token` rows), and the agreed root
 //! credential and region (`s/signing` row).
 
-use crate::state::record::{Bytes16, Record};
+use crate::state::record::{Bytes16, Record, StoredDriveClass};
 
 /// The state of a member. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
@@ -63,6 +63,12 @@ pub struct DriveRecord {
     /// The saved total of its [`OutageClock`](crate::state::cluster::outage::OutageClock), milliseconds. Since generation 8.
     #[prost(uint64, tag = "7")]
     pub outage_ms: u64,
+    /// The class that the node has detected; see [`DriveRecord::class`]. Since generation 9.
+    #[prost(enumeration = "StoredDriveClass", tag = "8")]
+    pub detected_class: i32,
+    /// The class that an operator has chosen. Since generation 9.
+    #[prost(enumeration = "StoredDriveClass", tag = "9")]
+    pub chosen_class: i32,
 }
 
 /// A node of the cluster. Its number is in the row's key.

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use hamster_node::health::report::{
-    Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, WritePath, json_name,
+    Class, Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, WritePath,
+    json_name,
 };
 use hamster_node::health::{RECENT_ERROR, Severity};
 use hamster_node::telemetry::metrics::REPAIR_JOB;
@@ -24,6 +25,19 @@ const DRIVE_HEADS: [&str; 8] = [
     "node", "drive", "path", "state", "shards", "used", "free", "capacity",
 ];
 
+const CLASSED_DRIVE_HEADS: [&str; 9] = [
+    "node", "drive", "class", "path", "state", "shards", "used", "free", "capacity",
+];
+const CLASS_HEADS: [&str; 7] = [
+    "class",
+    "drives",
+    "used",
+    "free",
+    "room",
+    "profile",
+    "tolerates",
+];
+
 /// Which drives and rules `status` lists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ListedDrives {
@@ -40,6 +54,7 @@ pub fn write_status(page: &mut Page, status: &Status, listed: ListedDrives) {
     write_cluster(page, status);
     write_write_paths(page, status);
     write_keys(page, status);
+    write_classes(page, &status.data.classes);
     let members = &status.members;
     let mut by_name: Vec<&Member> = members.iter().collect();
     by_name.sort_by_key(|member| (member.name.len(), &member.name));
@@ -88,22 +103,68 @@ pub fn write_cores(page: &mut Page, status: &Status, members: &[&Member]) {
     }
 }
 
+fn write_classes(page: &mut Page, classes: &[Class]) {
+    if classes.is_empty() {
+        return;
+    }
+    let rows = classes.iter().map(|class| {
+        let row = [
+            class.name.clone(),
+            class.drives.to_string(),
+            bytes(class.used_bytes),
+            bytes(class.free_bytes),
+            class.usable_bytes.map_or("-".to_owned(), bytes),
+            class.profile.clone().unwrap_or("-".to_owned()),
+            format!(
+                "{} or {}",
+                counted(class.tolerates.drives, "drive"),
+                counted(class.tolerates.nodes, "node")
+            ),
+        ];
+        (row, (class.spilled.blobs > 0).then_some(Severity::Warn))
+    });
+    page.marked_table(CLASS_HEADS, rows);
+}
+
+/// A drive with its member, and the colour of its row.
+type ListedDrive<'a> = (&'a Member, &'a Drive, Option<Severity>);
+
 fn write_drives(page: &mut Page, members: &[Member], listed: ListedDrives) {
-    let mut rows = Vec::new();
+    let mut drives = Vec::new();
     for member in members {
-        for (drive, row) in member.drives.iter().zip(drive_rows(member)) {
+        for drive in &member.drives {
             if drive.fault.is_some() || drive.corrupting {
-                rows.push((row, Some(Severity::Error)));
+                drives.push((member, drive, Some(Severity::Error)));
             } else if has_problem(drive) {
-                rows.push((row, Some(Severity::Warn)));
+                drives.push((member, drive, Some(Severity::Warn)));
             } else if listed == ListedDrives::All {
-                rows.push((row, None));
+                drives.push((member, drive, None));
             }
         }
     }
-    if !rows.is_empty() {
-        page.marked_table(DRIVE_HEADS, rows);
+    if !drives.is_empty() {
+        write_drive_table(page, &drives);
     }
+}
+
+/// Writes a table of drives, with a column for their class if any has one.
+fn write_drive_table(page: &mut Page, drives: &[ListedDrive<'_>]) {
+    if drives.iter().all(|(_, drive, _)| drive.class.is_none()) {
+        let rows = drives
+            .iter()
+            .map(|(member, drive, mark)| (drive_row(member, drive), *mark));
+        page.marked_table(DRIVE_HEADS, rows);
+        return;
+    }
+    let rows = drives.iter().map(|(member, drive, mark)| {
+        let [node, number, path, state, shards, used, free, capacity] = drive_row(member, drive);
+        let class = drive.class.clone().unwrap_or("-".to_owned());
+        let row = [
+            node, number, class, path, state, shards, used, free, capacity,
+        ];
+        (row, *mark)
+    });
+    page.marked_table(CLASSED_DRIVE_HEADS, rows);
 }
 
 /// Whether the table of drives would add anything to the member's own row.
@@ -130,7 +191,12 @@ fn is_notable(job: &Job) -> bool {
 /// Formats the drives of one member, with their counts and serial numbers.
 pub fn drives_of(member: &Member) -> String {
     let mut page = Page::default();
-    page.table(DRIVE_HEADS, drive_rows(member));
+    let drives: Vec<_> = member
+        .drives
+        .iter()
+        .map(|drive| (member, drive, None))
+        .collect();
+    write_drive_table(&mut page, &drives);
     write_drive_counts(&mut page, std::slice::from_ref(member), |_| true);
     for drive in &member.drives {
         let label = format!("drive {}", drive.number);
@@ -379,19 +445,17 @@ fn node_state(status: &Status, member: &Member) -> String {
     }
 }
 
-fn drive_rows(member: &Member) -> impl Iterator<Item = [String; 8]> {
-    member.drives.iter().map(|drive| {
-        [
-            member.name.clone(),
-            drive.number.to_string(),
-            drive.path.clone(),
-            drive_state(member, drive),
-            drive.shards.to_string(),
-            bytes(drive.used_bytes),
-            drive.free_bytes.map_or("-".to_owned(), bytes),
-            bytes(drive.capacity_bytes),
-        ]
-    })
+fn drive_row(member: &Member, drive: &Drive) -> [String; 8] {
+    [
+        member.name.clone(),
+        drive.number.to_string(),
+        drive.path.clone(),
+        drive_state(member, drive),
+        drive.shards.to_string(),
+        bytes(drive.used_bytes),
+        drive.free_bytes.map_or("-".to_owned(), bytes),
+        bytes(drive.capacity_bytes),
+    ]
 }
 
 fn drive_state(member: &Member, drive: &Drive) -> String {

@@ -51,7 +51,7 @@ pub struct SettingRequest {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// `versioning`, `object-lock`, `encryption`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`,
+    /// `versioning`, `object-lock`, `encryption`, `storage-class`, `tags`, `cors`, `lifecycle`, `website`, `notification`, `replication`,
     /// `public-access-block` or `policy`.
     #[prost(string, tag = "2")]
     pub setting: String,

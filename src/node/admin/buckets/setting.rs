@@ -2,7 +2,7 @@
 
 use raft::state::command::Setting;
 use raft::state::record::{
-    BucketRecord, Lifecycle, Notifications, PlainSetting, Versioning, Website,
+    BucketRecord, Lifecycle, Notifications, PlainSetting, StorageClass, Versioning, Website,
 };
 use s3::error::{Code, S3Error, S3Result};
 use s3::iam::policy::{Holder, Policy};
@@ -25,6 +25,8 @@ pub enum BucketSetting {
     ObjectLock,
     /// [`ENCRYPTION_AES256`].
     Encryption,
+    /// The name of the default storage class, unless it is STANDARD.
+    StorageClass,
     Tags,
     Cors,
     Lifecycle,
@@ -37,10 +39,11 @@ pub enum BucketSetting {
 }
 
 impl BucketSetting {
-    pub(super) const ALL: [BucketSetting; 11] = [
+    pub(super) const ALL: [BucketSetting; 12] = [
         Self::Versioning,
         Self::ObjectLock,
         Self::Encryption,
+        Self::StorageClass,
         Self::Tags,
         Self::Cors,
         Self::Lifecycle,
@@ -57,6 +60,7 @@ impl BucketSetting {
             Self::Versioning => "versioning",
             Self::ObjectLock => "object-lock",
             Self::Encryption => "encryption",
+            Self::StorageClass => "storage-class",
             Self::Tags => "tags",
             Self::Cors => "cors",
             Self::Lifecycle => "lifecycle",
@@ -74,6 +78,7 @@ impl BucketSetting {
             Self::Versioning => "s3:PutBucketVersioning",
             Self::ObjectLock => "s3:PutBucketObjectLockConfiguration",
             Self::Encryption => "s3:PutEncryptionConfiguration",
+            Self::StorageClass => "s3:PutBucketDefaultStorageClass",
             Self::Tags => "s3:PutBucketTagging",
             Self::Cors => "s3:PutBucketCORS",
             Self::Lifecycle => "s3:PutLifecycleConfiguration",
@@ -120,6 +125,13 @@ impl BucketSetting {
                 plain(PlainSetting::EncryptionConfigured(true))
             }
             Self::Encryption => return Err(Code::InvalidArgument.with("expected AES256")),
+            Self::StorageClass => {
+                let Some(class) = StorageClass::named(bytes) else {
+                    let names = StorageClass::ALL.map(StorageClass::name).join(", ");
+                    return Err(Code::InvalidStorageClass.with(format!("expected one of {names}")));
+                };
+                plain(PlainSetting::default_storage_class(class))
+            }
             Self::Tags => plain(PlainSetting::Tags(
                 xml::tags::parse(bytes, BUCKET_TAGS_MAX).await?,
             )),
@@ -158,6 +170,9 @@ impl BucketSetting {
         Some(match self {
             Self::Versioning | Self::ObjectLock => return None,
             Self::Encryption => plain(PlainSetting::EncryptionConfigured(false)),
+            Self::StorageClass => {
+                plain(PlainSetting::default_storage_class(StorageClass::Standard))
+            }
             Self::Tags => plain(PlainSetting::Tags(Default::default())),
             Self::Cors => plain(PlainSetting::Cors(Default::default())),
             Self::Lifecycle => Setting::Lifecycle(Default::default()),
@@ -176,6 +191,9 @@ impl BucketSetting {
             Self::ObjectLock => Setting::ObjectLock(bucket.object_lock?),
             Self::Encryption => plain(PlainSetting::EncryptionConfigured(
                 bucket.is_encryption_configured(),
+            )),
+            Self::StorageClass => plain(PlainSetting::default_storage_class(
+                bucket.default_storage_class(),
             )),
             Self::Tags => plain(PlainSetting::Tags(bucket.tags()?.clone())),
             Self::Cors => plain(PlainSetting::Cors(bucket.cors()?.clone())),
@@ -214,6 +232,7 @@ impl BucketSetting {
                 Some(PlainSetting::EncryptionConfigured(true)) => {
                     out.extend(ENCRYPTION_AES256.bytes())
                 }
+                Some(PlainSetting::DefaultStorageClass(name)) => out.extend(name.bytes()),
                 Some(PlainSetting::Tags(tags)) if !tags.all.is_empty() => {
                     xml::tags::write(&tags.all, &mut out)
                 }

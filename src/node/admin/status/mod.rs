@@ -1,5 +1,6 @@
 //! Collects the status report. Its types are in [`crate::health::report`].
 
+mod classes;
 mod collect;
 mod cores;
 pub(super) mod history;

@@ -1,5 +1,6 @@
 //! Computes the failures that new blobs and the Raft quorum tolerate. Does no I/O.
 
+use engine::placement::layout::DriveClass;
 use std::collections::BTreeMap;
 
 use engine::placement::group::{BlobCount, Group};
@@ -40,15 +41,19 @@ pub fn accepts_writes(topology: &Topology, excluded: impl Fn(DriveId) -> bool) -
         .is_some()
 }
 
-/// Returns the failures that a new large blob would tolerate.
+/// Returns the failures that a new large blob of the default class would tolerate.
 pub fn of_new_blobs(topology: &Topology) -> Tolerates {
+    of_new_blobs_in(topology, DriveClass::default_for(false))
+}
+
+/// Returns the failures that a new large blob of a class would tolerate.
+pub fn of_new_blobs_in(topology: &Topology, class: DriveClass) -> Tolerates {
+    let layout = topology.layout.for_class(class, false);
     let mut redundancy = Redundancy::default();
     for partition in (0..PARTITIONS).take(SAMPLED_PARTITIONS) {
-        let placed = topology
-            .layout
-            .place(partition, topology.layout.profile(), |drive| {
-                topology.condition(drive) == Condition::Up
-            });
+        let placed = layout.place(partition, layout.profile(), |drive| {
+            topology.condition(drive) == Condition::Up
+        });
         if let Some((profile, drives)) = placed {
             let group = Group {
                 profile,

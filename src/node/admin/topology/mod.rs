@@ -16,7 +16,9 @@ use engine::placement::DriveId;
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::layout::{Layout, Role};
 use engine::placement::plan::Topology;
-pub(super) use preview::{ToleranceChange, profile_change, storage_overhead};
+pub(super) use preview::{
+    ToleranceChange, class_profile_changes, profile_change, storage_overhead,
+};
 use raft::state::cluster::topology::{
     Consent, layout, lowers_profile, settings_after, staying_drives,
 };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::layout::{Layout, LayoutDrive, Role};
+use engine::placement::layout::{DriveClass, Layout, LayoutDrive, Role};
 use engine::placement::plan::{Action, Condition, Reason, Step, Topology};
 use engine::placement::{DriveId, Profile};
 
@@ -62,6 +62,30 @@ pub fn storage_overhead(profile: Profile) -> f64 {
     profile.shards() as f64 / f64::from(profile.k)
 }
 
+/// Describes how the profile of each class's large blobs changes; nothing if it does not, or if the
+/// cluster has no classes afterwards.
+pub fn class_profile_changes(before: &Layout, after: &Layout) -> Vec<String> {
+    let mut facts = Vec::new();
+    for class in DriveClass::ALL {
+        let old = before.for_class(class, false).profile();
+        match after.class_profile(class) {
+            Some(new) if new != old => facts.push(format!(
+                "profile on {class} drives: {old} -> {new}; storage overhead: {:.2}x -> {:.2}x",
+                storage_overhead(old),
+                storage_overhead(new)
+            )),
+            None if after.uses_classes() && before.class_profile(class).is_some() => {
+                facts.push(format!(
+                    "the {class} drives alone would tolerate fewer failures, so objects of that \
+                     class will also use other drives"
+                ))
+            }
+            _ => {}
+        }
+    }
+    facts
+}
+
 /// Describes how the profile and the tolerated failures of new blobs change; nothing if they do
 /// not.
 pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
@@ -75,6 +99,7 @@ pub fn profile_change(before: &Rc<Layout>, after: &Rc<Layout>) -> Vec<String> {
             "profile: {old} -> {new}; storage overhead: {old_overhead:.2}x -> {new_overhead:.2}x"
         ));
     }
+    facts.extend(class_profile_changes(before, after));
     let tolerance = ToleranceChange::between(before, after);
     if old != new || tolerance.before != tolerance.after {
         let old_counts = tolerance.before.by_domain();
@@ -225,7 +250,7 @@ impl Forecast {
                 .is_some_and(|drive| drive.role == Role::Draining)
         };
         group.drives.iter().any(is_draining)
-            || !layout.may_keep(group.profile, group.wanted(layout.profile()))
+            || !layout.may_keep(group.profile, group.variant_of(layout.profile()))
     }
 
     /// Changes the group as the action would, and accounts for its space.
@@ -282,6 +307,7 @@ mod tests {
         kept: None,
         optimize_to: None,
         is_legacy: false,
+        uses_classes: false,
     };
     const BLOBS: BlobCount = BlobCount {
         blobs: 3,
@@ -290,6 +316,7 @@ mod tests {
 
     fn layout(drives: &[(u16, u16, Role)]) -> Rc<Layout> {
         let drive = |&(node, number, role): &(u16, u16, Role)| LayoutDrive {
+            class: None,
             id: DriveId::new(node, number),
             weight: 1,
             zone: node.to_string(),
@@ -369,6 +396,7 @@ mod tests {
                 for number in 1..=count {
                     let is_drained = (node, number) == (3, 1);
                     drives.push(LayoutDrive {
+                        class: None,
                         id: DriveId::new(node, number),
                         weight: 1,
                         zone: (node % 3).to_string(),
@@ -416,6 +444,7 @@ mod tests {
             Role::Draining,
         ];
         let drives = ids.iter().zip(roles).map(|(id, role)| LayoutDrive {
+            class: None,
             id: *id,
             weight: 1,
             zone: String::new(),
@@ -456,6 +485,7 @@ mod tests {
             .zip(zones.chars())
             .zip(roles)
             .map(|((node, zone), role)| LayoutDrive {
+                class: None,
                 id: DriveId::new(node, 0),
                 weight: 1,
                 zone: zone.to_string(),

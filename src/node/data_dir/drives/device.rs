@@ -1,6 +1,7 @@
-//! Finds the name and the serial number of a drive's block device, so that an operator can tell which disk to pull. The sources are
+//! Finds the class of a drive's block device, and its name and serial number, so that an operator can tell which disk to pull. The sources are
 //! sysfs (sysfs-block(5)) and udev's database, neither of which asks the hardware.
 
+use engine::placement::layout::DriveClass;
 use std::path::Path;
 
 use engine::drives::Device;
@@ -9,22 +10,42 @@ use sha2::{Digest, Sha256};
 
 use super::Volume;
 
+/// The names of the disks whose `rotational` flag says nothing about the hardware behind them.
+const VIRTUAL_DISKS: [&str; 5] = ["vd", "xvd", "loop", "nbd", "rbd"];
+
 /// Describes the device of a file system.
 pub fn describe(volume: &Volume) -> Device {
     Device {
         disks: volume.disks.iter().copied().collect(),
-        is_rotational: volume.disks.iter().copied().any(is_rotational),
+        class: class_under(Path::new("/"), volume.disks.iter().copied()),
         ..describe_under(Path::new("/"), volume.device)
     }
 }
 
-fn is_rotational(disk: u64) -> bool {
-    let path = format!(
-        "/sys/dev/block/{}:{}/queue/rotational",
-        major(disk),
-        minor(disk)
-    );
-    read_text(Path::new(&path)).is_some_and(|text| text.trim() == "1")
+/// Returns the class of a file system on these disks: that of the slowest.
+fn class_under(root: &Path, disks: impl Iterator<Item = u64>) -> Option<DriveClass> {
+    let classes: Vec<_> = disks.map(|disk| class_of_disk(root, disk)).collect();
+    if classes.contains(&Some(DriveClass::Hdd)) {
+        Some(DriveClass::Hdd)
+    } else if classes.is_empty() || classes.contains(&None) {
+        None
+    } else {
+        Some(DriveClass::Ssd)
+    }
+}
+
+fn class_of_disk(root: &Path, disk: u64) -> Option<DriveClass> {
+    let id = format!("{}:{}", major(disk), minor(disk));
+    let sysfs = root.join("sys/dev/block").join(id).canonicalize().ok()?;
+    let name = sysfs.file_name()?.to_str()?;
+    if VIRTUAL_DISKS.iter().any(|prefix| name.starts_with(prefix)) {
+        return None;
+    }
+    match read_text(&sysfs.join("queue/rotational"))?.trim() {
+        "0" => Some(DriveClass::Ssd),
+        "1" => Some(DriveClass::Hdd),
+        _ => None,
+    }
 }
 
 fn describe_under(root: &Path, number: u64) -> Device {
@@ -90,6 +111,30 @@ mod tests {
     use rustix::fs::makedev;
 
     use super::*;
+
+    #[test]
+    fn a_file_system_has_the_class_of_its_slowest_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let links = root.path().join("sys/dev/block");
+        std::fs::create_dir_all(&links).unwrap();
+        for (minor, name, rotational) in
+            [(1, "nvme0n1", "0\n"), (2, "sda", "1\n"), (3, "vda", "1\n")]
+        {
+            let disk = root.path().join("sys/devices").join(name);
+            std::fs::create_dir_all(disk.join("queue")).unwrap();
+            std::fs::write(disk.join("queue/rotational"), rotational).unwrap();
+            std::os::unix::fs::symlink(disk, links.join(format!("8:{minor}"))).unwrap();
+        }
+        let class = |minors: &[u32]| {
+            class_under(root.path(), minors.iter().map(|minor| makedev(8, *minor)))
+        };
+        assert_eq!(class(&[1]), Some(DriveClass::Ssd));
+        assert_eq!(class(&[1, 2]), Some(DriveClass::Hdd));
+        assert_eq!(class(&[2, 3]), Some(DriveClass::Hdd));
+        for unknown in [&[][..], &[3], &[1, 3], &[4]] {
+            assert_eq!(class(unknown), None, "{unknown:?}");
+        }
+    }
 
     #[test]
     fn a_partition_has_its_own_name_and_the_serial_number_of_its_disk() {

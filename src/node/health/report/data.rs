@@ -141,6 +141,9 @@ pub struct Pending {
     /// A shard moves to even out the usage of the drives.
     #[prost(message, required, tag = "5")]
     pub rebalance: Count,
+    /// A shard moves to the class of drives on which its blob belongs.
+    #[prost(message, required, tag = "6")]
+    pub transition: Count,
 }
 
 impl Pending {
@@ -150,6 +153,7 @@ impl Pending {
             self.repair,
             self.drain,
             self.spread,
+            self.transition,
             self.optimize,
             self.rebalance,
         ];
@@ -242,6 +246,62 @@ pub struct Data {
     /// were down.
     #[prost(message, required, tag = "25")]
     pub too_narrow: Count,
+    /// The SSDs and the hard drives; empty unless objects are placed by class.
+    #[prost(message, repeated, tag = "26")]
+    pub classes: Vec<Class>,
+    /// Whether objects are placed by class, or why not.
+    #[prost(enumeration = "ClassUse", tag = "27")]
+    #[serde(serialize_with = "by_name::<ClassUse, _, _>")]
+    #[schemars(with = "Option<ClassUse>")]
+    pub class_use: i32,
+}
+
+/// Whether a cluster places objects by the class of its drives. Numbers are frozen.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[repr(i32)]
+pub enum ClassUse {
+    /// The cluster does not have both SSDs and hard drives.
+    OneClass = 0,
+    /// It does.
+    On = 1,
+    /// The setting is off.
+    Off = 2,
+    /// A host has nodes in several zones, so classes could cost fault tolerance.
+    HostInSeveralZones = 3,
+}
+
+/// The drives of one class, and the blobs that belong on them.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct Class {
+    /// `ssd` or `hdd`.
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The number of drives.
+    #[prost(uint32, tag = "2")]
+    pub drives: u32,
+    /// The space that the shards on these drives take, bytes.
+    #[prost(uint64, tag = "3")]
+    pub used_bytes: u64,
+    /// The free space of the active ones whose nodes have reported it, bytes.
+    #[prost(uint64, tag = "4")]
+    pub free_bytes: u64,
+    /// An estimate of the large objects that still fit on them, bytes; absent without a `profile`.
+    #[prost(uint64, optional, tag = "5")]
+    pub usable_bytes: Option<u64>,
+    /// The profile of the class's large blobs, as `K+M`; absent if its drives alone would tolerate
+    /// fewer failures than the cluster does. Such blobs then use all drives.
+    #[prost(string, optional, tag = "6")]
+    pub profile: Option<String>,
+    /// The blobs that belong on the class, wherever they are.
+    #[prost(message, required, tag = "7")]
+    pub blobs: Count,
+    /// Those that are on the other class, and cannot move now because drives are full or down.
+    #[prost(message, required, tag = "8")]
+    pub spilled: Count,
+    /// The failures that all of the class's blobs tolerate now.
+    #[prost(message, required, tag = "9")]
+    pub tolerates: Tolerates,
 }
 
 /// A drive's committed state, which includes its node's state. Numbers are frozen.
@@ -335,6 +395,9 @@ pub struct Drive {
     #[serde(serialize_with = "by_name::<WritePath, _, _>")]
     #[schemars(with = "Option<WritePath>")]
     pub write_path: Option<i32>,
+    /// `ssd` or `hdd`; absent in a cluster of one class, unless an operator has set it.
+    #[prost(string, optional, tag = "22")]
+    pub class: Option<String>,
 }
 
 /// How writes and syncs reach a drive. Numbers are frozen.

@@ -8,7 +8,10 @@ mod metadata;
 mod targets;
 
 pub(crate) use data::eta_seconds;
-pub use data::{Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates, WritePath};
+pub use data::{
+    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates,
+    WritePath,
+};
 pub use metadata::MetadataStatus;
 use raft::Role;
 use raft::state::record::EncryptionRecord;

@@ -184,6 +184,11 @@ pub(super) fn check_profile(found: &mut Observations, status: &Status) {
         );
     }
     if data.other_profile.blobs > 0 {
+        let profile = if data.classes.is_empty() {
+            profile
+        } else {
+            "that of their class"
+        };
         found.add(
             CheckKind::OtherProfile,
             format!("{} with a profile other than {profile}", data.other_profile),

@@ -10,6 +10,7 @@
 
 mod blobs;
 mod causes;
+mod classes;
 mod cluster;
 mod drives;
 mod grouping;
@@ -39,6 +40,7 @@ pub fn verdict(status: &Status) -> Health {
     cluster::check_ca(&mut found, status);
     cluster::check_size(&mut found, status);
     cluster::check_profile(&mut found, status);
+    classes::check(&mut found, status);
     nodes::check_links(&mut found, status);
     for member in &status.members {
         found.subject = Subject::Node(member);

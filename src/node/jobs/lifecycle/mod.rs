@@ -1,6 +1,6 @@
 //! The lifecycle job: scans each bucket that has rules once a day, from midnight UTC on, and again when its rules change.
 //!
-//! The job only proposes candidates, and apply decides whether each candidate expires. The leader
+//! The job only proposes candidates, and apply decides whether each one expires or transitions. The leader
 //! runs the job, scans one page of each bucket in turn, and saves its position in each bucket, so
 //! that another leader continues there.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use engine::ids::IdGenerator;
 use engine::io::{Instant, now, random_u128, sleep, spawn, unix_ms};
 use engine::placement::group::BlobCount;
-use pass::{Candidate, Pass};
+use pass::{Action, Candidate, Pass};
 use raft::Metadata;
 use raft::limits::LIFECYCLE_DAY_MS;
 use raft::state::command::{CommandKind, Outcome, SaveLifecycle};
@@ -156,31 +156,46 @@ impl Lifecycle {
         .into())
     }
 
-    /// Proposes candidates concurrently. Returns false if a quorum of clocks has yet to reach their expiry.
-    async fn expire(
+    /// Proposes candidates concurrently. Returns false if a quorum of clocks has yet to reach their time.
+    async fn propose(
         &mut self,
         bucket: &str,
         candidates: Vec<Candidate>,
         progress: &JobProgress,
     ) -> raft::Result<bool> {
         let mut tasks = Vec::new();
-        for (mut expire, size) in candidates {
-            expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
+        for (action, size) in candidates {
+            let is_expiry = matches!(action, Action::Expire(_));
+            let command = match action {
+                Action::Expire(mut expire) => {
+                    expire.marker_version_id = self.ids.next(expire.seen_ms, random_u128()).into();
+                    CommandKind::Expire(Box::new(expire))
+                }
+                Action::Transition(transition) => CommandKind::Transition(Box::new(transition)),
+            };
             let metadata = self.metadata.clone();
-            tasks.push(spawn(async move {
-                let outcome = metadata.commit(CommandKind::Expire(Box::new(expire))).await;
-                (outcome, size)
-            }));
+            let task = spawn(async move { metadata.commit(command).await });
+            tasks.push((task, is_expiry, BlobCount::one(size)));
         }
         let mut is_complete = true;
         let mut expired = BlobCount::default();
-        for task in tasks {
-            let (outcome, size) = task.await.ok_or(raft::Error::OutcomeUnknown)?;
-            match outcome? {
-                Outcome::Done => expired += BlobCount::one(size),
+        let mut transitioned = BlobCount::default();
+        for (task, is_expiry, count) in tasks {
+            match task.await.ok_or(raft::Error::OutcomeUnknown)?? {
+                Outcome::Done if is_expiry => expired += count,
+                Outcome::Done => transitioned += count,
                 Outcome::ExpiryUnconfirmed => is_complete = false,
                 _ => {}
             }
+        }
+        if transitioned.blobs > 0 {
+            progress.add(transitioned);
+            tracing::info!(
+                bucket,
+                count = transitioned.blobs,
+                bytes = transitioned.bytes,
+                "lifecycle rules changed the storage class of versions"
+            );
         }
         if expired.blobs > 0 {
             progress.add(expired);
@@ -220,7 +235,7 @@ impl Job for Lifecycle {
             return Ok(Next::Idle);
         };
         for candidates in pass.scan(&self.metadata, now_ms, clock).await? {
-            if !self.expire(&bucket, candidates, progress).await? {
+            if !self.propose(&bucket, candidates, progress).await? {
                 return Ok(Next::Wait);
             }
         }

@@ -6,13 +6,20 @@ use raft::Metadata;
 use raft::limits::JOB_BATCH;
 use raft::metadata::ListQuery;
 use raft::state::catalog::list::{Listed, ListedVersion, VersionMarker};
-use raft::state::command::Expire;
+use raft::state::command::{Expire, Transition};
 use raft::state::record::{
     Bytes16, ClockRecord, Lifecycle, LifecycleProgress, Position, VersionRecord,
 };
 
-/// An expiry command, still without an id for its delete marker, and the bytes that it frees.
-pub(super) type Candidate = (Expire, u64);
+/// What a rule does to a version or an upload.
+pub(super) enum Action {
+    /// The command still lacks an id for its delete marker.
+    Expire(Expire),
+    Transition(Transition),
+}
+
+/// An action, and the size of its version.
+pub(super) type Candidate = (Action, u64);
 
 /// The position of a pass.
 #[derive(Clone)]
@@ -108,7 +115,7 @@ impl Pass {
                             seen_ms: now_ms,
                             ..Expire::default()
                         };
-                        rounds[0].push((expire, 0));
+                        rounds[0].push((Action::Expire(expire), 0));
                     }
                 }
                 match page.next {
@@ -129,7 +136,7 @@ impl Pass {
             .unwrap_or_default()
     }
 
-    /// Adds a version to its key's chain, and to the candidates if it has expired.
+    /// Adds a version to its key's chain, and to the candidates if it expires or transitions.
     fn visit(&mut self, listed: ListedVersion, now_ms: u64, rounds: &mut [Vec<Candidate>; 2]) {
         let ListedVersion {
             key,
@@ -161,8 +168,11 @@ impl Pass {
         let candidate = if is_locked {
             None
         } else {
-            self.candidate(&chain.key, &version, position, now_ms)
+            self.expiry(&chain.key, &version, position, now_ms)
         };
+        if candidate.is_none() {
+            rounds[0].extend(self.transition(&chain.key, &version, position, now_ms));
+        }
         chain.since_ms = version.supersedes_ms();
         if !is_latest && !version.is_delete_marker() {
             chain.newer = chain.newer.saturating_add(1);
@@ -182,13 +192,13 @@ impl Pass {
     fn end_chain(&mut self, now_ms: u64) -> Option<Candidate> {
         let Chain { key, marker, .. } = self.chain.take()?;
         let candidate = marker.and_then(|marker| {
-            self.candidate(&key, &marker, Position::Current { is_only: true }, now_ms)
+            self.expiry(&key, &marker, Position::Current { is_only: true }, now_ms)
         });
         self.progress.after_key = Some(key);
         candidate
     }
 
-    fn candidate(
+    fn expiry(
         &self,
         key: &str,
         version: &VersionRecord,
@@ -208,7 +218,25 @@ impl Pass {
             seen_ms: now_ms,
             ..Expire::default()
         };
-        Some((expire, version.size))
+        Some((Action::Expire(expire), version.size))
+    }
+
+    fn transition(
+        &self,
+        key: &str,
+        version: &VersionRecord,
+        position: Position,
+        now_ms: u64,
+    ) -> Option<Candidate> {
+        self.rules.transition(key, version, position, now_ms)?;
+        let transition = Transition {
+            bucket: self.bucket.clone(),
+            key: key.to_owned(),
+            id: version.version_id,
+            was_current: matches!(position, Position::Current { .. }),
+            seen_ms: now_ms,
+        };
+        Some((Action::Transition(transition), version.size))
     }
 }
 

@@ -161,7 +161,7 @@ impl Repairer {
         } = &self.context;
         let drive = cluster.drive(to);
         let size = shard_bytes(&blob, index);
-        if reason == Reason::Rebalance
+        if matches!(reason, Reason::Rebalance | Reason::Transition)
             && shards
                 .drive(to)
                 .is_some_and(|local_drive| is_almost_full(&local_drive, size))
@@ -178,6 +178,7 @@ impl Repairer {
             )
             .into());
         }
+        engine::reach!("moved-to-its-class", reason == Reason::Transition);
         let stored_as = metadata.new_data_id();
         let holders = cluster.holders(old.shards());
         let counter = progress.clone();

@@ -22,6 +22,8 @@ pub struct ClusterStats {
     /// The tolerated failures, by domain.
     pub tolerates: Vec<(&'static str, u32)>,
     pub drives: Vec<DriveStats>,
+    /// The classes of drives; none unless objects are placed by class.
+    pub classes: Vec<ClassStats>,
     /// When this node last completed a scrub pass, milliseconds since 1970.
     pub scrub_finished_ms: Option<u64>,
     /// The time that a pass of the continuous scrub should take.
@@ -31,6 +33,23 @@ pub struct ClusterStats {
     pub members: usize,
     /// The number of members that vote.
     pub voters: usize,
+}
+
+/// The drives of one class in the whole cluster, and the blobs that belong on them.
+#[derive(Clone, Debug)]
+pub struct ClassStats {
+    /// `ssd` or `hdd`.
+    pub name: String,
+    /// The size of the blobs as clients sent them, bytes.
+    pub blob_bytes: u64,
+    /// The size of those that have spilled to the other class, bytes.
+    pub spilled_bytes: u64,
+    /// The failures that the blobs tolerate, by domain.
+    pub tolerates: Vec<(&'static str, u32)>,
+    /// The space that shards take on this node's drives of the class, bytes.
+    pub own_used_bytes: u64,
+    /// The room of those drives for the shards of new objects, bytes.
+    pub own_room_bytes: u64,
 }
 
 /// One drive of this node.
@@ -73,7 +92,9 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     // Before the first verdict there are no samples, rather than samples that look healthy.
     let cluster = registry.cluster();
     health(out, cluster.as_ref());
-    blobs(out, registry);
+    let class_stats = cluster.as_ref().map_or(&[][..], |cluster| &cluster.classes);
+    blobs(out, registry, !class_stats.is_empty());
+    classes(out, class_stats);
     buckets(out, &registry.buckets.lock().clone());
     drives(out, cluster.as_ref().map_or(&[], |cluster| &cluster.drives));
     jobs(out, &registry.jobs());
@@ -124,8 +145,12 @@ fn health(out: &mut Families, cluster: Option<&ClusterStats>) {
     }
 }
 
-fn blobs(out: &mut Families, registry: &StatsRegistry) {
+fn blobs(out: &mut Families, registry: &StatsRegistry, has_classes: bool) {
     let redundancy = registry.redundancy();
+    let pending = Reason::ALL
+        .into_iter()
+        .zip(redundancy.work)
+        .filter(|(reason, _)| has_classes || *reason != Reason::Transition);
 
     let family = out.gauge(
         "hamster_blobs",
@@ -147,7 +172,7 @@ fn blobs(out: &mut Families, registry: &StatsRegistry) {
     let help =
         "Blobs of the whole cluster that can be repaired, moved or re-encoded now, by reason";
     let family = out.gauge("hamster_pending_blobs", help, &["reason"]);
-    for (reason, count) in Reason::ALL.into_iter().zip(redundancy.work) {
+    for (reason, count) in pending.clone() {
         family.sample(&[reason.name()], count.blobs as f64);
     }
     let family = out.gauge(
@@ -155,8 +180,47 @@ fn blobs(out: &mut Families, registry: &StatsRegistry) {
         "Size of the pending blobs",
         &["reason"],
     );
-    for (reason, count) in Reason::ALL.into_iter().zip(redundancy.work) {
+    for (reason, count) in pending {
         family.sample(&[reason.name()], count.bytes as f64);
+    }
+}
+
+fn classes(out: &mut Families, classes: &[ClassStats]) {
+    let mut gauge = |name, help, value: fn(&ClassStats) -> u64| {
+        let family = out.gauge(name, help, &["class"]);
+        for class in classes {
+            family.sample(&[&class.name], value(class) as f64);
+        }
+    };
+    gauge(
+        "hamster_class_used_bytes",
+        "Space that shards take on this node's drives of each class: ssd or hdd",
+        |class| class.own_used_bytes,
+    );
+    gauge(
+        "hamster_class_room_bytes",
+        "Room of those drives for the shards of new objects",
+        |class| class.own_room_bytes,
+    );
+    gauge(
+        "hamster_class_blob_bytes",
+        "Size of the whole cluster's blobs that belong on each class",
+        |class| class.blob_bytes,
+    );
+    gauge(
+        "hamster_class_spilled_bytes",
+        "Size of those that stay on the other class, because drives are full or down",
+        |class| class.spilled_bytes,
+    );
+    let family = out.gauge(
+        "hamster_class_tolerated_failures",
+        "Further failures that leave every blob of each class readable, as this node sees it",
+        &["class", "domain"],
+    );
+    for class in classes {
+        for (domain, count) in &class.tolerates {
+            family.sample(&[&class.name, domain], (*count).into());
+        }
     }
 }
 

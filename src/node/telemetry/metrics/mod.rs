@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-pub use cluster::{ClusterStats, DriveStats};
+pub use cluster::{ClassStats, ClusterStats, DriveStats};
 #[cfg(test)]
 pub use cores::histogram;
 pub use cores::{CoreSnapshots, CoreStats, Latency, PeerStats, RequestCount, StatsWindow};

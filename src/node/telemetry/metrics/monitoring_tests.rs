@@ -12,6 +12,11 @@ use crate::generated_docs::{assert_current, escape};
 
 /// Metrics that neither the dashboard nor an alert rule uses, each with the reason.
 const NOT_SHOWN: &[(&str, &str)] = &[
+    ("hamster_class_blob_bytes", ONLY_WITH_CLASSES),
+    ("hamster_class_room_bytes", ONLY_WITH_CLASSES),
+    ("hamster_class_spilled_bytes", ONLY_WITH_CLASSES),
+    ("hamster_class_tolerated_failures", ONLY_WITH_CLASSES),
+    ("hamster_class_used_bytes", ONLY_WITH_CLASSES),
     (
         "hamster_tls_handshake_failures_total",
         "a public port always has some; explains clients that cannot connect",
@@ -53,6 +58,8 @@ const NOT_SHOWN: &[(&str, &str)] = &[
         "grows only after crashes and abandoned writes; for reading by hand",
     ),
 ];
+const ONLY_WITH_CLASSES: &str = "its panel would be empty in a cluster with one class of drives";
+
 /// Labels that Prometheus adds.
 const LABELS_ADDED: [&str; 3] = ["instance", "job", "le"];
 /// The scrape job that the rules assume.

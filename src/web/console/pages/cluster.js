@@ -260,6 +260,7 @@ function driveDetails(member, drive) {
       "small",
       `${bytes(drive.used_bytes)} in ${counted(drive.shards, "shard")}`,
       drive.free_bytes != null && ` · ${bytes(drive.free_bytes)} free`,
+      drive.class && ` · ${drive.class}`,
     ),
     drive.device &&
       h("small", drive.serial ? `${drive.device} · serial number ${drive.serial}` : drive.device),

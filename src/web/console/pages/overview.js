@@ -189,6 +189,22 @@ function redundancy(data) {
   );
 }
 
+/** A table of the SSDs and the hard drives. */
+function driveClasses(classes) {
+  const row = (kind) => [
+    kind.spilled.blobs > 0 ? badge(`${kind.name}, spilled`, "warn") : kind.name,
+    number(kind.drives),
+    bytes(kind.used_bytes),
+    bytes(kind.free_bytes),
+    kind.profile ?? "shared",
+    `${counted(kind.tolerates.nodes, "node")} or ${counted(kind.tolerates.drives, "drive")}`,
+  ];
+  return table(
+    ["Class", "Drives|number", "Used|number", "Free|number", "Profile", "Tolerates the loss of"],
+    classes.map(row),
+  );
+}
+
 const identity = (status) =>
   facts([
     ["Name", status.cluster_name],
@@ -245,6 +261,7 @@ export function overviewPage() {
     charts([...history.samples, currentLoad(status)]),
     history.missing.length > 0 &&
       h("small", `The charts are incomplete. ${history.missing.join("; ")}`),
+    status.data.classes.length > 0 && card("Drive classes", driveClasses(status.data.classes)),
     rulesCard(status),
     h(
       ".grid.halves",

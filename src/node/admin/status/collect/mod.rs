@@ -7,7 +7,7 @@ use std::time::Duration;
 use engine::drives::{DriveStatus, Integrity, IoSource};
 use engine::ids::NodeId;
 use engine::io::{ExecutorKind, Fallback, spawn_urgent, timeout, unix_ms};
-use engine::placement::layout::{Layout, Policy, Role};
+use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
 use engine::placement::{DriveId, Profile};
@@ -16,15 +16,15 @@ use futures_lite::future;
 use prost::Message;
 use raft::state::record;
 
-use super::{cores, space, tolerance};
+use super::{classes, cores, space, tolerance};
 use crate::admin::api::{GetStatus, Operation, StatusRequest};
 use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
-    Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job, LinkFault, Member,
-    MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status, TargetLoad, WritePath,
-    eta_seconds,
+    ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job,
+    LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
+    TargetLoad, Tolerates, WritePath, eta_seconds,
 };
 use crate::health::verdict;
 use crate::telemetry::metrics::JobStats;
@@ -247,10 +247,18 @@ fn build(
     if asked_peers {
         status.jobs = all_jobs(&status);
     }
-    status.data.tolerates = tolerance::with_quorum(&status, status.data.tolerates);
-    status.data.tolerates = tolerance::with_metadata(&status, status.data.tolerates);
+    status.data.tolerates = with_quorum_and_metadata(&status, status.data.tolerates);
+    let mut classes = std::mem::take(&mut status.data.classes);
+    for class in &mut classes {
+        class.tolerates = with_quorum_and_metadata(&status, class.tolerates);
+    }
+    status.data.classes = classes;
     status.health = verdict(&status);
     status
+}
+
+fn with_quorum_and_metadata(status: &Status, of_blobs: Tolerates) -> Tolerates {
+    tolerance::with_metadata(status, tolerance::with_quorum(status, of_blobs))
 }
 
 fn io_backend() -> IoBackend {
@@ -379,6 +387,7 @@ fn drives(
     redundancy: &Redundancy,
     reports: &Reports,
 ) -> Vec<Drive> {
+    let has_both_classes = topology.layout.has_both_classes();
     let mut drives = Vec::new();
     for record in &member.record.drives {
         if record.state() == record::DriveState::Removed {
@@ -400,6 +409,11 @@ fn drives(
         let is_behind_faulty_link = topology.condition(id) == Condition::Skipped;
         let verified = topology.is_verified(id)
             || (is_behind_faulty_link && !topology.unverified.contains(&id));
+        let class = if has_both_classes {
+            topology.layout.drive(id).map(LayoutDrive::effective_class)
+        } else {
+            record.chosen_class().class()
+        };
         drives.push(Drive {
             number: record.number,
             path: record.path.clone(),
@@ -415,6 +429,7 @@ fn drives(
                 measured => measured,
             },
             disk_group: record.file_system,
+            class: class.map(|class| class.name().to_owned()),
             // The drive's own figure is up to a second old.
             used_bytes: stored_shards.bytes.max(owner_report.used_bytes),
             shards: stored_shards.blobs,
@@ -479,7 +494,7 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
     let settings = admin.metadata.settings();
     let [healthy, misplaced, degraded, critical, unavailable, lost] =
         State::ALL.map(|state| redundancy.count(state).into());
-    let [repair, drain, spread, optimize, rebalance] = redundancy.work.map(Into::into);
+    let [repair, drain, spread, transition, optimize, rebalance] = redundancy.work.map(Into::into);
     let drives = members.iter().flat_map(|member| &member.drives);
     let space = space::of(members, topology.layout.profile());
     Data {
@@ -518,8 +533,23 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
             spread,
             optimize,
             rebalance,
+            transition,
         },
+        classes: classes::of(topology, redundancy, members),
+        class_use: class_use(&topology.layout).into(),
         out_delay_ms: settings.out_delay().as_millis() as u64,
+    }
+}
+
+fn class_use(layout: &Layout) -> ClassUse {
+    if layout.uses_classes() {
+        ClassUse::On
+    } else if !layout.has_both_classes() {
+        ClassUse::OneClass
+    } else if layout.policy().uses_classes {
+        ClassUse::HostInSeveralZones
+    } else {
+        ClassUse::Off
     }
 }
 
@@ -584,6 +614,9 @@ fn all_jobs(status: &Status) -> Vec<Job> {
             let unread = status.data.used_bytes as f64 * (1.0 - fraction);
             job.eta_seconds = eta_seconds(unread as u64, job.bytes_per_second);
         }
+    }
+    if status.data.classes.is_empty() {
+        jobs.retain(|job| job.name != Reason::Transition.name());
     }
     jobs
 }

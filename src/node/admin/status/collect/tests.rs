@@ -45,6 +45,7 @@ fn the_jobs_of_all_nodes_are_summed_and_the_latest_error_is_kept() {
 fn a_peers_own_report_can_only_make_its_drives_look_worse() {
     let id = |node| DriveId::new(node, 0);
     let drive = |node| LayoutDrive {
+        class: None,
         id: id(node),
         weight: 1,
         zone: String::new(),
