@@ -1,0 +1,178 @@
+"""SSDs and hard drives in one cluster. The drives of a test share a disk, so `hamster drive class` sets their classes."""
+
+import datetime
+import os
+import threading
+
+import pytest
+
+from support.clients.access import outcome
+from support.clients.admin import call
+from support.nodes.lab import BUCKET, KIB, MIB, until
+
+PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
+SMALL, LARGE = 4 * KIB, 600 * KIB
+
+
+def set_classes(node, *classes):
+    for path, name in zip(node.drives, classes):
+        said = node.does("drive", "class", path, name)
+    return said
+
+
+def mixed_cluster(lab):
+    """Three nodes with an SSD and two hard drives each. Returns a follower."""
+    for node in lab.cluster(3, drives=3):
+        set_classes(node, "ssd", "hdd", "hdd")
+    lab.healed()
+    return lab.follower()
+
+
+def classes_of(node, key, bucket=BUCKET):
+    """Returns the classes of the drives that hold an object's shards."""
+    by_drive = {
+        (member["name"], drive["number"]): drive["class"]
+        for member in node.status()["members"]
+        for drive in member["drives"]
+    }
+    blobs = call(node, "locate-object", bucket=bucket, key=key)[1]["blobs"]
+    return {by_drive[shard["node"], shard["drive"]] for blob in blobs for shard in blob["shards"]}
+
+
+@pytest.mark.ci
+def test_size_storage_class_and_bucket_choose_the_drives(lab):
+    node = mixed_cluster(lab)
+    s3 = node.s3(6)
+    node.does("bucket", "create", "hot", "--storage-class", "EXPRESS_ONEZONE")
+    expected = [
+        (BUCKET, SMALL, None, "ssd"),
+        (BUCKET, LARGE, None, "hdd"),
+        (BUCKET, SMALL, "STANDARD_IA", "hdd"),
+        (BUCKET, LARGE, "EXPRESS_ONEZONE", "ssd"),
+        ("hot", LARGE, None, "ssd"),
+        ("hot", LARGE, "STANDARD", "hdd"),
+    ]
+    for number, (bucket, size, storage_class, drives) in enumerate(expected):
+        header = {"StorageClass": storage_class} if storage_class else {}
+        key, body = f"k{number}", os.urandom(size)
+        s3.put_object(Bucket=bucket, Key=key, Body=body, **header)
+        s3.copy_object(Bucket=bucket, Key="copy", CopySource=f"{bucket}/{key}", **header)
+        upload = {"Bucket": bucket, "Key": "parts"}
+        upload["UploadId"] = s3.create_multipart_upload(**upload, **header)["UploadId"]
+        part = {"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=body)["ETag"]}
+        s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": [part]})
+        for name in (key, "copy", "parts"):
+            assert classes_of(node, name, bucket) == {drives}, (number, name)
+    assert s3.head_object(Bucket="hot", Key="k4")["StorageClass"] == "EXPRESS_ONEZONE"
+    assert 'storage-class = "EXPRESS_ONEZONE"' in node.does("bucket", "show", "hot")
+
+    data = lab.healed()
+    assert node.job("transition")["done_blobs"] == 0, "every object was written to its class at once"
+    ssd, hdd = data["classes"]
+    assert [(it["name"], it["drives"], it["profile"]) for it in (ssd, hdd)] == [("ssd", 3, "1+2"), ("hdd", 6, "4+2")]
+    assert ssd["tolerates"]["nodes"] == hdd["tolerates"]["nodes"] == 1
+    assert ssd["used_bytes"] + hdd["used_bytes"] == data["used_bytes"]
+    assert "hdd" in node.screen()
+    until(lambda: 'hamster_class_tolerated_failures{class="hdd",domain="node"} 1' in node.admin("/metrics")[1])
+
+
+def test_a_transition_moves_objects_that_stay_readable(lab):
+    node = mixed_cluster(lab)
+    s3 = node.s3(6)
+    s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+    objects = node.fill("old/small", 10, SMALL) | node.fill("new/small", 1, SMALL)
+    objects["old/large"] = os.urandom(LARGE)
+    s3.put_object(Bucket=BUCKET, Key="old/large", Body=objects["old/large"], StorageClass="EXPRESS_ONEZONE")
+    upload = {"Bucket": BUCKET, "Key": "old/parts"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload, StorageClass="EXPRESS_ONEZONE")["UploadId"]
+    bodies = [os.urandom(5 * MIB), os.urandom(SMALL)]
+    parts = [
+        {"PartNumber": number, "ETag": s3.upload_part(**upload, PartNumber=number, Body=body)["ETag"]}
+        for number, body in enumerate(bodies, 1)
+    ]
+    s3.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+    objects["old/parts"] = b"".join(bodies)
+    before = s3.head_object(Bucket=BUCKET, Key="old/parts")
+    assert all(classes_of(node, key) == {"ssd"} for key in objects)
+
+    stop, failures = threading.Event(), []
+
+    def read():
+        try:
+            while not stop.is_set():
+                node.check(objects)
+        except Exception as error:
+            failures.append(error)
+
+    reader = threading.Thread(target=read)
+    reader.start()
+    try:
+        transitions = [{"Date": PAST, "StorageClass": name} for name in ("STANDARD_IA", "GLACIER_IR")]
+        rule = {"ID": "cool", "Status": "Enabled", "Filter": {"Prefix": "old/"}, "Transitions": transitions}
+        s3.put_bucket_lifecycle_configuration(Bucket=BUCKET, LifecycleConfiguration={"Rules": [rule]})
+        old = [key for key in objects if key.startswith("old/")]
+        until(lambda: all(classes_of(node, key) == {"hdd"} for key in old), 120, "the objects to move")
+    finally:
+        stop.set()
+        reader.join()
+    assert not failures
+    node.check(objects)
+    assert classes_of(node, "new/small0") == {"ssd"}
+    after = s3.head_object(Bucket=BUCKET, Key="old/parts")
+    assert after["StorageClass"] == "GLACIER_IR"
+    assert all(after[field] == before[field] for field in ("ETag", "VersionId", "LastModified"))
+    assert len(s3.list_object_versions(Bucket=BUCKET)["Versions"]) == len(objects)
+
+
+def test_a_lost_class_loses_nothing_and_stops_no_write(lab):
+    node = lab.add(drives=0)
+    nodes = [node, lab.add(drives=0), lab.add(drives=0)]
+    lab.settle()
+    # With one drive on each node, the class of SSDs is one node.
+    node.does("drive", "class", "0", "hdd")
+    nodes[1].does("drive", "class", "0", "hdd")
+    assert "1+1" in nodes[2].does("drive", "class", "0", "ssd")
+    lab.healed()
+    objects = node.fill("small", 3, SMALL) | node.fill("large", 3, LARGE)
+    assert classes_of(node, "small0") == {"ssd", "hdd"}, "two copies on one node would not survive its loss"
+    assert classes_of(node, "large0") == {"hdd"}
+    assert "ssd drives alone would tolerate fewer failures" in str(node.status()["health"]["checks"])
+
+    with lab.without(nodes[2]):
+        objects |= node.fill("spilled", 3, SMALL)
+        node.check(objects)
+        assert classes_of(node, "spilled0") == {"hdd"}
+        until(lambda: "of the class ssd" in node.checks().get("class_spilled", ""))
+    until(lambda: classes_of(node, "spilled0") == {"ssd", "hdd"}, 90, "the copies to move back")
+    lab.healed()
+    assert "class_spilled" not in node.checks()
+    node.check(objects)
+
+
+@pytest.mark.ci
+def test_a_cluster_of_one_class_shows_nothing_new(lab):
+    node = lab.add()
+    node.fill("k", 1, SMALL)
+    assert "class" not in node.screen().split() and "transition" not in node.does("jobs", "--all")
+    until(lambda: "hamster_health_status " in node.admin("/metrics")[1])
+    assert "hamster_class" not in node.admin("/metrics")[1] and "transition" not in node.admin("/metrics")[1]
+    assert "once the cluster has both" in set_classes(node, "hdd", "hdd")
+    assert node.status()["data"]["classes"] == []
+    assert "has no drive 9" in node.refuses("drive", "class", "9", "ssd")
+
+
+def test_classes_can_be_turned_off_and_on(lab):
+    nodes = lab.cluster(3)
+    node = nodes[0]
+    node.does("tune", "--drive-classes", "off")
+    node.does("profile", "2+1", "--yes")
+    for member in nodes:
+        set_classes(member, "ssd", "hdd")
+    objects = node.fill("k", 20, LARGE)
+    lab.healed()
+    assert set.union(*(classes_of(node, key) for key in objects)) == {"ssd", "hdd"}
+    assert "uses them alike" in node.checks()["classes_unused"]
+    node.does("tune", "--drive-classes", "on")
+    until(lambda: all(classes_of(node, key) == {"hdd"} for key in objects), 120, "the objects to move")
+    node.check(objects)
+    assert outcome(node.s3().put_object, Bucket=BUCKET, Key="k", StorageClass="WARM") == "InvalidStorageClass"
