@@ -30,9 +30,11 @@ HEADER_BYTES, WRITE_HEADER_BYTES = 40, 80
 
 
 class Disk:
-    """A file system of `mib` MiB, mounted at `point` until the cleanup."""
+    """A file system of `mib` MiB, mounted at `point` until the cleanup.
 
-    def __init__(self, mib):
+    `server` is the module that calls `serve`, followed by any further arguments for it."""
+
+    def __init__(self, mib, server=(__name__,)):
         require("mkfs.ext4", "mount", "losetup", root=True)
         if not os.path.exists("/dev/fuse"):
             pytest.skip("mount is not possible here: there is no /dev/fuse")
@@ -44,11 +46,11 @@ class Disk:
         with open(image, "wb") as file:
             file.truncate(mib * MIB)
         subprocess.run(["mkfs.ext4", "-q", "-F", "-m", "0", "-b", str(BLOCK_BYTES), image], check=True)
-        command = [sys.executable, "-m", __name__, image, served, self.sector]
-        server = subprocess.Popen(command, cwd=ROOT / "tests", stdout=subprocess.PIPE)
-        add_cleanup(server.communicate)
-        add_cleanup(server.kill)
-        assert server.stdout.readline(), "the FUSE process has failed"
+        command = [sys.executable, "-m", *server, image, served, self.sector]
+        process = subprocess.Popen(command, cwd=ROOT / "tests", stdout=subprocess.PIPE)
+        add_cleanup(process.communicate)
+        add_cleanup(process.kill)
+        assert process.stdout.readline(), "the FUSE process has failed"
         add_cleanup(quiet, "umount", "-l", served)
         device = subprocess.check_output(["losetup", "--find", "--show", "--direct-io=on", served], text=True).strip()
         try:
@@ -76,10 +78,11 @@ class Disk:
             file.write(sector)
 
 
-def answer(operation, request, image, sector):
+def answer(operation, request, image, sector, on_transfer):
     """Returns the error number and the body of the reply to a FUSE request."""
     if operation in (READ, WRITE):
         _, offset, length = struct.unpack_from("QQI", request, HEADER_BYTES)
+        on_transfer(operation, offset, length)
         (bad_offset,) = OFFSET.unpack(os.pread(sector, OFFSET.size, 0))
         is_bad = offset <= bad_offset < offset + length
         if operation == READ:
@@ -99,8 +102,8 @@ def answer(operation, request, image, sector):
     return (0 if operation in (RELEASE, FSYNC, FLUSH, DESTROY) else errno.ENOSYS), b""
 
 
-def serve(image_path, served_path, sector_path):
-    """Mounts the image over the file `served_path`, and serves it until that is unmounted."""
+def serve(image_path, served_path, sector_path, on_transfer=lambda operation, offset, length: None):
+    """Mounts the image over the file `served_path`, and serves it until that is unmounted, one request at a time."""
     image, sector, fuse = (os.open(path, os.O_RDWR) for path in (image_path, sector_path, "/dev/fuse"))
     options = f"fd={fuse},rootmode=100000,user_id=0,group_id=0,allow_other"
     if ctypes.CDLL(None, use_errno=True).mount(b"disk", served_path.encode(), b"fuse", 0, options.encode()):
@@ -116,7 +119,7 @@ def serve(image_path, served_path, sector_path):
             raise
         operation, unique = struct.unpack_from("4xIQ", request)
         if operation not in (FORGET, INTERRUPT, BATCH_FORGET):
-            error, body = answer(operation, request[:length], image, sector)
+            error, body = answer(operation, request[:length], image, sector, on_transfer)
             os.writev(fuse, [struct.pack("IiQ", 16 + len(body), -error, unique), body])
 
 
