@@ -64,6 +64,8 @@ pub mod busy {
     pub const DRIVE_FAILED: &str = "a drive failed";
     /// The drive is not mounted, or was removed from the cluster.
     pub const DRIVE_MISSING: &str = "a drive is missing";
+    /// The drive's index is still being loaded.
+    pub const DRIVE_OPENING: &str = "a drive is still opening";
     /// Another node has refused a shard for any of these reasons.
     pub const PEER_BUSY: &str = "another node is busy";
     /// A stalled upload could not read back the bytes that it had spilled to disk.

@@ -9,6 +9,10 @@
 //! Drives come and go while the node runs. Each opening of a drive gets a new *slot*, so an
 //! operation that still refers to an earlier slot fails, and never touches the files of the
 //! reopened drive.
+//!
+//! A drive is *opening* until each of its stores has loaded its index, which takes minutes on a
+//! large hard drive. It has no fault then, but cannot tell what it holds, so it refuses all
+//! operations.
 
 mod block_cache;
 mod health;
@@ -20,6 +24,7 @@ mod status;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 pub(crate) use block_cache::BlockCache;
 pub use block_cache::CachedBytes;
@@ -34,11 +39,15 @@ pub use space::{Claim, Disk, StoreUsage, reserve_for};
 pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
+use crate::io::{now, sleep};
 use crate::limits::{
     DEFAULT_OPEN_FILES, DRIVE_SLOTS, LEAST_ROOM_BYTES, MIN_OPEN_FILES, REPAIR_HEADROOM_DIVISOR,
     REPAIR_HEADROOM_MAX_BYTES,
 };
 use crate::placement::{DriveId, Partition, owning_core};
+
+/// How often a wait for an opening drive looks at it.
+pub(crate) const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) const NO_FREE_SLOT: Error =
     Error::Busy("the node has opened too many drives; restart it");
@@ -79,12 +88,30 @@ pub struct NodeDrive {
     is_current: AtomicBool,
     /// Whether the drive's stores are closed, or being closed.
     is_closed: AtomicBool,
+    /// The number of stores that are not open yet.
+    unopened_stores: AtomicUsize,
 }
 
 impl NodeDrive {
     /// Whether the drive refuses all operations, because it is missing or closed.
     pub fn is_gone(&self) -> bool {
         self.is_closed.load(Ordering::Acquire) || self.disk.missing_cause().is_some()
+    }
+
+    /// Whether the drive is still loading its index.
+    pub fn is_opening(&self) -> bool {
+        self.unopened_stores.load(Ordering::Acquire) > 0 && !self.is_gone()
+    }
+
+    /// Whether the drive is open and has no fault, so that it knows which shards it has.
+    pub fn is_working(&self) -> bool {
+        !self.is_opening() && !self.is_gone() && self.disk.fault().is_none()
+    }
+
+    /// Records that one of the drive's stores is open.
+    pub(crate) fn note_store_opened(&self) {
+        let unopened = self.unopened_stores.fetch_sub(1, Ordering::AcqRel);
+        debug_assert!(unopened > 0, "a store was opened twice");
     }
 
     /// Makes the drive refuse all operations.
@@ -100,7 +127,7 @@ impl NodeDrive {
     /// Whether reads use this drive only if the other drives are not enough.
     pub(crate) fn is_avoided(&self) -> bool {
         let disk = &self.disk;
-        disk.fault().is_some() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
+        !self.is_working() || disk.is_slow() || disk.is_unstable() || disk.is_corrupting()
     }
 
     /// Records that the drive has compared its contents with the placement index, and reported what it lacks.
@@ -132,6 +159,8 @@ pub struct NodeDrives {
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled.
     filled: AtomicUsize,
+    /// Why a store in the data directory could not be opened. The node cannot do without that disk.
+    pub(crate) system_error: OnceLock<Error>,
     /// The number of slots that were filled at start-up.
     initial: usize,
     cores: usize,
@@ -159,6 +188,7 @@ impl NodeDrives {
                 .map(|_| OnceLock::new())
                 .collect(),
             filled: AtomicUsize::new(0),
+            system_error: OnceLock::new(),
             initial: drives.len(),
             cores,
             keeps_headroom: AtomicBool::new(false),
@@ -177,15 +207,17 @@ impl NodeDrives {
     pub(crate) fn fill_slot(&self, config: DriveConfig) -> Option<usize> {
         let slot = self.filled.load(Ordering::Acquire);
         let first_store = (0..slot).map(|earlier| self.in_slot(earlier).stores).sum();
+        let stores = usize::from(config.stores.max(1));
         self.slots.get(slot)?.get_or_init(|| NodeDrive {
             id: DriveId::new(self.node, config.number),
             disk: config.disk,
-            stores: usize::from(config.stores.max(1)),
+            stores,
             open_files: Arc::default(),
             first_store,
             verified_losses: AtomicU64::new(u64::MAX),
             is_current: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
+            unopened_stores: AtomicUsize::new(stores),
         });
         self.filled.store(slot + 1, Ordering::Release);
         Some(slot)
@@ -253,6 +285,22 @@ impl NodeDrives {
     /// All drives, including the missing ones.
     pub fn all(&self) -> impl Iterator<Item = &NodeDrive> {
         self.current_slots().map(|slot| self.in_slot(slot))
+    }
+
+    /// Waits until no drive is opening, but no longer than `limit`. An opening ends by itself, because each of its reads has a
+    /// timeout, and a drive that hangs is marked as missing.
+    ///
+    /// # Errors
+    /// The stores in the data directory cannot be opened. Any other drive that fails is marked as missing.
+    pub async fn wait_until_open(&self, limit: Duration) -> Result<()> {
+        let began = now();
+        while self.all().any(NodeDrive::is_opening) && began.elapsed() < limit {
+            if let Some(error) = self.system_error.get() {
+                return Err(error.clone());
+            }
+            sleep(OPENING_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Returns a drive of this node.
@@ -341,6 +389,7 @@ impl NodeDrives {
             room_bytes: Some(room),
             repair_room_bytes: Some(disk.room_bytes()),
             is_verified: !disk.is_rescuing() && !drive.needs_inventory(),
+            is_opening: drive.is_opening(),
             is_slow: disk.is_slow(),
             is_unstable: disk.is_unstable(),
             is_corrupting: disk.is_corrupting(),
@@ -356,9 +405,9 @@ impl NodeDrives {
         report
     }
 
-    /// Returns the number of suspect shards on the drives that have no fault. The others are verified once their drives work.
+    /// Returns the number of suspect shards on the drives that work. The others are verified later.
     pub fn suspects_waiting(&self) -> usize {
-        let working = self.all().filter(|drive| drive.disk.fault().is_none());
+        let working = self.all().filter(|drive| drive.is_working());
         working
             .map(|drive| self.suspects.waiting_on(drive.id))
             .sum()

@@ -53,6 +53,9 @@ pub struct Disk {
     lost_files: AtomicU64,
     /// The number of removed logs whose records are not copied yet.
     rescues: AtomicU64,
+    /// The log segments that the stores have found when they opened, and how many of them they have replayed.
+    logs_found: AtomicU64,
+    logs_replayed: AtomicU64,
     pub(super) health: DiskHealth,
     _threads: Isolation,
 }
@@ -81,6 +84,8 @@ impl Disk {
             orphan_events: AtomicU64::new(0),
             lost_files: AtomicU64::new(0),
             rescues: AtomicU64::new(0),
+            logs_found: AtomicU64::new(0),
+            logs_replayed: AtomicU64::new(0),
             health: DiskHealth::default(),
         })
     }
@@ -220,6 +225,22 @@ impl Disk {
     /// For the disk of the data directory: whether it is too full for the metadata of new objects.
     pub fn lacks_metadata_space(&self) -> bool {
         self.bytes_above_metadata_reserve() == 0
+    }
+
+    /// Records that a store has to replay this many log segments before it is open.
+    pub(crate) fn note_logs_found(&self, count: usize) {
+        self.logs_found.fetch_add(count as u64, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_log_replayed(&self) {
+        self.logs_replayed.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how much of the index the stores have loaded, percent.
+    pub fn opened_percent(&self) -> u32 {
+        let replayed = self.logs_replayed.load(Ordering::Relaxed);
+        let found = self.logs_found.load(Ordering::Relaxed);
+        (replayed * 100 / found.max(1)).min(100) as u32
     }
 
     /// Records that the disk may hold an orphan: a shard that no record will ever reference.

@@ -3,6 +3,9 @@
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
 //! flags, the second its room for clients, and the third its room for repair. A room that is unknown is left out.
 //!
+//! A drive that is opening has a fourth entry. Version 0.3 ignores that, so the first three then describe a drive that is full and
+//! slow: such a peer neither writes to it nor marks it out, and reads it last.
+//!
 //! | bits of the flags | meaning |
 //! |---|---|
 //! | 0 | full |
@@ -15,6 +18,9 @@
 
 use super::DiskFault;
 use crate::io::ALIGNMENT;
+
+/// The flag in the fourth entry of a drive that is opening.
+const OPENING: u8 = 1 << 1;
 
 /// The status of a drive, as its node reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,6 +37,8 @@ pub struct DriveStatus {
     pub repair_room_bytes: Option<u64>,
     /// Whether the drive has compared its contents with the placement index since the node started.
     pub is_verified: bool,
+    /// Whether the drive is still loading its index.
+    pub is_opening: bool,
     /// Whether the drive works, but is very slow.
     pub is_slow: bool,
     /// Whether the drive has hung or failed repeatedly, and is still on probation.
@@ -50,7 +58,7 @@ impl DriveStatus {
 
     /// Whether reads use the drive only if the other drives are not enough.
     pub(crate) fn is_avoided(self) -> bool {
-        self.fault.is_some() || self.is_limping() || self.is_corrupting
+        self.fault.is_some() || self.is_opening || self.is_limping() || self.is_corrupting
     }
 
     /// Whether the drive is slow or unstable, so that writes should prefer other drives.
@@ -73,6 +81,21 @@ impl DriveStatus {
 
     /// Appends the entries of the drive with this number to a report.
     pub(super) fn append_to(self, report: &mut Vec<u8>, number: u16) {
+        if self.is_opening {
+            let stand_in = DriveStatus {
+                is_opening: false,
+                is_full: true,
+                has_repair_room: false,
+                room_bytes: Some(0),
+                repair_room_bytes: Some(0),
+                is_slow: true,
+                ..self
+            };
+            stand_in.append_to(report, number);
+            report.extend_from_slice(&number.to_le_bytes());
+            report.push(OPENING);
+            return;
+        }
         let flags = u8::from(self.is_full)
             | (u8::from(self.is_verified) << 1)
             | (DiskFault::encode(self.fault) << 2)
@@ -101,16 +124,20 @@ impl DriveStatus {
             return DriveStatus::missing();
         };
         let has_flag = |bit: u8| flags & (1 << bit) != 0;
+        let room_bytes = values.next().map(decode_room);
+        let repair_room_bytes = values.next().map(decode_room);
+        let is_opening = values.next().is_some_and(|flags| flags & OPENING != 0);
         DriveStatus {
-            is_full: has_flag(0),
+            is_opening,
+            is_full: has_flag(0) && !is_opening,
             is_verified: has_flag(1),
             fault: DiskFault::decode((flags >> 2) & 3),
-            is_slow: has_flag(4),
+            is_slow: has_flag(4) && !is_opening,
             has_repair_room: has_flag(5),
             is_unstable: has_flag(6),
             is_corrupting: has_flag(7),
-            room_bytes: values.next().map(decode_room),
-            repair_room_bytes: values.next().map(decode_room),
+            room_bytes: room_bytes.filter(|_| !is_opening),
+            repair_room_bytes: repair_room_bytes.filter(|_| !is_opening),
         }
     }
 }
@@ -164,6 +191,22 @@ mod tests {
         assert!(!got.fits(1));
         assert!(got.fits_repair(1 << 30));
         assert!(!got.fits_repair(2 << 30));
+    }
+
+    #[test]
+    fn an_opening_drive_has_no_fault_and_looks_full_to_a_peer_that_reads_three_entries() {
+        let opening = DriveStatus {
+            is_opening: true,
+            ..DriveStatus::default()
+        };
+        let mut report = Vec::new();
+        opening.append_to(&mut report, 1);
+        assert_eq!(DriveStatus::in_report(&report, 1), opening);
+
+        let old_view = DriveStatus::in_report(&report[..9], 1);
+        assert_eq!(old_view.fault, None);
+        assert!(old_view.is_avoided() && !old_view.is_verified);
+        assert!(!old_view.fits(1) && !old_view.fits_repair(1));
     }
 
     #[test]

@@ -188,6 +188,7 @@ pub(super) fn topologies() -> impl Strategy<Value = Topology> {
         Condition::Down,
         Condition::Faulty,
         Condition::Skipped,
+        Condition::Opening,
         Condition::Full,
         Condition::AlmostFull,
         Condition::Corrupting,

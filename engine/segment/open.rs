@@ -53,7 +53,7 @@ use super::read_range::{ReadRange, read};
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
 use super::state::StoreState;
 use super::{Class, Config, core_dir};
-use crate::error::{Corrupt, Error, Result};
+use crate::error::{Corrupt, Error, Result, busy};
 use crate::format::{ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, decode_entries};
 use crate::hash::crc32c;
 use crate::io::{self, File, SpaceReuse};
@@ -61,6 +61,9 @@ use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
 
 /// Bytes read at a time while scanning; several batches fit.
 const SCAN_BYTES: usize = 4 * MAX_BATCH_BYTES;
+
+/// Entries replayed at a time. The core serves requests in between.
+const ENTRIES_PER_STEP: usize = 64;
 
 /// The contents of a log segment.
 pub(super) struct LoadedSegment {
@@ -138,10 +141,20 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         missing_headers: Vec::new(),
         newest: 0,
     };
-    for id in take_ids(Role::Log) {
+    let logs = take_ids(Role::Log);
+    config.disk.note_logs_found(logs.len());
+    for id in logs {
+        // The path of a missing drive may lead to another drive's files by now.
+        if config.disk.missing_cause().is_some() {
+            return Err(Error::Busy(busy::DRIVE_MISSING));
+        }
         replay.replay_log(id).await?;
+        config.disk.note_log_replayed();
     }
-    replay.check_extents();
+    for table in 0..replay.state.index.tables() {
+        replay.check_extents(table);
+        io::yield_if_needed().await;
+    }
     let Replay {
         mut state,
         mut report,
@@ -153,7 +166,10 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     } = replay;
     // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
     let next_id = next_id.max(state.extents.newest_id() + 1);
-    state.extents.finish_recovery(report.damaged > 0);
+    for id in Vec::from_iter(state.extents.ids()) {
+        state.extents.finish_recovery(id, report.damaged > 0);
+        io::yield_if_needed().await;
+    }
     state.index.end_recovery();
     report.entries = state.index.len();
     let damaged = report.damaged;
@@ -309,9 +325,7 @@ impl Replay<'_> {
         for damage in &loaded.bad {
             self.report.add(damage.clone());
         }
-        for entry in &loaded.entries {
-            self.state.replay(entry, id);
-        }
+        self.replay_entries(id, &loaded.entries).await;
         if !loaded.entries.is_empty() {
             let key = (self.config.core, Class::Log, id);
             self.config.open_files.insert(key, file.clone());
@@ -343,6 +357,15 @@ impl Replay<'_> {
         }
         io::yield_if_needed().await;
         Ok(())
+    }
+
+    async fn replay_entries(&mut self, id: u32, entries: &[SegmentEntry]) {
+        for step in entries.chunks(ENTRIES_PER_STEP) {
+            for entry in step {
+                self.state.replay(entry, id);
+            }
+            io::yield_if_needed().await;
+        }
     }
 
     /// Identifies a log segment, and reports a damaged header. Returns `None` if the segment cannot be replayed.
@@ -377,8 +400,9 @@ impl Replay<'_> {
 
     /// Reports extents that lie outside their files. They stay in the index, so that a read fails with an error instead
     /// of "not found". Their segments are sealed, because a file that grew again would give their ranges to a second owner.
-    fn check_extents(&mut self) {
-        for (key, slot) in self.state.index.iter().filter(|(_, slot)| slot.in_extent) {
+    fn check_extents(&mut self, table: usize) {
+        let entries = self.state.index.entries_in(table);
+        for (key, slot) in entries.filter(|(_, slot)| slot.in_extent) {
             let offset = super::state::slot_offset(slot);
             let end = offset + u64::from(slot.length);
             if !self.state.extents.in_file(slot.segment, end) {

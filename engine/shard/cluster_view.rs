@@ -135,6 +135,7 @@ impl ClusterView {
         match status.fault {
             Some(DiskFault::Missing) => Condition::Down,
             Some(_) => Condition::Faulty,
+            None if status.is_opening => Condition::Opening,
             None if status.is_corrupting => Condition::Corrupting,
             None if status.is_full && status.has_repair_room => Condition::AlmostFull,
             None if status.is_full => Condition::Full,

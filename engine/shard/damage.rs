@@ -3,7 +3,7 @@
 
 use super::{Drive, ShardReader, ShardStore};
 use crate::drives::UnconfirmedShard;
-use crate::error::Error;
+use crate::error::{Error, busy};
 use crate::io::spawn;
 
 impl ShardStore {
@@ -27,7 +27,8 @@ impl ShardStore {
             Error::Io { .. } => {
                 tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard")
             }
-            // A peer that goes down is logged once.
+            // A drive that opens, and a peer that goes down, are logged once.
+            Error::Busy(busy::DRIVE_OPENING) => return,
             Error::Unreachable | Error::Closed => return,
             _ => {
                 tracing::warn!(%blob, drive = %drive.id(), %error, "cannot read a shard");

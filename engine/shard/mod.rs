@@ -38,6 +38,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use blob::ShardName;
 pub use blob::{BlobRef, ShardAddress, SmallBlob, SmallShard};
@@ -125,7 +126,7 @@ impl MeshServer {
     fn serve(&self, request: MeshRequest, replier: Replier<MeshResponse>) {
         match request {
             MeshRequest::Store(StoreId { slot, store }, request) => {
-                match &self.slots.state(slot).homes[store] {
+                match self.slots.state(slot).home(store) {
                     Some(home) => home.serve(request, replier),
                     None => replier.send(MeshResponse::Store(Err(request::DRIVE_MISSING))),
                 }
@@ -176,18 +177,36 @@ struct ShardStoreInner {
 pub struct ShardStore(Rc<ShardStoreInner>);
 
 impl ShardStore {
-    /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults.
+    /// Like [`ShardStore::open_within`], but waits until all drives are open.
     ///
     /// # Errors
-    /// The errors of [`Home::open`] for the data directory. Any other drive that fails is marked as missing.
+    /// The errors of [`ShardStore::open_within`].
     pub async fn open(
+        init: ShardStoreInit,
+        drives: Arc<NodeDrives>,
+        configure: impl Fn(Config) -> Config,
+    ) -> Result<ShardStore> {
+        ShardStore::open_within(Duration::MAX, init, drives, configure).await
+    }
+
+    /// Opens this core's stores on all drives, and starts its mesh endpoint. `configure` adjusts each store's defaults. The drives
+    /// that all cores have not opened within `limit` go on opening in the background.
+    ///
+    /// # Errors
+    /// The errors of [`NodeDrives::wait_until_open`].
+    pub async fn open_within(
+        limit: Duration,
         init: ShardStoreInit,
         drives: Arc<NodeDrives>,
         configure: impl Fn(Config) -> Config,
     ) -> Result<ShardStore> {
         let ShardStoreInit { mesh: init, memory } = init;
         crate::buf::limit_pool(memory.buffer_pool);
-        let slots = Rc::new(slots::Slots::open(drives.clone(), init.core(), configure).await?);
+        let slots = Rc::new(slots::Slots::new(drives.clone(), init.core()));
+        for slot in 0..drives.initial_slot_count() {
+            slots.open(slot, &configure);
+        }
+        drives.wait_until_open(limit).await?;
         let handler = Rc::<OnceCell<RequestHandler>>::default();
         let in_flight = InFlightWrites::default();
         let server = MeshServer {

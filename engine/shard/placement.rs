@@ -343,7 +343,8 @@ impl NewBlob<'_> {
             let is_writable = |drive| {
                 let status = self.cluster.drive_status(drive);
                 status.is_some_and(|status| {
-                    status.fault.is_none() && status.fits(shard_bytes) && allowed(drive, status)
+                    let works = status.fault.is_none() && !status.is_opening;
+                    works && status.fits(shard_bytes) && allowed(drive, status)
                 })
             };
             let (profile, drives) =

@@ -11,6 +11,7 @@ use crate::placement::group::BlobCount;
 use crate::segment::{Location, Sizes};
 
 pub(super) const DRIVE_MISSING: Error = Error::Busy(crate::error::busy::DRIVE_MISSING);
+pub(super) const DRIVE_OPENING: Error = Error::Busy(crate::error::busy::DRIVE_OPENING);
 
 /// An extent that is written, ready to be synced and published.
 #[derive(Debug)]
@@ -99,7 +100,7 @@ pub enum StoreReply {
 /// A request that each core gets about the drive in one slot. The response is a yes or no.
 #[derive(Clone, Copy, Debug)]
 pub enum SlotRequest {
-    /// Opens the drive's stores.
+    /// Begins to open the drive's stores.
     Open(Sizes),
     /// Asks whether no reader pins a shard of the drive.
     IsUnpinned,

@@ -1,7 +1,7 @@
-//! One core's stores of each drive: opens and closes them at the start, and when another core asks.
+//! One core's stores of each drive: opens them in the background, and closes them when another core asks.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::pin::Pin;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::request::{MeshResponse, SlotRequest};
 use super::{Home, deadline};
 use crate::drives::{DiskFault, NodeDrives};
-use crate::error::{Error, Result};
+use crate::error::Error;
 use crate::io::{JoinHandle, Semaphore, spawn};
 use crate::limits::WRITES_PER_DRIVE;
 use crate::segment::{Config, Files};
@@ -17,16 +17,28 @@ use crate::transport::mesh::Replier;
 
 /// One core's state of one drive.
 pub(super) struct DriveResources {
-    /// By store; `None` for the stores of other cores, and of a missing drive.
-    pub(super) homes: Vec<Option<Home>>,
+    /// By store. It stays empty for the stores of other cores, and for those that cannot be opened.
+    homes: Vec<OnceCell<Home>>,
     pub(super) files: Rc<Files>,
     /// Whether a read has timed out.
     pub(super) read_timed_out: Cell<bool>,
     /// Bounds the writes of extents in flight.
     pub(super) write_slots: Semaphore,
-    /// The tasks that were still opening a store when the drive hung. They may change its directory at any time.
-    abandoned: RefCell<Vec<JoinHandle<Result<Home>>>>,
+    /// The tasks that open the stores. Until they end, they may change the drive's directories.
+    openings: RefCell<Vec<JoinHandle<()>>>,
     stage: Cell<Stage>,
+}
+
+impl DriveResources {
+    /// Returns a store, if this core has opened it.
+    pub(super) fn home(&self, store: usize) -> Option<&Home> {
+        self.homes[store].get()
+    }
+
+    /// Returns the stores that this core has opened.
+    pub(super) fn homes(&self) -> impl Iterator<Item = &Home> {
+        self.homes.iter().filter_map(OnceCell::get)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,97 +55,75 @@ pub(super) struct Slots {
     states: Box<[OnceCell<Box<DriveResources>>]>,
 }
 
-/// The tasks that open one core's stores of a drive, by store.
-type Opening = Vec<Option<JoinHandle<Result<Home>>>>;
-
 impl Slots {
-    /// Opens the stores of `core` on the drives that the node starts with, concurrently. A drive that fails or hangs is marked as
-    /// missing.
-    ///
-    /// # Errors
-    /// The errors of [`Home::open`], for the data directory only.
-    pub(super) async fn open(
-        drives: Arc<NodeDrives>,
-        core: usize,
-        configure: impl Fn(Config) -> Config,
-    ) -> Result<Slots> {
-        let slot_count = drives.slot_count();
-        let initial_slots = drives.initial_slot_count();
-        let slots = Slots {
+    pub(super) fn new(drives: Arc<NodeDrives>, core: usize) -> Slots {
+        Slots {
+            states: (0..drives.slot_count()).map(|_| OnceCell::new()).collect(),
             drives,
             core,
-            states: (0..slot_count).map(|_| OnceCell::new()).collect(),
-        };
-        let openings: Vec<Opening> = (0..initial_slots)
-            .map(|slot| slots.begin_opening(slot, &configure))
-            .collect();
-        for (slot, opening) in openings.into_iter().enumerate() {
-            slots.finish_opening(slot, opening).await?;
         }
-        Ok(slots)
     }
 
-    /// Returns the state of a drive that all cores have opened.
+    /// Returns the state of the drive in a slot.
     pub(super) fn state(&self, slot: usize) -> &DriveResources {
-        self.states[slot]
-            .get()
-            .unwrap_or_else(|| unreachable!("the drive in slot {slot} is not open"))
+        self.states[slot].get_or_init(|| {
+            let drive = self.drives.in_slot(slot);
+            Box::new(DriveResources {
+                homes: (0..drive.stores).map(|_| OnceCell::new()).collect(),
+                files: Rc::new(Files::sharing(drive.disk.path(), drive.open_files.clone())),
+                read_timed_out: Cell::new(false),
+                write_slots: Semaphore::new(WRITES_PER_DRIVE),
+                openings: RefCell::default(),
+                stage: Cell::new(Stage::Open),
+            })
+        })
     }
 
-    fn begin_opening(&self, slot: usize, configure: impl Fn(Config) -> Config) -> Opening {
+    /// Begins to open this core's stores of a drive, concurrently.
+    pub(super) fn open(self: &Rc<Self>, slot: usize, configure: impl Fn(Config) -> Config) {
         let drive = self.drives.in_slot(slot);
-        let mut opening = Opening::new();
         for store in 0..drive.stores {
             if self.drives.core_of(drive, store) == self.core && !drive.is_gone() {
                 let config = configure(Config {
                     open_files: drive.open_files.clone(),
                     ..Config::new(&drive.disk, store)
                 });
-                opening.push(Some(spawn(Home::open(config))));
-            } else {
-                opening.push(None);
+                let task = spawn(self.clone().open_store(slot, config));
+                self.state(slot).openings.borrow_mut().push(task);
             }
         }
-        opening
     }
 
-    async fn finish_opening(&self, slot: usize, opening: Opening) -> Result<()> {
+    /// Opens one store. A drive that fails or hangs is marked as missing, unless it is the data directory.
+    async fn open_store(self: Rc<Self>, slot: usize, config: Config) {
         let drive = self.drives.in_slot(slot);
         let disk = &drive.disk;
         let is_system = Arc::ptr_eq(disk, &self.drives.system);
-        let mut homes = Vec::new();
-        let mut abandoned = Vec::new();
-        for task in opening {
-            let Some(mut task) = task else {
-                homes.push(None);
-                continue;
-            };
-            let is_hung = || !is_system && disk.fault() == Some(DiskFault::Hung);
-            let opened = deadline::wait(Pin::new(&mut task), Duration::MAX, is_hung).await;
-            if opened.is_none() {
-                abandoned.push(task);
+        let give_up = |error: Error| {
+            if is_system {
+                self.drives.system_error.get_or_init(|| error);
+            } else {
+                disk.set_missing(format!("cannot open its segments: {error}"));
             }
-            match opened.flatten().unwrap_or(Err(Error::DiskStalled)) {
-                Ok(home) => homes.push(Some(home)),
-                Err(error) if is_system => return Err(error),
-                Err(error) => {
-                    disk.set_missing(format!("cannot open its segments: {error}"));
-                    homes.push(None);
-                }
-            }
-        }
-        let files = Rc::new(Files::sharing(disk.path(), drive.open_files.clone()));
-        let write_slots = Semaphore::new(WRITES_PER_DRIVE);
-        let state = DriveResources {
-            homes,
-            files,
-            read_timed_out: Cell::new(false),
-            write_slots,
-            abandoned: RefCell::new(abandoned),
-            stage: Cell::new(Stage::Open),
         };
-        self.states[slot].get_or_init(|| Box::new(state));
-        Ok(())
+        let store = config.core;
+        let mut opening = pin!(Home::open(config));
+        let is_hung = || !is_system && disk.fault() == Some(DiskFault::Hung);
+        let opened = match deadline::wait(opening.as_mut(), Duration::MAX, is_hung).await {
+            Some(opened) => opened,
+            None => {
+                give_up(Error::DiskStalled);
+                // The drive cannot be closed before this store has stopped using it.
+                opening.await
+            }
+        };
+        match opened {
+            Ok(home) => {
+                self.state(slot).homes[store].get_or_init(|| home);
+                drive.note_store_opened();
+            }
+            Err(error) => give_up(error),
+        }
     }
 
     /// Executes a request of any core.
@@ -145,15 +135,11 @@ impl Slots {
     ) {
         match request {
             SlotRequest::Open(sizes) => {
-                let slots = self.clone();
-                spawn(async move {
-                    let opening = slots.begin_opening(slot, |config| Config { sizes, ..config });
-                    let opened = slots.finish_opening(slot, opening).await;
-                    replier.send(MeshResponse::Slot(opened.is_ok()));
-                });
+                self.open(slot, |config| Config { sizes, ..config });
+                replier.send(MeshResponse::Slot(true));
             }
             SlotRequest::IsUnpinned => {
-                let mut homes = self.state(slot).homes.iter().flatten();
+                let mut homes = self.state(slot).homes();
                 replier.send(MeshResponse::Slot(homes.all(Home::is_unpinned)));
             }
             SlotRequest::Close => {
@@ -172,13 +158,11 @@ impl Slots {
         state.files.close();
         // Wait for the writes in flight. A writer that gets a slot later finds the drive gone.
         drop(state.write_slots.acquire(WRITES_PER_DRIVE).await);
-        for home in state.homes.iter().flatten() {
-            home.release().await;
+        for task in state.openings.take() {
+            task.await;
         }
-        for task in state.abandoned.take() {
-            if let Some(Ok(home)) = task.await {
-                home.release().await;
-            }
+        for home in state.homes() {
+            home.release().await;
         }
         // A store that was still opening, and then failed, has left its files in the table.
         state.files.close();

@@ -266,6 +266,7 @@ pub const RARE: &[&str] = &[
     "client-of-a-deferred-reply-left",
     "a-core-is-behind",
     "first-bucket-tried-again",
+    "started-before-a-drive-is-open",
     // A member has to propose while it is so far behind that it receives a snapshot.
     "outcome-lost",
     // A write has to fall between a scan of the lifecycle job and its command.

@@ -27,6 +27,8 @@ pub enum Condition {
     /// The drive works, but the links to its node keep failing. Its shards do not count as
     /// available, and reads and writes use it only as a last resort.
     Skipped,
+    /// The drive is loading its index. Its shards are not available yet, but need no repair.
+    Opening,
     /// The drive works, but has no room for more shards.
     Full,
     /// The drive works, but has room only for the shards of repairs and drains.
@@ -43,7 +45,7 @@ impl Condition {
     pub fn is_available(self) -> bool {
         !matches!(
             self,
-            Condition::Down | Condition::Faulty | Condition::Skipped
+            Condition::Down | Condition::Faulty | Condition::Skipped | Condition::Opening
         )
     }
 }
@@ -198,6 +200,11 @@ impl Topology {
         self.condition(drive).is_available()
     }
 
+    /// Whether a drive is loading its index.
+    pub fn is_opening(&self, drive: DriveId) -> bool {
+        self.condition(drive) == Condition::Opening
+    }
+
     /// Whether a drive's shards count as available, and the drive has confirmed that it has them.
     pub fn is_verified(&self, drive: DriveId) -> bool {
         self.is_available(drive) && !self.unverified.contains(&drive)
@@ -215,7 +222,8 @@ impl Topology {
             .filter_map(|drive| self.layout.position(*drive))
             .collect();
         let has_shard_down = group.drives.iter().enumerate().any(|(shard, drive)| {
-            planner.role(shard) == Some(Role::Active) && !self.is_available(*drive)
+            let is_down = !self.is_available(*drive) && !self.is_opening(*drive);
+            planner.role(shard) == Some(Role::Active) && is_down
         });
         if !has_shard_down {
             return false;
@@ -288,6 +296,15 @@ impl<'a> Planner<'a> {
     }
 
     fn next(&self) -> Option<(Reason, Action)> {
+        let shards = || 0..self.group.drives.len();
+        let is_lost = |shard: &usize| {
+            self.group.is_damaged(*shard) || self.role(*shard).is_none_or(|role| role == Role::Out)
+        };
+        // Any step would have to rebuild what it can copy in a few minutes. Only a loss cannot wait.
+        let is_opening = |shard| self.topology.is_opening(self.group.drives[shard]);
+        if shards().any(is_opening) && !shards().any(|shard| is_lost(&shard)) {
+            return None;
+        }
         let reencode = reencode_reason(&self.topology.layout, self.group)
             .and_then(|reason| Some((reason, self.reencode(reason)?)));
         if reencode
@@ -296,10 +313,6 @@ impl<'a> Planner<'a> {
         {
             return reencode;
         }
-        let shards = || 0..self.group.drives.len();
-        let is_lost = |shard: &usize| {
-            self.group.is_damaged(*shard) || self.role(*shard).is_none_or(|role| role == Role::Out)
-        };
         if let Some(action) = shards()
             .filter(is_lost)
             .find_map(|shard| self.relocate(shard))
@@ -346,7 +359,12 @@ impl<'a> Planner<'a> {
 
     /// Whether some blocks of a shard may be readable.
     fn is_source(&self, shard: usize) -> bool {
-        self.topology.condition(self.group.drives[shard]) != Condition::Down
+        self.is_readable(self.group.drives[shard])
+    }
+
+    fn is_readable(&self, drive: DriveId) -> bool {
+        let condition = self.topology.condition(drive);
+        !matches!(condition, Condition::Down | Condition::Opening)
     }
 
     fn accepts_shards(&self, position: usize) -> bool {
@@ -376,9 +394,7 @@ impl<'a> Planner<'a> {
             .filter(|shard| self.is_source(*shard))
             .count();
         // A damaged shard helps only where the others have good blocks, so it needs at least one spare.
-        let intact_margin = self
-            .group
-            .margin(|drive| self.topology.condition(drive) != Condition::Down);
+        let intact_margin = self.group.margin(|drive| self.is_readable(drive));
         let needed_sources = usize::from(self.group.profile.k) + usize::from(intact_margin < 0);
         let profile = self.topology.layout.wanted_profile(self.group);
         // A provisional blob may have been written to avoid a full drive, so it must not use that

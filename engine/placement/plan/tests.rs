@@ -246,6 +246,21 @@ fn a_shard_on_a_node_that_is_down_waits_until_the_node_is_out() {
 }
 
 #[test]
+fn only_a_lost_shard_is_rebuilt_while_a_drive_of_its_group_opens() {
+    let pair = group(1, 1, &[1, 2]);
+    let draining = healthy(with_role(nodes(&[1, 1, 1]), 2, Role::Draining));
+    assert!(draining.plan(&pair).is_some());
+    assert_eq!(draining.with(2, Condition::Opening).plan(&pair), None);
+
+    let damaged = Group {
+        damaged: 1,
+        ..group(1, 2, &[1, 2, 3])
+    };
+    let opening = healthy(nodes(&[1, 1, 1])).with(2, Condition::Opening);
+    assert_eq!(reason(&opening, &damaged), Some(Reason::Repair));
+}
+
+#[test]
 fn a_damaged_shard_is_rebuilt_in_place_if_no_other_drive_is_free() {
     let topology = healthy(nodes(&[1; 3]));
     let group = Group {

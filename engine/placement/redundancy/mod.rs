@@ -211,12 +211,13 @@ impl Topology {
                 .is_some_and(|step| step.reason <= Reason::Spread)
     }
 
-    /// Returns the state of a group if it is degraded or worse.
+    /// Returns the state of a group if it is degraded or worse. A shard on a drive that is opening cannot be read, but does not make
+    /// the group degraded: like one on an unverified drive, it only adds nothing to the tolerance.
     pub fn availability(&self, group: &Group) -> Option<State> {
-        let margin = group.margin(|drive| self.is_available(drive));
+        let margin = group.margin(|drive| self.is_available(drive) || self.is_opening(drive));
         if group.margin(|drive| self.layout.position(drive).is_some()) < 0 {
             Some(State::Lost)
-        } else if margin < 0 {
+        } else if group.margin(|drive| self.is_available(drive)) < 0 {
             Some(State::Unavailable)
         } else if margin < group.profile.m.into()
             || reencode_reason(&self.layout, group) == Some(Reason::Repair)

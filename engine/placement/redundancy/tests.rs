@@ -129,6 +129,19 @@ fn the_table_of_states() {
 
 /// Regression: with one of three nodes down, `status` promised a rebuild after the out delay.
 #[test]
+fn a_drive_that_opens_lowers_the_tolerance_but_degrades_nothing() {
+    let group = group(2, 1, &[1, 2, 3]);
+    let one = healthy(nodes(&[1, 1, 1, 1])).with(1, Condition::Opening);
+    let assessment = assess(&one, &group);
+    assert_eq!(assessment.state, State::Healthy);
+    assert_eq!(assessment.tolerance, Tolerance::default());
+    assert!(assessment.work.is_none() && !assessment.awaits_out_delay);
+
+    let two = one.with(2, Condition::Opening);
+    assert_eq!(assess(&two, &group).state, State::Unavailable);
+}
+
+#[test]
 fn a_rebuild_is_awaited_only_if_a_drive_can_take_the_shard() {
     let awaits = |counts: &[u16]| {
         assess(

@@ -492,34 +492,35 @@ impl Extents {
         }
     }
 
-    /// Ends recovery. Unclaimed ranges become free and count as sparse, unless their file is known to have no holes.
-    /// If `damaged`, publish records may have been missed, so all free space is withheld.
-    pub(super) fn finish_recovery(&mut self, damaged: bool) {
-        for (&id, segment) in &mut self.segments {
-            segment.withheld = damaged;
-            let space = if segment.is_usable() {
-                &mut self.usable
-            } else {
-                &mut self.unusable
-            };
-            let free = if self.avoids_holes && !segment.sealed {
-                &mut space.backed
-            } else {
-                &mut space.sparse
-            };
-            let mut gap_start = 0;
-            for (offset, taken) in &segment.taken {
-                if *offset > gap_start {
-                    free.add(
-                        id,
-                        gap_start,
-                        (*offset).min(segment.file_bytes).saturating_sub(gap_start),
-                    );
-                }
-                gap_start = gap_start.max(offset + taken.length);
+    /// Ends the recovery of a segment. Unclaimed ranges become free and count as sparse, unless their file is known to have no
+    /// holes. If `damaged`, publish records may have been missed, so all free space is withheld.
+    pub(super) fn finish_recovery(&mut self, id: u32, damaged: bool) {
+        let Some(segment) = self.segments.get_mut(&id) else {
+            return;
+        };
+        segment.withheld = damaged;
+        let space = if segment.is_usable() {
+            &mut self.usable
+        } else {
+            &mut self.unusable
+        };
+        let free = if self.avoids_holes && !segment.sealed {
+            &mut space.backed
+        } else {
+            &mut space.sparse
+        };
+        let mut gap_start = 0;
+        for (offset, taken) in &segment.taken {
+            if *offset > gap_start {
+                free.add(
+                    id,
+                    gap_start,
+                    (*offset).min(segment.file_bytes).saturating_sub(gap_start),
+                );
             }
-            free.add(id, gap_start, segment.file_bytes.saturating_sub(gap_start));
+            gap_start = gap_start.max(offset + taken.length);
         }
+        free.add(id, gap_start, segment.file_bytes.saturating_sub(gap_start));
     }
 
     pub(super) fn withholds_space(&self) -> bool {

@@ -20,13 +20,19 @@ fn grown(pages: u64) -> Extents {
     extents
 }
 
+fn finish_recovery(extents: &mut Extents) {
+    for id in Vec::from_iter(extents.ids()) {
+        extents.finish_recovery(id, false);
+    }
+}
+
 #[test]
 fn without_holes_free_space_stays_backed_and_only_whole_steps_are_cut_off() {
     let mut extents = Extents::default();
     extents.add_segment(1, 16 * PAGE);
     extents.avoid_holes();
     extents.replay(1, 5 * PAGE, PAGE, key(1), 9);
-    extents.finish_recovery(false);
+    finish_recovery(&mut extents);
     assert!(extents.take_for_punching(0, true).is_empty());
     assert!(extents.take_tails(12 * PAGE, 4 * PAGE).is_empty());
     let tails = extents.take_tails(0, 4 * PAGE);
@@ -97,7 +103,7 @@ fn after_recovery_every_unclaimed_range_is_free_and_sparse() {
         "overlapped by a later extent"
     );
     assert_eq!(extents.replay_delete(1, 2 * PAGE), Some(5));
-    extents.finish_recovery(false);
+    finish_recovery(&mut extents);
     assert_eq!(extents.totals().segments, 1);
     assert_eq!(extents.totals().taken_bytes, PAGE);
     assert_eq!(extents.totals().free_bytes, 9 * PAGE);
@@ -150,7 +156,7 @@ fn a_sealed_segment_takes_no_reservations_and_its_free_space_is_punched_out() {
 fn a_missing_file_offers_no_space() {
     let mut extents = Extents::default();
     extents.replay(9, 2 * PAGE, PAGE, key(1), 5);
-    extents.finish_recovery(false);
+    finish_recovery(&mut extents);
     assert_eq!(extents.reserve(PAGE), None);
     assert_eq!(extents.take_sparse(PAGE, PAGE), None);
     assert_eq!(extents.growable(PAGE, 1 << 30), None);

@@ -438,9 +438,14 @@ impl Index {
 
     /// Returns all entries, in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = (Key, IndexSlot)> + '_ {
-        self.tables
+        (0..self.tables()).flat_map(|table| self.entries_in(table))
+    }
+
+    /// Returns the entries in table number `table` (of [`Index::tables`]).
+    pub fn entries_in(&self, table: usize) -> impl Iterator<Item = (Key, IndexSlot)> + '_ {
+        self.tables[table]
+            .slots
             .iter()
-            .flat_map(|table| &table.slots)
             .filter(|entry| entry.used())
             .map(|entry| (entry.key(), entry.slot()))
     }

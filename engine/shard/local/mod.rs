@@ -13,7 +13,8 @@ pub(super) use pins::LocalPins;
 
 use super::deadline;
 use super::request::{
-    DRIVE_MISSING, MeshRequest, MeshResponse, StoreId, StoreReply, StoreRequest, WrittenExtent,
+    DRIVE_MISSING, DRIVE_OPENING, MeshRequest, MeshResponse, StoreId, StoreReply, StoreRequest,
+    WrittenExtent,
 };
 use super::slots::DriveResources;
 use super::{Hold, Home, Lane, LocatedShard, ReservedSpace, ShardStore, SmallShard};
@@ -63,16 +64,17 @@ impl ShardStore {
         })
     }
 
-    /// The stores that this core owns.
+    /// The stores that this core owns and has opened.
     pub fn homes(&self) -> impl Iterator<Item = &Home> {
         self.0
             .drives
             .current_slots()
-            .flat_map(|slot| self.0.slots.state(slot).homes.iter().flatten())
+            .flat_map(|slot| self.0.slots.state(slot).homes())
     }
 
     /// Closes this core's stores. Durable data is kept, and further operations are refused. It does
-    /// not wait for a hung drive. Returns whether all stores were closed.
+    /// not wait for a hung drive, nor for a store that is opening, which is safe to interrupt. Returns
+    /// whether all open stores were closed.
     pub async fn close(&self) -> bool {
         let mut all_closed = true;
         for home in self.homes() {
@@ -124,9 +126,9 @@ impl LocalDrive {
         self.node_drives().core_of(drive, drive.store_of(partition))
     }
 
-    /// A partition's store, if this core owns it.
+    /// A partition's store, if this core owns it and has opened it.
     pub fn home(&self, partition: Partition) -> Option<&Home> {
-        self.state().homes[self.shared().store_of(partition)].as_ref()
+        self.state().home(self.shared().store_of(partition))
     }
 
     /// Returns this core's share of half the free space, in bytes. Reserving more counts as disk pressure.
@@ -167,7 +169,7 @@ impl LocalDrive {
     /// Locates a shard.
     ///
     /// # Errors
-    /// [`Error::NotFound`] if none of it is stored; [`Error::Busy`] if the drive is missing.
+    /// [`Error::NotFound`] if none of it is stored; [`Error::Busy`] if the drive is missing or opening.
     pub async fn locate(
         &self,
         partition: Partition,
@@ -327,14 +329,14 @@ impl LocalDrive {
 
     /// Runs the trials that the drive's monitor asks for, until the drive is missing. Call it on one core.
     pub async fn run_trials(self) {
-        while self.check_present().is_ok() {
+        while !self.shared().is_gone() {
             sleep(TRIAL_CHECK_INTERVAL).await;
             if !self.disk().begin_trial() {
                 continue;
             }
             let mut result = self.try_writes().await;
-            // An overloaded core says nothing about the drive.
-            while matches!(result, Err(Error::Busy(_))) && self.check_present().is_ok() {
+            // A refusal by an overloaded core, or by a drive that is opening, is no result.
+            while matches!(result, Err(Error::Busy(_))) && !self.shared().is_gone() {
                 sleep(TRIAL_CHECK_INTERVAL).await;
                 result = self.try_writes().await;
             }
@@ -373,7 +375,11 @@ impl LocalDrive {
     }
 
     pub(super) fn check_present(&self) -> Result<()> {
-        if self.shared().is_gone() {
+        let drive = self.shared();
+        // In this order, a drive that fails to open in between is not taken for an open one.
+        if drive.is_opening() {
+            Err(DRIVE_OPENING)
+        } else if drive.is_gone() {
             Err(DRIVE_MISSING)
         } else {
             Ok(())
@@ -406,7 +412,7 @@ impl LocalDrive {
 
 /// The waits for the drive's disk.
 impl LocalDrive {
-    /// Refuses work for a missing drive, or work that would only queue up behind a hung drive.
+    /// Refuses work for a missing or opening drive, and work that would only queue up behind a hung drive.
     pub(super) fn check_disk(&self) -> Result<()> {
         if self.disk().is_hung() {
             Err(Error::DiskStalled)

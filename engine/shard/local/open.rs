@@ -6,17 +6,17 @@
 use std::sync::Arc;
 
 use super::LocalDrive;
-use crate::drives::{DriveConfig, NO_FREE_SLOT};
+use crate::drives::{DriveConfig, NO_FREE_SLOT, OPENING_POLL_INTERVAL};
 use crate::error::{Error, Result};
-use crate::io::spawn;
+use crate::io::{sleep, spawn};
 use crate::segment::Sizes;
 use crate::shard::request::{MeshRequest, MeshResponse, SlotRequest};
 use crate::shard::{Lane, ShardStore};
 
 impl ShardStore {
-    /// Opens a drive on all cores, and starts using it. If it was open before, its old handle must
-    /// be closed first. A drive whose stores cannot be opened is marked as missing. Call it on the
-    /// core that runs the monitors.
+    /// Begins to open a drive on all cores, as they do with the drives of their start. If it was
+    /// open before, its old handle must be closed first. A drive whose stores cannot be opened is
+    /// marked as missing. Call it on the core that runs the monitors.
     ///
     /// # Errors
     /// [`Error::Busy`] if the node has opened too many drives since its start, or is overloaded; [`Error::Closed`] if it is stopping.
@@ -41,8 +41,15 @@ impl ShardStore {
 }
 
 impl LocalDrive {
-    /// Opens the drive's stores on one core. An overloaded core is asked again, because the slot
-    /// must be open on all cores before it gets any other request.
+    /// Waits until the drive is open or missing.
+    pub async fn wait_until_open(&self) {
+        while self.shared().is_opening() {
+            sleep(OPENING_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Makes one core open its stores. An overloaded core is asked again, or the drive would never
+    /// be open.
     async fn open_on(self, core: usize, sizes: Sizes) -> Result<bool> {
         loop {
             match self.ask_core(core, SlotRequest::Open(sizes)).await {

@@ -145,6 +145,34 @@ fn the_shards_on_all_drives_are_found_with_any_number_of_cores() {
 }
 
 #[test]
+fn a_drive_that_is_opening_refuses_operations_and_has_no_fault() {
+    let directory = directory();
+    on_node(drives_in(directory.path(), 3, 2, 1), 1, write_all);
+    let drives = drives_in(directory.path(), 3, 2, 1);
+    let test = async {
+        let init = mesh_inits(1).pop().expect("one");
+        let opened = ShardStore::open_within(Duration::ZERO, init, drives.clone(), |config| config);
+        let shards = opened.await.expect("started");
+        let drive = shards.first_drive();
+        let status = drives.status(drive.shared());
+        assert!(status.is_opening && !status.is_verified && status.fault.is_none());
+
+        let blob = blobs().next().expect("a blob");
+        let located = drive.locate(blob.partition, blob.data_id, 0, Hold::All);
+        assert_eq!(located.await.err(), Some(DRIVE_OPENING));
+        let shard = (blob.partition, blob.data_id);
+        assert_eq!(drive.mark([shard]).await, Err(DRIVE_OPENING));
+        assert_eq!(drive.reserve(0, 4096).await.err(), Some(DRIVE_OPENING));
+
+        drives.wait_until_open(Duration::MAX).await.expect("open");
+        assert_eq!(drive.disk().opened_percent(), 100);
+        read_all(&shards).await;
+        assert!(shards.close().await);
+    };
+    io::block_on(test).expect("executor");
+}
+
+#[test]
 fn a_drive_that_is_missing_or_cannot_be_opened_is_skipped_and_left_alone() {
     let directory = directory();
     on_node(drives_in(directory.path(), 3, 2, 1), 1, write_all);

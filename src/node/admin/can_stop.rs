@@ -80,6 +80,8 @@ async fn data_objection(
             Remedy::WorkingLink
         } else if topology.conditions.contains(&Condition::Corrupting) {
             Remedy::NewDrive
+        } else if topology.conditions.contains(&Condition::Opening) {
+            Remedy::OpenDrives
         } else {
             Remedy::Repair
         };

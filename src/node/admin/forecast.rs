@@ -74,6 +74,7 @@ pub enum Remedy {
     Readmission,
     WorkingLink,
     NewDrive,
+    OpenDrives,
     Repair,
 }
 
@@ -241,6 +242,7 @@ impl fmt::Display for Remedy {
             }
             Remedy::WorkingLink => "fix the failing link first",
             Remedy::NewDrive => "replace the drive that keeps corrupting shards first",
+            Remedy::OpenDrives => "wait for the drives to open",
             Remedy::Repair => "wait for repair to finish",
         })
     }

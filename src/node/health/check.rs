@@ -73,6 +73,8 @@ pub enum CheckKind {
     SuspectShards,
     /// A drive is missing, hung or failing.
     DriveFault,
+    /// A drive is still loading its index.
+    DriveOpening,
     /// A drive keeps corrupting shards.
     DriveCorrupting,
     /// A drive has not checked its contents yet.
@@ -181,6 +183,7 @@ impl CheckKind {
             | Self::LinkFaulty
             | Self::SuspectShards
             | Self::DriveFault
+            | Self::DriveOpening
             | Self::DriveCorrupting
             | Self::DriveUnverified
             | Self::DriveOut

@@ -23,7 +23,7 @@ pub enum Stage {
     Starting,
     /// The cores are opening their segments.
     OpeningSegments,
-    /// The segments are open, and the node is joining the Raft group.
+    /// The node is joining the Raft group. Large drives may still be opening.
     OpeningMetadata,
     /// All cores serve.
     Serving,

@@ -162,6 +162,7 @@ impl DriveKeeper {
             })
             .await?;
             let drive = keeper.open(found_drive).await?;
+            drive.wait_until_open().await;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
                 format!(
@@ -179,7 +180,7 @@ impl DriveKeeper {
         task.await.ok_or("the node is stopping")?
     }
 
-    /// Opens a drive on all cores. The caller holds `changing`.
+    /// Begins to open a drive on all cores. The caller holds `changing`.
     async fn open(
         &self,
         FoundDrive { config, records }: FoundDrive,
@@ -200,7 +201,7 @@ impl DriveKeeper {
         if !records.is_empty() {
             self.state.unreported.replace(Some(records));
         }
-        tracing::info!(drive = %drive.id(), path = %drive.disk().path().display(), "opened a drive");
+        spawn(log_opening(drive.clone()));
         Ok(drive)
     }
 
@@ -375,6 +376,14 @@ impl DriveKeeper {
         engine::reach!("drive-taken-back");
         self.open(found_drive).await?;
         Ok(())
+    }
+}
+
+/// Logs the end of a drive's opening. A failure is logged where it happens.
+pub(crate) async fn log_opening(drive: LocalDrive) {
+    drive.wait_until_open().await;
+    if !drive.shared().is_gone() {
+        tracing::info!(drive = %drive.id(), path = %drive.disk().path().display(), "opened a drive");
     }
 }
 

@@ -48,7 +48,7 @@ struct DriveInventory {
 
 impl DriveInventory {
     fn is_working(&self) -> bool {
-        self.drive.disk().fault().is_none() && !self.drive.shared().is_gone()
+        self.drive.shared().is_working()
     }
 
     /// Ends a pass: deletes the orphans, and releases the space that was withheld.

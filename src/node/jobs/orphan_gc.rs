@@ -147,7 +147,8 @@ impl Job for OrphanGc {
         context.metadata.wait_for_cores().await?;
         context.metadata.permit_deletes().await?;
         for (id, shards) in orphans {
-            let Some(drive) = context.shards.drive(id) else {
+            let drive = context.shards.drive(id);
+            let Some(drive) = drive.filter(|drive| !drive.shared().is_opening()) else {
                 continue;
             };
             if let Err(error) = drive.delete_orphans(shards.iter().copied()).await {

@@ -19,7 +19,9 @@ pub fn start(context: &Context) {
 /// Deletes this node's shards of the blobs. Returns their ids, or none if the batch must be retried.
 async fn reclaim(store: ShardStore, blobs: Vec<ReleasedBlob>) -> Vec<Bytes16> {
     let mut tasks = Vec::new();
-    for drive in store.drives().filter(|drive| !drive.shared().is_gone()) {
+    // The inventory that follows each opening deletes the shards of the drives that are not open now.
+    let is_open = |drive: &LocalDrive| !drive.shared().is_opening() && !drive.shared().is_gone();
+    for drive in store.drives().filter(is_open) {
         let shards = blobs
             .iter()
             .filter(|blob| blob.drives().any(|holder| holder == drive.id()))

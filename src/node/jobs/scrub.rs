@@ -186,8 +186,11 @@ impl Scrub {
         record.drive_cursors = cursors;
     }
 
-    /// Whether the pass should wait for a drive, because its fault is recent and may soon end.
+    /// Whether the pass should wait for a drive, because it is opening, or its fault is recent and may soon end.
     fn should_wait(&mut self, drive: &LocalDrive) -> bool {
+        if drive.shared().is_opening() {
+            return true;
+        }
         if matches!(drive.disk().fault(), None | Some(DiskFault::Missing)) {
             self.faulty_since.remove(&drive.id());
             return false;

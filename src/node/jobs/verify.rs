@@ -214,8 +214,8 @@ impl Job for Verify {
             return Ok(Next::Idle);
         }
         let _busy = progress.busy();
-        // A faulty drive cannot tell which of its shards are damaged, so its suspects wait until it works.
-        for drive in drives.all().filter(|drive| drive.disk.fault().is_none()) {
+        // A faulty or opening drive cannot tell which of its shards are damaged, so its suspects wait until it works.
+        for drive in drives.all().filter(|drive| drive.is_working()) {
             let mut shards = drives.suspects.next(
                 drive.id,
                 self.last_tried.get(&drive.id).copied(),

@@ -30,7 +30,7 @@ use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
 use crate::jobs::Context;
 use crate::jobs::access_keys::Roots;
-use crate::jobs::drives::DriveKeeper;
+use crate::jobs::drives::{DriveKeeper, log_opening};
 use crate::jobs::survey::RedundancyCalculator;
 use crate::latch::Latch;
 use crate::limits::REPORT_INTERVAL;
@@ -38,6 +38,8 @@ use crate::startup::{Launch, NodeContext, Plan, jobs};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a start waits for the drives. Most open sooner, and then no request finds one that is not open yet.
+const OPENING_WAIT: Duration = Duration::from_secs(5);
 /// Interval between checks of whether the other cores are done.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay between attempts to commit the initial state.
@@ -151,26 +153,40 @@ pub async fn run(core: usize, shared: Arc<NodeContext>) {
     close(&shared, &shards, group).await;
 }
 
-/// Opens a core's segments on every drive. Core 0 also starts to watch the drives.
-async fn open_shard_store(core: usize, shared: &NodeContext, init: ShardStoreInit) -> ShardStore {
+/// Opens a core's segments on every drive, and leaves those that take long to the background. Core 0 also starts to watch the drives.
+async fn open_shard_store(
+    core: usize,
+    shared: &Arc<NodeContext>,
+    init: ShardStoreInit,
+) -> ShardStore {
     if core == 0 {
         shared.drives.start_monitors();
     }
     let sizes = shared.plan.sizing.segments;
-    let opened = ShardStore::open(init, shared.drives.clone(), |config| Config {
-        sizes,
-        ..config
-    });
-    let shards = match opened.await {
-        Ok(shards) => shards,
-        Err(error) => fatal::exit(&Error::refused(format!(
-            "cannot open the segments: {error}"
-        ))),
-    };
+    let configure = |config| Config { sizes, ..config };
+    let opened = ShardStore::open_within(OPENING_WAIT, init, shared.drives.clone(), configure);
+    let shards = opened.await.unwrap_or_else(|error| exit_unopened(&error));
     if core == 0 {
         for drive in shards.drives() {
+            if drive.shared().is_opening() {
+                engine::reach!("started-before-a-drive-is-open");
+                let path = drive.disk().path().display();
+                tracing::info!(drive = %drive.id(), %path, "the node starts while this drive is still opening");
+                spawn(log_opening(drive.clone()));
+            }
             spawn(drive.run_trials());
         }
+        let health = &shared.plan.telemetry.health;
+        health.set_stage(Stage::OpeningMetadata);
+    }
+    spawn(report_when_open(shared.clone(), shards.clone()));
+    shards
+}
+
+/// Reports what this core has found on the drives, once they are open.
+async fn report_when_open(shared: Arc<NodeContext>, shards: ShardStore) {
+    if let Err(error) = shared.drives.wait_until_open(Duration::MAX).await {
+        exit_unopened(&error);
     }
     let mut index_entries = 0;
     for home in shards.homes() {
@@ -178,7 +194,12 @@ async fn open_shard_store(core: usize, shared: &NodeContext, init: ShardStoreIni
         index_entries += home.segments().stats().index_entries;
     }
     shared.core_opened(index_entries);
-    shards
+}
+
+fn exit_unopened(error: &engine::Error) -> ! {
+    fatal::exit(&Error::refused(format!(
+        "cannot open the segments: {error}"
+    )))
 }
 
 /// Passes each change of the members or the settings to the peer pool and to the repair limiter.

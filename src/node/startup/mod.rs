@@ -327,9 +327,7 @@ impl NodeContext {
     /// Records that a core has opened its segments, and found `entries` index entries.
     pub fn core_opened(&self, entries: usize) {
         self.index_entries.fetch_add(entries, Ordering::AcqRel);
-        if self.opened.fetch_add(1, Ordering::AcqRel) + 1 == self.cores {
-            self.plan.telemetry.health.set_stage(Stage::OpeningMetadata);
-        }
+        self.opened.fetch_add(1, Ordering::AcqRel);
     }
 
     /// Returns the number of index entries on all cores; `None` until all have opened their segments.

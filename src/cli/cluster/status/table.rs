@@ -174,6 +174,7 @@ fn has_notable_drives(member: &Member) -> bool {
 
 fn has_problem(drive: &Drive) -> bool {
     drive.fault.is_some()
+        || drive.opening
         || drive.full
         || drive.slow
         || drive.unstable
@@ -472,6 +473,8 @@ fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
         "down"
     } else if drive.fault.is_some() {
         return Some(json_name(drive.fault()));
+    } else if drive.opening {
+        "opening"
     } else if drive.corrupting {
         "corrupting"
     } else if !drive.verified {

@@ -398,6 +398,13 @@ pub struct Drive {
     /// `ssd` or `hdd`; absent in a cluster of one class, unless an operator has set it.
     #[prost(string, optional, tag = "22")]
     pub class: Option<String>,
+    /// Whether the drive is still loading its index. Its shards cannot be read until then.
+    #[prost(bool, tag = "30")]
+    pub opening: bool,
+    /// How much of its index an opening drive has loaded, percent; absent unless its node has
+    /// reported it.
+    #[prost(uint32, optional, tag = "31")]
+    pub opened_percent: Option<u32>,
 }
 
 /// How writes and syncs reach a drive. Numbers are frozen.

@@ -95,6 +95,11 @@ fn is_partly_down(member: &Member) -> bool {
     !member.reachable || member.drives.iter().any(|drive| drive.fault.is_some())
 }
 
+fn has_opening_drive(status: &Status) -> bool {
+    let mut drives = status.members.iter().flat_map(|member| &member.drives);
+    drives.any(|drive| drive.opening)
+}
+
 fn check_unavailable(found: &mut Observations, status: &Status) {
     let count = status.data.unavailable;
     if status.data.skips_drives {
@@ -105,6 +110,14 @@ fn check_unavailable(found: &mut Observations, status: &Status) {
             ),
             "fix the network and bring back the nodes or drives that are down; other nodes may \
              still be able to read these objects",
+        );
+        return;
+    }
+    if has_opening_drive(status) && !status.counted_members().any(is_partly_down) {
+        found.add(
+            CheckKind::Unavailable,
+            format!("unavailable: {count} that cannot be read until drives have opened"),
+            "wait for the drives to open",
         );
         return;
     }
@@ -151,6 +164,12 @@ pub fn why_stuck(status: &Status) -> Obstacle {
             cause: "some drives are behind a failing link".to_owned(),
             next_step: "check the network between the nodes",
             reported_by: &[CheckKind::LinkFaulty],
+        }
+    } else if has_opening_drive(status) {
+        Obstacle {
+            cause: "drives are still opening".to_owned(),
+            next_step: "wait for the drives to open",
+            reported_by: &[CheckKind::DriveOpening],
         }
     } else if any_corrupting {
         Obstacle {

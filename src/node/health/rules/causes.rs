@@ -63,7 +63,7 @@ impl<'a> Situation<'a> {
                 status.data.is_current && self.wait(effect) == Some(Wait::Quorum) && is_same_node()
             }
             (NodeSilent, LinkFaulty) => is_same_node() && is_own_link(status, cause),
-            (DriveUnverified | MetadataCopies, NodeNotReady) => {
+            (DriveOpening | DriveUnverified | MetadataCopies, NodeNotReady) => {
                 self.wait(cause) != Some(Wait::Fault) && is_same_node()
             }
             // Every drive reports the fault of its node's data directory.
@@ -77,9 +77,13 @@ impl<'a> Situation<'a> {
             (MetadataCopies, DriveFault | DriveFull) => is_same_node(),
             (SuspectShards, DriveFault | DriveCorrupting) => is_same_node(),
 
-            (WritesImpossible, NodeDown | NodeDetached | DriveFault | DriveFull) => {
+            (WritesImpossible, NodeDown | NodeDetached | DriveFault | DriveOpening | DriveFull) => {
                 let mut drives = cause.subject.drives().iter();
                 drives.any(|drive| drive.state() != DriveState::Draining)
+            }
+            (Unavailable, DriveOpening) => {
+                let mut drives = cause.subject.drives().iter();
+                drives.any(|drive| drive.shards > 0)
             }
             (Critical | Degraded, Stuck) => !self.has_outage && pending.repair.blobs == 0,
             (Unavailable | Critical | Degraded, _) => costs_shards(status, cause),
@@ -88,7 +92,7 @@ impl<'a> Situation<'a> {
             }
             (Misplaced, _) => misplaces_shards(status, cause),
             (Stuck, kind) if self.obstacles.contains(&kind) => {
-                kind == DriveFull || costs_shards(status, cause)
+                matches!(kind, DriveFull | DriveOpening) || costs_shards(status, cause)
             }
 
             (

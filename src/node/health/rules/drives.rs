@@ -36,6 +36,17 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
 
     if drive.fault.is_some() {
         report_fault(found, drive, &name);
+    } else if drive.opening {
+        let progress = match drive.opened_percent {
+            Some(percent) => format!(" ({percent} % done)"),
+            None => String::new(),
+        };
+        found.add(
+            CheckKind::DriveOpening,
+            format!("{name} is opening{progress}"),
+            "wait: its shards can be read once it has loaded its index, and need no repair. Do not \
+             stop another node",
+        );
     } else if drive.corrupting {
         found.add(
             CheckKind::DriveCorrupting,

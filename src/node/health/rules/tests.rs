@@ -76,6 +76,9 @@ fn each_warning_has_a_named_check_with_a_next_step() {
     assert_finds(Warn, "drive_fault", |status| {
         status.members[1].drives[0].set_fault(DiskFault::Missing)
     });
+    assert_finds(Warn, "drive_opening", |status| {
+        status.members[1].drives[0].opening = true
+    });
     assert_finds(Warn, "drive_unverified", |status| {
         report(status, 1).members[1].drives[0].verified = false
     });

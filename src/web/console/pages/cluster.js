@@ -135,6 +135,7 @@ function driveCounts(counts) {
 function driveCondition(member, drive) {
   if (!member.reachable) return { state: "down", tone: "error" };
   if (drive.fault) return { state: drive.fault, tone: "error" };
+  if (drive.opening) return { state: "opening", tone: "warn" };
   if (drive.corrupting) return { state: "corrupting", tone: "error" };
   if (drive.state !== "active") return { state: drive.state, tone: "warn" };
   if (drive.unstable) return { state: "unstable", tone: "warn" };

@@ -155,6 +155,8 @@ fn apply_reports(topology: &mut Topology, reports: &Reports) {
             } else {
                 Condition::Faulty
             };
+        } else if drive_report.opening {
+            *condition = Condition::Opening;
         } else if !drive_report.verified && !topology.unverified.contains(&drive.id) {
             topology.unverified.push(drive.id);
         }
@@ -420,6 +422,7 @@ fn drives(
             state: state.into(),
             fault: owner_report.fault.or(status.fault.map(fault_number)),
             verified,
+            opening: status.is_opening || owner_report.opening,
             full: status.is_full || owner_report.full,
             slow: status.is_slow || owner_report.slow,
             unstable: status.is_unstable || owner_report.unstable,
@@ -465,6 +468,7 @@ fn own_drive(disk: &engine::drives::Disk, status: DriveStatus) -> Drive {
         } else {
             disk.total_bytes()
         },
+        opened_percent: status.is_opening.then(|| disk.opened_percent()),
         free_bytes,
         room_bytes: free_bytes.and(status.room_bytes),
         // No file of a missing drive is open.
