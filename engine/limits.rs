@@ -189,6 +189,10 @@ pub const EXTENT_GROWTH_BYTES: u64 = EXTENT_BYTES;
 pub const ZERO_FILL_BYTES: usize = 1 << 20;
 /// New log segments are not zero-filled while group commits have at least this average size, bytes.
 pub const LARGE_BATCH_BYTES: u64 = if cfg!(sim) { 16 << 10 } else { 64 << 10 };
+/// The size from which a summary of log segments is left as it is, bytes. A hard drive reads it in the time of three seeks.
+pub const FULL_SUMMARY_BYTES: u64 = if cfg!(sim) { 8 << 10 } else { 8 << 20 };
+/// A store's newest summary is written again once it and the logs that were sealed since are this many files.
+pub const PIECES_PER_SUMMARY: usize = if cfg!(sim) { 2 } else { 8 };
 /// Freed log segments kept for reuse; any more are removed.
 pub const FREE_LOG_SEGMENTS: usize = 4;
 /// Freed extent space kept allocated on disk for reuse, bytes; any more is punched out.

@@ -159,6 +159,8 @@ pub struct NodeDrives {
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled.
     filled: AtomicUsize,
+    /// See [`NodeDrives::allow_summaries`].
+    pub(crate) allows_summaries: Arc<AtomicBool>,
     /// Why a store in the data directory could not be opened. The node cannot do without that disk.
     pub(crate) system_error: OnceLock<Error>,
     /// The number of slots that were filled at start-up.
@@ -188,6 +190,7 @@ impl NodeDrives {
                 .map(|_| OnceLock::new())
                 .collect(),
             filled: AtomicUsize::new(0),
+            allows_summaries: Arc::default(),
             system_error: OnceLock::new(),
             initial: drives.len(),
             cores,
@@ -345,6 +348,11 @@ impl NodeDrives {
     /// The core that owns a store of a drive.
     pub fn core_of(&self, drive: &NodeDrive, store: usize) -> usize {
         owning_core(drive.first_store + store, self.cores)
+    }
+
+    /// Lets the stores write summaries of their logs. Call it once no node can run version 0.3 any more.
+    pub fn allow_summaries(&self) {
+        self.allows_summaries.store(true, Ordering::Relaxed);
     }
 
     /// Sets whether clients leave the [`repair_headroom`] of each drive. The only drive of a cluster needs none.

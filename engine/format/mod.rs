@@ -19,6 +19,7 @@ mod body;
 mod footer;
 mod header;
 mod segment_header;
+mod summary;
 
 pub use body::{Publish, Tombstone, decode_tombstones, encode_tombstones};
 pub use footer::{
@@ -27,6 +28,7 @@ pub use footer::{
 };
 pub use header::{BlobHeader, HEADER_BYTES, RecordHeader, RecordKind, Salt};
 pub use segment_header::{SEGMENT_HEADER_BYTES, SegmentHeader};
+pub use summary::{LogSummary, decode_summary, encode_summary};
 
 /// Page size of the formats, bytes.
 pub const PAGE_BYTES: usize = 4096;

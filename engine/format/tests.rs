@@ -296,3 +296,51 @@ proptest! {
         prop_assert_eq!(Publish::decode(&publish.encode()), Ok(publish));
     }
 }
+
+fn log_summary() -> LogSummary {
+    let entry = SegmentEntry {
+        data_id: crate::ids::DataId([7; 16]),
+        shard: 1,
+        extent: 0,
+        last: true,
+        record: 4096,
+        kind: EntryKind::Blob { length: 300 },
+    };
+    LogSummary {
+        salt: Salt {
+            segment: 5,
+            generation: 6,
+        },
+        inode: 9,
+        length: 1 << 20,
+        tail: 8192,
+        entries: vec![entry],
+    }
+}
+
+#[test]
+fn a_summary_has_these_bytes() {
+    let encoded = encode_summary(3, &[log_summary()]);
+    let hex: String = encoded.iter().map(|byte| format!("{byte:02x}")).collect();
+    let expected = [
+        "484d535901000000091a225d0300000070000000000000000000000000000000",
+        "05000000060000000900000000000000000010000000000000200000000000000100000000000000",
+        "070707070707070707070707070707070101000001000000000200002c0100000000000000000000",
+    ];
+    assert_eq!(hex, expected.concat());
+}
+
+#[test]
+fn a_summary_that_is_changed_cut_or_of_another_store_is_refused() {
+    let logs = [log_summary(), log_summary()];
+    let encoded = encode_summary(3, &logs);
+    assert_eq!(decode_summary(3, &encoded).as_deref(), Ok(&logs[..]));
+    assert!(decode_summary(4, &encoded).is_err());
+    for position in 0..encoded.len() {
+        assert!(decode_summary(3, &encoded[..position]).is_err());
+        let mut changed = encoded.clone();
+        changed[position] ^= 0x10;
+        let is_reserved = (5..8).contains(&position);
+        assert_eq!(decode_summary(3, &changed).is_ok(), is_reserved);
+    }
+}

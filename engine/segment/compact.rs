@@ -96,6 +96,7 @@ impl SharedStore {
             match retired {
                 Ok(()) => {
                     self.state.borrow_mut().logs.remove(id);
+                    self.state.borrow_mut().summaries.forget(id);
                     self.watch.forget(id);
                 }
                 Err(error) => result = result.and(Err(error)),

@@ -214,11 +214,16 @@ impl SharedStore {
     /// Spawns a background task. Shutdown waits for it; the caller does not, because a sync task runs for as long as
     /// other writers request more syncs.
     pub(super) async fn spawn_task(&self, task: impl Future<Output = ()> + 'static) {
-        let permit = self.tasks.acquire(1).await;
+        let permit = self.task_permit().await;
         io::spawn(async move {
             task.await;
             drop(permit);
         });
+    }
+
+    /// Makes a shutdown wait until the permit is dropped.
+    pub(super) async fn task_permit(&self) -> io::Permit {
+        self.tasks.acquire(1).await
     }
 
     /// Returns the handle of one of this store's segments.
@@ -514,6 +519,9 @@ pub(super) async fn seal(shared: Rc<SharedStore>, full: ActiveSegment) {
     );
     crate::reach!("footer-failed", stage == Stage::Unsealed);
     shared.state.borrow_mut().logs.set_stage(full.id, stage);
+    if stage == Stage::Sealed {
+        shared.state.borrow_mut().summaries.add_sealed(full.id);
+    }
     shared.reclaim.notify();
 }
 

@@ -11,7 +11,7 @@
 //!
 //! A core's directory holds these files, each named by a segment id that this core never reuses: `log-ID.seg` (a log
 //! segment; ids give their order), `extent-ID.seg`, `free-ID.seg` (an emptied log segment, kept for reuse) and
-//! `new-ID.seg` (being zero-filled; removed at start).
+//! `new-ID.seg` (being filled; removed at start). `summary-FIRST-LAST.sum` has copies of the footers of those logs.
 //!
 //! Files grow with use: each new log segment, and each step of an extent segment, is about as large as all earlier ones together,
 //! up to a limit.
@@ -37,12 +37,14 @@ mod restart;
 mod state;
 mod stats;
 mod store;
+mod summary;
 mod syncs;
 mod trial;
 mod vanished;
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 pub use extent::Reservation;
 pub use file_cache::Files;
@@ -116,6 +118,8 @@ pub struct Config {
     pub reserve_bytes: Option<u64>,
     /// Whether freed space is reclaimed in the background (tests reclaim explicitly).
     pub background: bool,
+    /// Whether the store may write summaries of its logs. It always reads them.
+    pub allows_summaries: Arc<AtomicBool>,
 }
 
 impl Config {
@@ -131,6 +135,7 @@ impl Config {
             free_log_segments: limits::FREE_LOG_SEGMENTS,
             reserve_bytes: None,
             background: true,
+            allows_summaries: Arc::default(),
         }
     }
 

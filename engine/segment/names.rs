@@ -44,14 +44,39 @@ pub(super) fn file_name(role: Role, segment: u32) -> String {
 
 pub(super) fn parse(path: &Path) -> Option<(Role, u32)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".seg")?;
-    PREFIXES.iter().find_map(|(role, prefix)| {
-        let digits = stem.strip_prefix(prefix)?;
-        if digits.len() != 8 || digits.starts_with('+') {
-            return None;
-        }
-        let id = u32::from_str_radix(digits, 16).ok()?;
-        Some((*role, id))
-    })
+    PREFIXES
+        .iter()
+        .find_map(|(role, prefix)| Some((*role, parse_id(stem.strip_prefix(prefix)?)?)))
+}
+
+fn parse_id(digits: &str) -> Option<u32> {
+    if digits.len() != 8 || digits.starts_with('+') {
+        return None;
+    }
+    u32::from_str_radix(digits, 16).ok()
+}
+
+/// Names a summary by the ids of its first and last log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Span {
+    pub(super) first: u32,
+    pub(super) last: u32,
+}
+
+impl Span {
+    pub(super) fn file_name(self) -> String {
+        format!("summary-{:08x}-{:08x}.sum", self.first, self.last)
+    }
+
+    pub(super) fn parse(path: &Path) -> Option<Span> {
+        let stem = path.file_name()?.to_str()?.strip_suffix(".sum")?;
+        let (first, last) = stem.strip_prefix("summary-")?.split_once('-')?;
+        let span = Span {
+            first: parse_id(first)?,
+            last: parse_id(last)?,
+        };
+        (span.first <= span.last).then_some(span)
+    }
 }
 
 #[cfg(test)]

@@ -32,6 +32,8 @@
 //! | S27 | `log-` with batches, and no salt in its last page    | written by version 0.3, or damage                     | a copy of its header is written there           |
 //! | S28 | `log-` with the footer of a clean shutdown, the last | the active segment                                    | as S8; appended to if its batches verify        |
 //! | S29 | ... not the last                                     | a start has not continued it, as version 0.3 does not | as S8                                           |
+//! | S30 | `log-` whose footer is in a summary                  | sealed some time ago                                  | replayed from the summary, and not opened       |
+//! | S31 | ... that is damaged, or was made from another inode  | damage, or the file was replaced                      | as without a summary, but never appended to     |
 //!
 //! An unreadable page is reported as damage and treated as zeros. It may have held publish records, and a later start
 //! may be able to read it. So after any damage the space of S19 is withheld from reuse until all referenced blobs have
@@ -47,14 +49,17 @@ use super::extent::Extents;
 use super::identity::{Identity, identify, salt_at_end};
 use super::log::{ActiveSegment, SharedStore};
 use super::log_usage::Stage;
-use super::names::{self, Role, file_name};
+use super::names::{self, Role, Span, file_name};
 use super::prepare::{FreeFile, PreparedSegment, open_free_file};
 use super::read_range::{ReadRange, read};
 use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_batch, read_batch};
 use super::state::StoreState;
+use super::summary::SummaryReader;
 use super::{Class, Config, core_dir};
 use crate::error::{Corrupt, Error, Result, busy};
-use crate::format::{ENTRY_BYTES, FooterTrailer, PAGE_BYTES, Salt, SegmentEntry, decode_entries};
+use crate::format::{
+    ENTRY_BYTES, FooterTrailer, LogSummary, PAGE_BYTES, Salt, SegmentEntry, decode_entries,
+};
 use crate::hash::crc32c;
 use crate::io::{self, File, SpaceReuse};
 use crate::limits::{MAX_BATCH_BYTES, ZERO_FILL_BYTES};
@@ -117,12 +122,16 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
     let paths = io::list_or_create_dir(&dir)
         .await
         .map_err(|error| open_error(&error))?;
+    let spans: Vec<Span> = paths.iter().filter_map(|path| Span::parse(path)).collect();
     for path in paths {
         if let Some((role, id)) = names::parse(&path) {
             files.entry(role).or_default().push(id);
         }
     }
+    // A summary would hide the batches that are appended to one of its logs, or to a new log of the same id.
+    let first_writable = spans.iter().map(|span| span.last.saturating_add(1)).max();
     let next_id = files.values().flatten().max().map_or(1, |id| id + 1);
+    let next_id = next_id.max(first_writable.unwrap_or(0));
     let mut take_ids = |role: Role| files.remove(&role).unwrap_or_default();
     for id in take_ids(Role::New) {
         crate::reach!("unfilled-segment-removed");
@@ -141,20 +150,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         missing_headers: Vec::new(),
         newest: 0,
     };
-    let logs = take_ids(Role::Log);
-    config.disk.note_logs_found(logs.len());
-    for id in logs {
-        // The path of a missing drive may lead to another drive's files by now.
-        if config.disk.missing_cause().is_some() {
-            return Err(Error::Busy(busy::DRIVE_MISSING));
-        }
-        replay.replay_log(id).await?;
-        config.disk.note_log_replayed();
-    }
-    for table in 0..replay.state.index.tables() {
-        replay.check_extents(table);
-        io::yield_if_needed().await;
-    }
+    replay.replay_logs(take_ids(Role::Log), spans).await?;
     let Replay {
         mut state,
         mut report,
@@ -164,6 +160,7 @@ pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<Acti
         newest,
         ..
     } = replay;
+    let newest = newest.max(first_writable.unwrap_or(0));
     // The id of a lost extent segment is still referenced by its blobs, and must not be reused.
     let next_id = next_id.max(state.extents.newest_id() + 1);
     for id in Vec::from_iter(state.extents.ids()) {
@@ -293,6 +290,42 @@ struct Replay<'a> {
 }
 
 impl Replay<'_> {
+    /// Replays the logs with these ids, in order, and checks the result. `spans` names the summaries.
+    async fn replay_logs(&mut self, ids: Vec<u32>, spans: Vec<Span>) -> Result<()> {
+        let disk = &self.config.disk;
+        disk.note_logs_found(ids.len());
+        let summaries = &mut self.state.summaries;
+        let mut reader = SummaryReader::new(self.config, self.dir, spans, summaries).await?;
+        for id in ids {
+            // The path of a missing drive may lead to another drive's files by now.
+            if disk.missing_cause().is_some() {
+                return Err(Error::Busy(busy::DRIVE_MISSING));
+            }
+            match reader.take(id, &mut self.state.summaries).await {
+                Some(summary) => self.replay_summary(summary).await,
+                None => self.replay_log(id).await?,
+            }
+            disk.note_log_replayed();
+        }
+        for table in 0..self.state.index.tables() {
+            self.check_extents(table);
+            io::yield_if_needed().await;
+        }
+        Ok(())
+    }
+
+    async fn replay_summary(&mut self, log: LogSummary) {
+        crate::reach!("log-loaded-from-a-summary");
+        let id = log.salt.segment;
+        // Until it is sealed, its entries do not each change its rank for compaction.
+        let logs = &mut self.state.logs;
+        logs.add(id, log.salt.generation, log.length, Stage::Sealing);
+        logs.add_used(id, log.tail - PAGE_BYTES as u64);
+        self.replay_entries(id, &log.entries).await;
+        self.state.logs.set_stage(id, Stage::Sealed);
+        self.report.from_summary += 1;
+    }
+
     async fn replay_log(&mut self, id: u32) -> Result<()> {
         let path = self.dir.join(file_name(Role::Log, id));
         let file = Arc::new(
@@ -312,6 +345,9 @@ impl Replay<'_> {
             Stage::Damaged
         };
         self.state.logs.add(id, salt.generation, length, stage);
+        if stage == Stage::Sealed {
+            self.state.summaries.add_sealed(id);
+        }
         if loaded.tail > PAGE_BYTES as u64 || stage == Stage::Damaged {
             self.newest = id;
         }
@@ -487,12 +523,7 @@ async fn resume(
 
 /// Loads a segment's entries from its footer or, failing that, by scanning its batches.
 pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result<LoadedSegment> {
-    let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await?;
-    let trailer = if page.unreadable.is_empty() {
-        FooterTrailer::decode(&page.bytes, salt, length)
-    } else {
-        Err(Corrupt::Unreadable.into())
-    };
+    let trailer = load_trailer(file, salt, length).await;
     // A start continues such a log over its footer, and the drive may have lost the write that removed the trailer.
     let may_be_continued = trailer.as_ref().is_ok_and(|trailer| trailer.last_batch > 0);
     // If the footer is corrupt: the cause, and the end of the batches according to its trailer.
@@ -538,6 +569,24 @@ pub(super) async fn load_batches(file: &File, salt: Salt, length: u64) -> Result
         }
     }
     Ok(loaded)
+}
+
+/// Loads the footer of a segment, and fails if it has no intact one.
+pub(super) async fn load_sealed(
+    file: &File,
+    salt: Salt,
+    length: u64,
+) -> Result<(FooterTrailer, Vec<SegmentEntry>)> {
+    let trailer = load_trailer(file, salt, length).await?;
+    Ok((trailer, load_footer(file, &trailer).await?))
+}
+
+async fn load_trailer(file: &File, salt: Salt, length: u64) -> Result<FooterTrailer> {
+    let page = read(file, length - PAGE_BYTES as u64, PAGE_BYTES).await?;
+    if !page.unreadable.is_empty() {
+        return Err(Corrupt::Unreadable.into());
+    }
+    FooterTrailer::decode(&page.bytes, salt, length)
 }
 
 async fn load_footer(file: &File, trailer: &FooterTrailer) -> Result<Vec<SegmentEntry>> {

@@ -138,12 +138,12 @@ fn prepare_error(error: &std::io::Error) -> Error {
     Error::io("prepare a log segment", error)
 }
 
-/// Removes the file of a segment that could not be prepared, if it exists.
-async fn remove_unfinished(path: &Path) {
+/// Removes a file that could not be completed, if it exists.
+pub(super) async fn remove_unfinished(path: &Path) {
     if let Err(error) = io::remove_file(path).await
         && error.kind() != ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished log segment");
+        tracing::warn!(path = %path.display(), %error, "cannot remove an unfinished file");
     }
 }
 

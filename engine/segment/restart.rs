@@ -58,6 +58,7 @@ impl SharedStore {
             .borrow_mut()
             .logs
             .set_stage(log.id, Stage::Active);
+        self.state.borrow_mut().summaries.forget(log.id);
         self.files
             .insert((self.config.core, Class::Log, log.id), log.file.clone());
         self.watch.set_active(log);

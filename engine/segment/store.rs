@@ -697,6 +697,12 @@ async fn check_files_loop(store: Weak<SharedStore>) {
         };
         if let Err(error) = shared.check_files().await {
             tracing::warn!(directory = %shared.dir.display(), %error, "cannot look for removed segment files");
+            continue;
+        }
+        // One at a time, so that a drive without any summaries keeps most of its seeks for clients while it catches up.
+        let _task = shared.task_permit().await;
+        if let Err(error) = shared.summarise_once().await {
+            tracing::warn!(directory = %shared.dir.display(), %error, "cannot summarise log segments; the next start takes longer");
         }
     }
 }

@@ -14,6 +14,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -30,7 +31,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The inode numbers of the segment files in a directory.
-type Listing = BTreeMap<(Class, u32), u64>;
+pub(super) type Listing = BTreeMap<(Class, u32), u64>;
 
 /// What a segment's name led to when it last changed.
 #[derive(Clone)]
@@ -72,6 +73,11 @@ impl FileWatch {
         self.vanished_logs.borrow().contains(&log)
     }
 
+    /// Returns the inode number that a log's name led to at the last check.
+    pub(super) fn inode_of_log(&self, log: u32) -> Option<u64> {
+        self.sightings.borrow().get(&(Class::Log, log))?.inode
+    }
+
     pub(super) fn has_unsaved_logs(&self) -> bool {
         !self.unsaved_logs.borrow().is_empty()
     }
@@ -97,16 +103,35 @@ fn check_error(error: &std::io::Error) -> Error {
     Error::io("check that the segment files exist", error)
 }
 
+pub(super) async fn list_segments(dir: &Path) -> Result<Listing> {
+    let entries = match io::list_inodes(dir).await {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        listed => listed.map_err(|error| check_error(&error))?,
+    };
+    let mut listing = Listing::new();
+    for (name, inode) in entries {
+        let segment = match names::parse(&name) {
+            Some((Role::Log, id)) => (Class::Log, id),
+            Some((Role::Extent, id)) => (Class::Extent, id),
+            _ => continue,
+        };
+        listing.insert(segment, inode);
+        io::yield_if_needed().await;
+    }
+    Ok(listing)
+}
+
 impl SharedStore {
     /// Records the files that recovery has just read.
     pub(super) async fn begin_watching(&self) -> Result<()> {
-        let listing = self.list_segments().await?;
+        let listing = list_segments(&self.dir).await?;
         for segment @ (class, id) in self.segments() {
             let inode = listing.get(&segment).copied();
             let is_reported = class == Class::Extent && self.state.borrow().extents.is_missing(id);
             if inode.is_some() || is_reported {
                 self.note_sighting(segment, inode, self.open_file(class, id));
             }
+            io::yield_if_needed().await;
         }
         Ok(())
     }
@@ -122,7 +147,7 @@ impl SharedStore {
     async fn compare_with_directory(&self) -> Result<()> {
         // A segment that is created later may be missing from the listing.
         let segments = self.segments();
-        let listing = self.list_segments().await?;
+        let listing = list_segments(&self.dir).await?;
         for segment @ (class, id) in segments {
             io::yield_if_needed().await;
             let inode = listing.get(&segment).copied();
@@ -169,24 +194,6 @@ impl SharedStore {
         let logs = state.logs.iter().map(|(id, _)| (Class::Log, id));
         let extents = state.extents.ids().map(|id| (Class::Extent, id));
         logs.chain(extents).collect()
-    }
-
-    async fn list_segments(&self) -> Result<Listing> {
-        let entries = match io::list_inodes(&self.dir).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            listed => listed.map_err(|error| check_error(&error))?,
-        };
-        let mut listing = Listing::new();
-        for (name, inode) in entries {
-            let segment = match names::parse(&name) {
-                Some((Role::Log, id)) => (Class::Log, id),
-                Some((Role::Extent, id)) => (Class::Extent, id),
-                _ => continue,
-            };
-            listing.insert(segment, inode);
-            io::yield_if_needed().await;
-        }
-        Ok(listing)
     }
 
     pub(super) fn open_file(&self, class: Class, id: u32) -> Option<Arc<File>> {

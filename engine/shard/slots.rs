@@ -86,6 +86,7 @@ impl Slots {
             if self.drives.core_of(drive, store) == self.core && !drive.is_gone() {
                 let config = configure(Config {
                     open_files: drive.open_files.clone(),
+                    allows_summaries: self.drives.allows_summaries.clone(),
                     ..Config::new(&drive.disk, store)
                 });
                 let task = spawn(self.clone().open_store(slot, config));

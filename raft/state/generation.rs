@@ -35,6 +35,8 @@ pub const DEFERRED_EVENTS_GENERATION: u32 = 9;
 pub const FILTER_READINGS_GENERATION: u32 = 9;
 /// The generation from which the small shards of erasure-coded blobs are sent in one message, and stored in log segments.
 pub const SMALL_SHARDS_GENERATION: u32 = 9;
+/// The generation from which stores write summaries of their log segments.
+pub const SUMMARY_GENERATION: u32 = 9;
 /// The generation that added the setting which turns Signature Version 2 off.
 pub const SIGNATURE_V2_GENERATION: u32 = 9;
 /// The generation from which `--read` and `--write` of a key may have a prefix.

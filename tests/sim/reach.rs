@@ -55,6 +55,8 @@ pub const REACHED: &[&str] = &[
     "log-sealed-at-open",
     "prepared-log-kept-at-open",
     "log-loaded-from-its-footer",
+    "log-loaded-from-a-summary",
+    "summary-written",
     "footer-damaged",
     "page-unreadable-at-open",
     "torn-tail-cut-off",
@@ -267,6 +269,8 @@ pub const RARE: &[&str] = &[
     "a-core-is-behind",
     "first-bucket-tried-again",
     "started-before-a-drive-is-open",
+    // A disk fault has to hit one small file.
+    "summary-unusable",
     // A member has to propose while it is so far behind that it receives a snapshot.
     "outcome-lost",
     // A write has to fall between a scan of the lifecycle job and its command.
@@ -310,6 +314,7 @@ const INFREQUENT: &[&str] = &[
     "leaving-leader-hands-over",
     "log-full",
     "log-header-damaged",
+    "log-loaded-from-a-summary",
     "metadata-replaced-in-place",
     "no-space-for-a-log-segment",
     "no-space-for-an-extent",
@@ -326,6 +331,7 @@ const INFREQUENT: &[&str] = &[
     "sealed-extents-refused",
     "shard-left-out",
     "space-withheld-for-a-hidden-blob",
+    "summary-written",
     "time-kept-from-going-back",
     "torn-tail-cut-off",
     "unconfirmed-caller-checked-again",

@@ -46,6 +46,8 @@ pub struct Damage {
 /// The findings of recovery.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Report {
+    /// Log segments loaded from summaries.
+    pub from_summary: usize,
     /// Log segments loaded from their footers.
     pub from_footer: usize,
     /// Log segments read record by record.

@@ -7,6 +7,7 @@ use super::batch::{Moved, PendingEntry};
 use super::extent::Extents;
 use super::index::{Index, IndexSlot, Key};
 use super::log_usage::Logs;
+use super::summary::Summaries;
 use crate::format::{EntryKind, HEADER_BYTES, Publish, SegmentEntry, UNIT_BYTES, record_bytes};
 use crate::ids::DataId;
 
@@ -18,6 +19,7 @@ pub(super) struct StoreState {
     pub(super) index: Index,
     pub(super) logs: Logs,
     pub(super) extents: Extents,
+    pub(super) summaries: Summaries,
     /// Number of copies of each blob that compactions have queued and that are not durable yet.
     queued_copies: BTreeMap<DataId, usize>,
     /// Deletes whose tombstones could not be written. The blobs are no longer in the index, and their extents stay

@@ -739,4 +739,5 @@ mod growth;
 mod open_files;
 mod orphans;
 mod restart;
+mod summaries;
 mod syncs;

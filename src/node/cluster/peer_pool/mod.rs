@@ -18,7 +18,7 @@ use engine::transport::peer_health::PeerHealthTable;
 use futures_lite::future::BoxedLocal;
 use handshake::Handshakes;
 use raft::state::cluster::topology::layout;
-use raft::state::generation::SMALL_SHARDS_GENERATION;
+use raft::state::generation::{SMALL_SHARDS_GENERATION, SUMMARY_GENERATION};
 use raft::state::record::SettingsRecord;
 use raft::state::record::{Member, MemberRecord, MemberState};
 use raft::{Peers, RpcHandler};
@@ -206,6 +206,9 @@ impl PeerPool {
         self.cluster.set_layout(layout(members, settings));
         if settings.generation() >= SMALL_SHARDS_GENERATION {
             self.cluster.local().allow_small_shards();
+        }
+        if settings.generation() >= SUMMARY_GENERATION {
+            self.cluster.local().node_drives().allow_summaries();
         }
         *self.members.borrow_mut() = members
             .iter()

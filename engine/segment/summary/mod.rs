@@ -1,0 +1,293 @@
+//! Copies the footers of sealed logs into a few large files, so that a start needs no seek for each log.
+//!
+//! A summary is only a cache. The directory says which logs exist, and a log without a valid copy is read from its own file. So a
+//! summary may be lost, damaged or out of date at any time, and no write waits for one.
+//!
+//! A copy is valid if the summary's checksum holds, and the log's name still leads to the inode that was read. It cannot be outdated
+//! by the store itself: no start appends to a log that the name of a summary covers, or gives such an id to a new one. Version 0.3
+//! does not know that rule, so summaries are written only once it cannot run any more.
+//!
+//! A start does not notice that a summarised log was damaged in place. Reads, the scrub and [`super::read_back`] do.
+
+mod plan;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use plan::Piece;
+pub(super) use plan::Summaries;
+
+use super::log::SharedStore;
+use super::log_usage::{LogSegment, Stage};
+use super::names::{Role, Span, file_name};
+use super::open::load_sealed;
+use super::prepare::remove_unfinished;
+use super::store::is_open;
+use super::vanished::{Listing, list_segments};
+use super::{Class, Config, segment_path};
+use crate::buf::Buf;
+use crate::error::{Corrupt, Error, Result};
+use crate::format::{LogSummary, Salt, decode_summary, encode_summary};
+use crate::io::{self, File, timeout};
+use crate::limits::{DISK_TIMEOUT, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES, ZERO_FILL_BYTES};
+
+/// A merge ends with the piece that fills its summary, and no footer is longer than its log.
+const MAX_SUMMARY_BYTES: u64 = 2 * (FULL_SUMMARY_BYTES + LOG_SEGMENT_BYTES);
+
+/// Hands a start the copies of the footers. It reads each summary when its first log is due, so it holds about one at a time.
+pub(super) struct SummaryReader<'a> {
+    config: &'a Config,
+    dir: &'a Path,
+    listing: Listing,
+    unread: VecDeque<Span>,
+    copies: BTreeMap<u32, (Span, LogSummary)>,
+}
+
+impl<'a> SummaryReader<'a> {
+    /// Prepares to read the summaries with these spans, and registers them.
+    pub(super) async fn new(
+        config: &'a Config,
+        dir: &'a Path,
+        mut spans: Vec<Span>,
+        summaries: &mut Summaries,
+    ) -> Result<SummaryReader<'a>> {
+        spans.sort_unstable();
+        for span in &spans {
+            summaries.add_file(*span, 0);
+        }
+        let listing = if spans.is_empty() {
+            Listing::new()
+        } else {
+            list_segments(dir).await?
+        };
+        Ok(SummaryReader {
+            config,
+            dir,
+            listing,
+            unread: spans.into(),
+            copies: BTreeMap::new(),
+        })
+    }
+
+    /// Returns a valid copy of a log's footer, if there is one. Call it for the logs in the order of their ids.
+    pub(super) async fn take(&mut self, log: u32, summaries: &mut Summaries) -> Option<LogSummary> {
+        while let Some(span) = self.unread.pop_front_if(|span| span.first <= log) {
+            if span.last >= log {
+                self.load(span, summaries).await;
+            }
+        }
+        let (span, copy) = self.copies.remove(&log)?;
+        summaries.add_copy(log, span, copy.encoded_bytes());
+        Some(copy)
+    }
+
+    async fn load(&mut self, span: Span, summaries: &mut Summaries) {
+        let Some(copies) = read_or_warn(self.config, self.dir, span).await else {
+            return;
+        };
+        summaries.add_file(span, total_bytes(&copies));
+        for copy in copies {
+            let log = copy.salt.segment;
+            if self.listing.get(&(Class::Log, log)) == Some(&copy.inode) {
+                self.copies.insert(log, (span, copy));
+            }
+        }
+    }
+}
+
+impl SharedStore {
+    /// Writes one summary if that is due, and removes those that are of no use. Returns whether one was due. The files must have
+    /// been checked since the logs were sealed.
+    pub(super) async fn summarise_once(&self) -> Result<bool> {
+        if !self.config.allows_summaries.load(Ordering::Relaxed) || !self.may_summarise() {
+            return Ok(false);
+        }
+        let pieces = self.state.borrow().summaries.next_merge();
+        let is_due = !pieces.is_empty() && self.has_room(2 * FULL_SUMMARY_BYTES);
+        let mut merged = Ok(());
+        if is_due {
+            merged = self.merge(pieces).await;
+        }
+        self.remove_dead_summaries().await?;
+        merged.map(|()| is_due)
+    }
+
+    fn may_summarise(&self) -> bool {
+        is_open(self) && self.config.disk.fault().is_none()
+    }
+
+    async fn merge(&self, pieces: Vec<Piece>) -> Result<()> {
+        let mut copies = Vec::new();
+        for piece in pieces {
+            if total_bytes(&copies) >= FULL_SUMMARY_BYTES || !self.may_summarise() {
+                break;
+            }
+            match piece {
+                Piece::Log(id) => copies.extend(self.copy_footer(id).await?),
+                Piece::Summary(span) => copies.extend(self.live_copies(span).await),
+            }
+        }
+        copies.sort_unstable_by_key(|copy| copy.salt.segment);
+        let (Some(first), Some(last)) = (copies.first(), copies.last()) else {
+            return Ok(());
+        };
+        let span = Span {
+            first: first.salt.segment,
+            last: last.salt.segment,
+        };
+        if !self.may_summarise() {
+            return Ok(());
+        }
+        self.write_summary(span, &copies).await?;
+        crate::reach!("summary-written");
+        let state = &mut *self.state.borrow_mut();
+        // The new file may have replaced one of the same name.
+        state.summaries.distrust(span);
+        state.summaries.add_file(span, total_bytes(&copies));
+        for copy in &copies {
+            let log = copy.salt.segment;
+            if state.logs.get(log).is_some() {
+                state.summaries.add_copy(log, span, copy.encoded_bytes());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads the footer of a log. One that is being compacted, or has no intact footer, is left out until the next start.
+    async fn copy_footer(&self, id: u32) -> Result<Option<LogSummary>> {
+        let sealed = match self.state.borrow().logs.get(id) {
+            Some(&LogSegment {
+                stage: Stage::Sealed,
+                generation,
+                length,
+                ..
+            }) => Some((generation, length)),
+            _ => None,
+        };
+        let Some((generation, length)) = sealed.filter(|_| !self.watch.has_vanished(id)) else {
+            self.state.borrow_mut().summaries.forget(id);
+            return Ok(None);
+        };
+        // The log is newer than the last check of the files.
+        let Some(inode) = self.watch.inode_of_log(id) else {
+            return Ok(None);
+        };
+        let salt = Salt {
+            segment: id,
+            generation,
+        };
+        let path = segment_path(&self.config.data_dir, self.config.core, Class::Log, id);
+        let loaded = match File::open(&path).await {
+            Ok(file) => load_sealed(&file, salt, length).await,
+            Err(error) => Err(Error::io("open a log segment", &error)),
+        };
+        match loaded {
+            Ok((trailer, entries)) => Ok(Some(LogSummary {
+                salt,
+                inode,
+                length,
+                tail: trailer.offset,
+                entries,
+            })),
+            Err(error @ Error::DiskStalled) => Err(error),
+            Err(error) => {
+                if !self.is_dead((Class::Log, id)) {
+                    tracing::warn!(path = %path.display(), %error, "cannot summarise a log segment; the next start reads it");
+                }
+                self.state.borrow_mut().summaries.forget(id);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Reads the copies in a summary that still count.
+    async fn live_copies(&self, span: Span) -> Vec<LogSummary> {
+        let copies = read_or_warn(&self.config, &self.dir, span).await;
+        let summaries = &mut self.state.borrow_mut().summaries;
+        let Some(mut copies) = copies else {
+            summaries.distrust(span);
+            return Vec::new();
+        };
+        copies.retain(|copy| summaries.holds(span, copy.salt.segment));
+        copies
+    }
+
+    /// Writes a summary under a name that a start removes, and then renames it. Whether the rename is durable does not matter.
+    async fn write_summary(&self, span: Span, copies: &[LogSummary]) -> Result<()> {
+        let encoded = encode_summary(self.config.core as u32, copies);
+        let length = io::align_up(encoded.len() as u64);
+        let claim = self.config.disk.claim(length, self.config.reserve()).await;
+        let claim = claim.ok_or(Error::Full)?;
+        let id = self.take_id();
+        let path = self.dir.join(file_name(Role::New, id));
+        let write = async {
+            let file = self.create_empty_file(Role::New, id).await?;
+            // One allocation keeps the file in one place, while the log grows beside it.
+            self.track(file.allocate(0, length)).await?;
+            let offsets = (0..).step_by(ZERO_FILL_BYTES);
+            for (offset, piece) in offsets.zip(encoded.chunks(ZERO_FILL_BYTES)) {
+                let mut buf = Buf::with_capacity(piece.len());
+                buf.extend_from_slice(piece);
+                buf.pad_to(io::ALIGNMENT);
+                self.track(file.write_at(buf, offset)).await?;
+            }
+            self.track(file.sync_data()).await?;
+            io::rename(&path, &self.dir.join(span.file_name())).await
+        };
+        let written = write.await;
+        if written.is_err() {
+            remove_unfinished(&path).await;
+        }
+        claim.settle().await;
+        written.map_err(|error| Error::io("write a summary", &error))
+    }
+
+    async fn remove_dead_summaries(&self) -> Result<()> {
+        let dead = self.state.borrow().summaries.dead_files();
+        for span in dead.into_iter().take_while(|_| self.may_summarise()) {
+            if let Err(error) = io::remove_file(&self.dir.join(span.file_name())).await
+                && error.kind() != ErrorKind::NotFound
+            {
+                return Err(Error::io("remove a summary", &error));
+            }
+            self.state.borrow_mut().summaries.remove_file(span);
+        }
+        Ok(())
+    }
+}
+
+fn total_bytes(copies: &[LogSummary]) -> u64 {
+    copies.iter().map(LogSummary::encoded_bytes).sum()
+}
+
+async fn read_or_warn(config: &Config, dir: &Path, span: Span) -> Option<Vec<LogSummary>> {
+    let path = dir.join(span.file_name());
+    let read = timeout(DISK_TIMEOUT, read_summary(config, &path, span)).await;
+    match read.unwrap_or(Err(Error::DiskStalled)) {
+        Ok(copies) => Some(copies),
+        Err(error) => {
+            crate::reach!("summary-unusable");
+            tracing::warn!(path = %path.display(), %error, "cannot use a summary; its log segments are read instead");
+            None
+        }
+    }
+}
+
+async fn read_summary(config: &Config, path: &Path, span: Span) -> Result<Vec<LogSummary>> {
+    let failed = |error| Error::io("read a summary", &error);
+    let file = File::open(path).await.map_err(failed)?;
+    let length = file.len().await.map_err(failed)?;
+    if !(io::ALIGNMENT as u64..=MAX_SUMMARY_BYTES).contains(&length) {
+        return Err(Corrupt::Field("length of a summary").into());
+    }
+    // One read, so that other work on the drive cannot put seeks into it.
+    let bytes = file.read_at(0, io::align_down(length) as usize).await;
+    let copies = decode_summary(config.core as u32, &bytes.map_err(failed)?)?;
+    let logs = span.first..=span.last;
+    if !copies.iter().all(|copy| logs.contains(&copy.salt.segment)) {
+        return Err(Corrupt::Field("name of a summary").into());
+    }
+    Ok(copies)
+}
