@@ -112,8 +112,19 @@ impl<V: Clone> LruCache<V> {
                 older: None,
             });
         }
+        self.evict(1);
+    }
+
+    /// Changes the capacity, and evicts what no longer fits.
+    pub fn set_capacity(&mut self, bytes: usize) {
+        self.capacity_bytes = bytes;
+        self.evict(0);
+    }
+
+    /// Evicts the oldest entries until the rest fit, or only `kept_entries` are left.
+    fn evict(&mut self, kept_entries: usize) {
         while self.bytes > self.capacity_bytes
-            && self.len > 1
+            && self.len > kept_entries
             && let Some(oldest) = self.oldest
         {
             crate::reach!("cache-entry-evicted");

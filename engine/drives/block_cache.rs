@@ -5,11 +5,13 @@
 //!
 //! Short reads (small objects, and ranges such as the footer of a Parquet file) are remembered block by block. Long reads have a
 //! filter of their own, which counts bytes: a loop over more large objects than the cache holds would otherwise flush it.
+//!
+//! The cache shares its memory with the index of the shards, which cannot be evicted and so comes first.
 
 use std::hash::BuildHasher;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use crossbeam::utils::CachePadded;
 use parking_lot::{Mutex, MutexGuard};
@@ -17,6 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::FixedState;
 use crate::frame::blocks_of;
 use crate::ids::DataId;
+use crate::io::yield_if_needed;
 use crate::limits::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, CACHE_BYTES_PER_FILTER_SLOT, CACHE_LONG_READS_DIVISOR,
     CACHE_SECTION_BYTES,
@@ -44,6 +47,10 @@ impl std::ops::Deref for CachedBytes {
 
 /// Caches the verified and decrypted payloads of blocks, for all cores.
 pub(crate) struct BlockCache {
+    /// The capacity while none is given up, bytes.
+    full_bytes: usize,
+    /// The present capacity of each section, bytes.
+    section_bytes: AtomicUsize,
     /// Each has its own lock, and is small enough that an eviction holds it only briefly.
     sections: Box<[CachePadded<Mutex<Section>>]>,
     /// The admission filter: fingerprints of recently read blocks, indexed by a hash of their keys.
@@ -68,10 +75,29 @@ impl BlockCache {
         let new_section = |_| Mutex::new(LruCache::new(capacity_bytes / sections)).into();
         let long_slots = (capacity_bytes / CACHE_LONG_READS_DIVISOR / BLOCK_BYTES).max(1);
         BlockCache {
+            full_bytes: capacity_bytes,
+            section_bytes: AtomicUsize::new(capacity_bytes / sections),
             long_reads: (0..long_slots).map(|_| AtomicU64::new(0)).collect(),
             long_blocks: CachePadded::default(),
             sections: (0..sections).map(new_section).collect(),
             recent_reads: (0..slots).map(|_| AtomicU32::new(0)).collect(),
+        }
+    }
+
+    /// Returns the capacity while none is given up, bytes.
+    pub(crate) fn full_bytes(&self) -> u64 {
+        self.full_bytes as u64
+    }
+
+    /// Makes the cache `bytes` smaller than its full capacity. Call it on one core.
+    pub(crate) async fn give_up(&self, bytes: u64) {
+        let section_bytes = self.full_bytes().saturating_sub(bytes) as usize / self.sections.len();
+        if self.section_bytes.swap(section_bytes, Ordering::Relaxed) == section_bytes {
+            return;
+        }
+        for section in &self.sections {
+            section.lock().set_capacity(section_bytes);
+            yield_if_needed().await;
         }
     }
 
@@ -126,6 +152,10 @@ impl BlockCache {
 
     /// Caches the payload of a block.
     pub(crate) fn insert(&self, blob: DataId, block: u64, payload: &[u8]) {
+        // A section would keep one entry of any size.
+        if payload.len() > self.section_bytes.load(Ordering::Relaxed) {
+            return;
+        }
         let key = key(blob, block);
         let copy = payload.into();
         self.section(FixedState.hash_one(key))
@@ -184,6 +214,28 @@ mod tests {
             assert!(!cache.admits_long_read(BLOB, 0..129), "it is too long");
         }
         assert!(cache.admits_long_read(hot, 0..16));
+    }
+
+    #[test]
+    fn the_cache_gives_up_memory_and_takes_it_back() {
+        const BLOCKS: u64 = 256;
+        let cache = BlockCache::new(32 << 20);
+        let fill = || (0..BLOCKS).for_each(|block| cache.insert(BLOB, block, &[1; 32 << 10]));
+        let cached = || {
+            let starts = (0..BLOCKS).map(|block| block * BLOCK_PAYLOAD_BYTES as u64);
+            let hits = starts.filter_map(|start| read(&cache, BLOB, start..start + 1));
+            hits.count() as u64
+        };
+        let give_up = |mib: u64| crate::io::block_on(cache.give_up(mib << 20)).unwrap();
+        fill();
+        give_up(28);
+        assert!((1..=BLOCKS / 2).contains(&cached()));
+        give_up(100);
+        fill();
+        assert_eq!(cached(), 0);
+        give_up(0);
+        fill();
+        assert_eq!(cached(), BLOCKS);
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub use space::{Claim, Disk, StoreUsage, reserve_for};
 pub use status::DriveStatus;
 
 use crate::error::{Error, Result};
-use crate::io::{now, sleep};
+use crate::io::{now, sleep, spawn};
 use crate::limits::{
     DEFAULT_OPEN_FILES, DRIVE_SLOTS, LEAST_ROOM_BYTES, MIN_OPEN_FILES, REPAIR_HEADROOM_DIVISOR,
     REPAIR_HEADROOM_MAX_BYTES,
@@ -48,6 +48,9 @@ use crate::placement::{DriveId, Partition, owning_core};
 
 /// How often a wait for an opening drive looks at it.
 pub(crate) const OPENING_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// How often the cache of blocks is resized to make room for the index.
+const CACHE_RESIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) const NO_FREE_SLOT: Error =
     Error::Busy("the node has opened too many drives; restart it");
@@ -156,6 +159,8 @@ pub struct NodeDrives {
     /// The drives of any node on which a write has just failed.
     pub recent_errors: RecentErrors,
     block_cache: OnceLock<Arc<BlockCache>>,
+    /// The memory that the index may take before the cache of blocks has to shrink, bytes.
+    index_allowance: AtomicU64,
     slots: Box<[OnceLock<NodeDrive>]>,
     /// The number of slots that are filled.
     filled: AtomicUsize,
@@ -186,6 +191,7 @@ impl NodeDrives {
             suspects: Suspects::default(),
             recent_errors: RecentErrors::default(),
             block_cache: OnceLock::new(),
+            index_allowance: AtomicU64::new(0),
             slots: (0..drives.len() + DRIVE_SLOTS)
                 .map(|_| OnceLock::new())
                 .collect(),
@@ -252,6 +258,36 @@ impl NodeDrives {
     pub(crate) fn block_cache(&self, bytes_per_core: usize) -> Arc<BlockCache> {
         let create = || Arc::new(BlockCache::new(self.cores * bytes_per_core));
         self.block_cache.get_or_init(create).clone()
+    }
+
+    /// Sets the memory that the index may take before the cache of blocks has to shrink, bytes.
+    pub fn set_index_allowance(&self, bytes: u64) {
+        self.index_allowance.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the memory that the indexes of all drives take, bytes.
+    pub fn index_bytes(&self) -> u64 {
+        self.all().map(|drive| drive.disk.usage().index_bytes).sum()
+    }
+
+    /// Returns the most memory that the index can take within the node's budget, bytes: its allowance, and all of the cache of
+    /// blocks. Nothing keeps it from growing further.
+    pub fn index_limit_bytes(&self) -> u64 {
+        let cache_bytes = self.block_cache.get().map_or(0, |cache| cache.full_bytes());
+        let allowance = self.index_allowance.load(Ordering::Relaxed);
+        allowance.saturating_add(cache_bytes)
+    }
+
+    /// Keeps the cache of blocks as small as the index needs it to be.
+    async fn make_room_for_index(self: Arc<Self>) {
+        loop {
+            sleep(CACHE_RESIZE_INTERVAL).await;
+            let allowance = self.index_allowance.load(Ordering::Relaxed);
+            let excess = self.index_bytes().saturating_sub(allowance);
+            if let Some(cache) = self.block_cache.get() {
+                cache.give_up(excess).await;
+            }
+        }
     }
 
     /// Sets the number of segment files that all drives together keep open.
@@ -421,8 +457,9 @@ impl NodeDrives {
             .sum()
     }
 
-    /// Monitors the data directory and all drives for as long as this core runs. Call it on one core.
-    pub fn start_monitors(&self) {
+    /// Monitors the data directory, all drives and the memory of their indexes for as long as this core runs. Call it on one core.
+    pub fn start_monitors(self: &Arc<Self>) {
+        spawn(self.clone().make_room_for_index());
         self.system.start_monitor(&self.system);
         for drive in self.all() {
             if !Arc::ptr_eq(&drive.disk, &self.system) {

@@ -24,13 +24,15 @@ pub fn reserve_for(total_bytes: u64) -> u64 {
     (total_bytes / RESERVE_DIVISOR).clamp(MIN_RESERVE_BYTES, RESERVE_BYTES)
 }
 
-/// The space inside the files of stores.
+/// The space inside the files of stores, and their memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreUsage {
     /// The space that the shards take, with their headers, checksums and padding, bytes.
     pub live_bytes: u64,
     /// The space that is allocated on the disk and free for new extents, bytes.
     pub reusable_bytes: u64,
+    /// The memory of the index, with the accounts of segments and extents, bytes.
+    pub index_bytes: u64,
 }
 
 /// The free space, claims and health of one file system.
@@ -47,6 +49,7 @@ pub struct Disk {
     /// The sums of [`StoreUsage`].
     live: AtomicU64,
     reusable: AtomicU64,
+    index: AtomicU64,
     /// How often a failed write or delete may have left an orphan.
     orphan_events: AtomicU64,
     /// How often a store has given up a segment file that was removed or replaced.
@@ -81,6 +84,7 @@ impl Disk {
             checkpoint: AtomicU64::new(0),
             live: AtomicU64::new(0),
             reusable: AtomicU64::new(0),
+            index: AtomicU64::new(0),
             orphan_events: AtomicU64::new(0),
             lost_files: AtomicU64::new(0),
             rescues: AtomicU64::new(0),
@@ -190,6 +194,7 @@ impl Disk {
         StoreUsage {
             live_bytes: self.live.load(Ordering::Relaxed),
             reusable_bytes: self.reusable.load(Ordering::Relaxed),
+            index_bytes: self.index.load(Ordering::Relaxed),
         }
     }
 
@@ -202,6 +207,10 @@ impl Disk {
         );
         self.reusable.fetch_add(
             new.reusable_bytes.wrapping_sub(old.reusable_bytes),
+            Ordering::Relaxed,
+        );
+        self.index.fetch_add(
+            new.index_bytes.wrapping_sub(old.index_bytes),
             Ordering::Relaxed,
         );
     }

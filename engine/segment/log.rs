@@ -275,6 +275,7 @@ impl SharedStore {
         let usage = StoreUsage {
             live_bytes: log_live_bytes + extent_live_bytes,
             reusable_bytes: state.extents.backed_bytes(),
+            index_bytes: state.memory_bytes() as u64,
         };
         self.config
             .disk

@@ -56,6 +56,7 @@ use super::recovery::{BatchAction, Damage, ParsedBatch, Report, decide, later_ba
 use super::state::StoreState;
 use super::summary::SummaryReader;
 use super::{Class, Config, core_dir};
+use crate::drives::{Disk, StoreUsage};
 use crate::error::{Corrupt, Error, Result, busy};
 use crate::format::{
     ENTRY_BYTES, FooterTrailer, LogSummary, PAGE_BYTES, Salt, SegmentEntry, decode_entries,
@@ -274,6 +275,33 @@ impl MissingHeader {
     }
 }
 
+/// Counts the index of a store that is not open yet in its disk's usage, until it is dropped.
+struct ReplayMemory<'a> {
+    disk: &'a Disk,
+    published: StoreUsage,
+}
+
+impl ReplayMemory<'_> {
+    fn new(disk: &Disk) -> ReplayMemory<'_> {
+        ReplayMemory {
+            disk,
+            published: StoreUsage::default(),
+        }
+    }
+
+    fn publish(&mut self, index_bytes: usize) {
+        let old = self.published;
+        self.published.index_bytes = index_bytes as u64;
+        self.disk.replace_usage(old, self.published);
+    }
+}
+
+impl Drop for ReplayMemory<'_> {
+    fn drop(&mut self) {
+        self.publish(0);
+    }
+}
+
 /// The replay of a directory's log segments.
 struct Replay<'a> {
     config: &'a Config,
@@ -294,6 +322,7 @@ impl Replay<'_> {
     async fn replay_logs(&mut self, ids: Vec<u32>, spans: Vec<Span>) -> Result<()> {
         let disk = &self.config.disk;
         disk.note_logs_found(ids.len());
+        let mut memory = ReplayMemory::new(disk);
         let summaries = &mut self.state.summaries;
         let mut reader = SummaryReader::new(self.config, self.dir, spans, summaries).await?;
         for id in ids {
@@ -306,6 +335,7 @@ impl Replay<'_> {
                 None => self.replay_log(id).await?,
             }
             disk.note_log_replayed();
+            memory.publish(self.state.memory_bytes());
         }
         for table in 0..self.state.index.tables() {
             self.check_extents(table);

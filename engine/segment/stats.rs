@@ -39,7 +39,7 @@ pub struct Stats {
     /// Bytes free inside extent segments.
     pub extent_free_bytes: u64,
     pub index_entries: usize,
-    /// Memory of the index, bytes.
+    /// Memory of the index, with the accounts of segments and extents, bytes.
     pub index_bytes: usize,
     /// Log segments compacted since the start.
     pub compactions: u64,

@@ -624,7 +624,7 @@ impl Store {
             extent_live_bytes: extents.taken_bytes,
             extent_free_bytes: extents.free_bytes,
             index_entries: state.index.len(),
-            index_bytes: state.index.bytes(),
+            index_bytes: state.memory_bytes(),
             compactions: counters.compactions,
             orphans_deleted: counters.orphans_deleted,
             damaged: counters.damaged,
@@ -665,7 +665,7 @@ impl Store {
         shared.files.close();
         shared.watch.close();
         shared.pool.take_ready();
-        shared.state.borrow_mut().index = super::Index::default();
+        shared.state.take();
         shared
             .config
             .disk

@@ -88,6 +88,7 @@ pub(super) struct Extents {
     /// Whether the segments that are not sealed have no holes, and get none.
     avoids_holes: bool,
     taken_bytes: u64,
+    taken_ranges: usize,
     /// The number of the last reservation.
     last_reservation: u64,
 }
@@ -95,6 +96,8 @@ pub(super) struct Extents {
 /// The totals over a store's extent segments.
 pub(super) struct ExtentTotals {
     pub(super) segments: usize,
+    /// The number of reservations and extents.
+    pub(super) taken_ranges: usize,
     /// Bytes that are reserved or hold extents.
     pub(super) taken_bytes: u64,
     /// Bytes inside the files that are free for new extents.
@@ -179,6 +182,7 @@ impl Extents {
     fn remove_taken(&mut self, segment: u32, offset: u64) -> Option<TakenRange> {
         let taken = self.segments.get_mut(&segment)?.taken.remove(&offset)?;
         self.taken_bytes -= taken.length;
+        self.taken_ranges -= 1;
         Some(taken)
     }
 
@@ -256,6 +260,7 @@ impl Extents {
             );
             assert!(old.is_none(), "the range is already taken");
             self.taken_bytes += length;
+            self.taken_ranges += 1;
         }
     }
 
@@ -614,6 +619,7 @@ impl Extents {
     pub(super) fn totals(&self) -> ExtentTotals {
         ExtentTotals {
             segments: self.segments.len(),
+            taken_ranges: self.taken_ranges,
             taken_bytes: self.taken_bytes,
             free_bytes: self.usable.backed.bytes() + self.usable.sparse.bytes(),
         }

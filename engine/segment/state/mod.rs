@@ -14,6 +14,11 @@ use crate::ids::DataId;
 /// Length of a publish record.
 pub(super) const PUBLISH_RECORD_BYTES: u64 = record_bytes(Publish::BYTES) as u64;
 
+/// The memory of an extent in the allocator, bytes. Its B-tree is about half full, because files are filled from front to back.
+const EXTENT_MEMORY_BYTES: usize = 112;
+/// The memory of a segment in the accounts of logs, extents, summaries and watched files, bytes.
+const SEGMENT_MEMORY_BYTES: usize = 400;
+
 #[derive(Default)]
 pub(super) struct StoreState {
     pub(super) index: Index,
@@ -91,6 +96,16 @@ pub(super) fn slot_offset(slot: IndexSlot) -> u64 {
 }
 
 impl StoreState {
+    /// Returns the memory that grows with the stored shards, bytes. That of the B-trees is an estimate.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let logs = self.logs.totals();
+        let extents = self.extents.totals();
+        let segments = logs.intact_segments + logs.damaged_segments + extents.segments;
+        self.index.bytes()
+            + extents.taken_ranges * EXTENT_MEMORY_BYTES
+            + segments * SEGMENT_MEMORY_BYTES
+    }
+
     /// Applies a record that has just become durable in log segment `log`.
     pub(super) fn apply_durable(&mut self, pending: &PendingEntry, log: u32) {
         let entry = &pending.entry;

@@ -182,8 +182,8 @@ struct PerformanceFlags {
     /// CPUs to pin the worker threads to, such as 0-3,8 [default: all]
     #[arg(long, value_name = "LIST", value_parser = cpus::parse)]
     cpus: Option<CpuList>,
-    /// Memory for buffers and caches [default: 256MiB plus 256MiB per core, at most half of the
-    /// machine's]
+    /// Memory for buffers, caches and the index of shards [default: 256MiB plus 256MiB per core, at
+    /// most half of the machine's, plus the index]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     memory: Option<u64>,
     /// I/O backend; auto prefers io_uring to epoll

@@ -1,8 +1,11 @@
 //! Divides `--memory` among the buffers of the cores, the replies of other servers, and the caches of the metadata.
 //!
-//! The budget does not cover the index of the node's shards (up to 48 bytes each), which grows with
-//! the data and cannot be evicted. Nor does it cover the state of connections, each core's caches of
-//! buckets, policies and identities, or messages from other nodes that wait for a slow disk.
+//! The index of the node's shards grows with the data and cannot be evicted, so it takes its memory
+//! from the cache of blocks. The default budget knows nothing of the data, and grows with the index
+//! for as long as the machine has room.
+//!
+//! The budget does not cover the state of connections, each core's caches of buckets, policies and
+//! identities, or messages from other nodes that wait for a slow disk.
 
 use std::fs::read_to_string;
 
@@ -26,6 +29,8 @@ const DEFAULT_BYTES_PER_CORE: u64 = 256 * MIB;
 pub struct MemoryPlan {
     /// The budget that the other fields divide, bytes.
     pub total: u64,
+    /// The memory that the index may take beyond `total`, bytes.
+    pub index_allowance: u64,
     /// The share of each core.
     pub core: CoreMemory,
     /// The replies of other servers that are held at a time, bytes.
@@ -84,11 +89,11 @@ impl MemoryPlan {
                 .min(machine_bytes / 2)
                 .max(min_bytes),
         };
-        if total > machine_bytes / 3 * 2 {
+        let safe_bytes = machine_bytes / 3 * 2;
+        if total > safe_bytes {
             tracing::warn!(
                 "buffers and caches may take {} of the {} MiB of this machine or container, which \
-                 leaves little for the index and for connections: give it more memory, or lower \
-                 --memory or --cores",
+                 leaves little for connections: give it more memory, or lower --memory or --cores",
                 total / MIB,
                 machine_bytes / MIB
             );
@@ -103,6 +108,10 @@ impl MemoryPlan {
         let metadata = rest - replies;
         Ok(MemoryPlan {
             total,
+            index_allowance: match requested {
+                Some(_) => 0,
+                None => safe_bytes.saturating_sub(total),
+            },
             core,
             replies: replies as usize,
             row_cache: (metadata / 4) as usize,
@@ -158,6 +167,13 @@ mod tests {
         assert_eq!(plan(2, 512).total, 256 * MIB);
         assert_eq!(plan(2, 128).total, 116 * MIB);
         assert!(of_machine().is_some_and(|bytes| bytes > 64 * MIB));
+    }
+
+    #[test]
+    fn only_the_default_budget_grows_with_the_index() {
+        let plan = |requested| MemoryPlan::new(requested, 2, Some(3072 * MIB)).unwrap();
+        assert_eq!(plan(None).index_allowance, (2048 - 768) * MIB);
+        assert_eq!(plan(Some(768 * MIB)).index_allowance, 0);
     }
 
     #[test]

@@ -63,6 +63,8 @@ pub enum CheckKind {
     NodeDetached,
     /// A node reports a [`super::Warning`].
     NodeWarning,
+    /// The index of a node's shards takes most of the memory that it can have.
+    IndexMemory,
     /// A node has a master key, but the cluster does not encrypt.
     EncryptionOff,
     /// A node cannot reach a node that others can reach.
@@ -178,6 +180,7 @@ impl CheckKind {
             | Self::NodeNotReady
             | Self::NodeDetached
             | Self::NodeWarning
+            | Self::IndexMemory
             | Self::EncryptionOff
             | Self::Partition
             | Self::LinkFaulty

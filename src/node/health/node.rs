@@ -11,6 +11,7 @@ use super::report::Wait;
 use super::{Check, CheckKind};
 use crate::config::master_keys::format_fingerprint;
 use crate::telemetry::metrics::Readiness;
+use crate::text::bytes;
 
 /// The next step while the disk of a data directory is full.
 pub(super) const FREE_DATA_DIR: &str = "delete objects or other files, or enlarge the disk";
@@ -166,6 +167,13 @@ pub enum Warning {
     DataDirFull,
     /// That disk is too full to purge the Raft log.
     LogFull,
+    /// The index of the shards takes most of the memory that it can have.
+    IndexMemory {
+        /// The most that fits the budget, bytes.
+        limit_bytes: u64,
+        /// Whether the index is larger than that already.
+        is_over_limit: bool,
+    },
     /// A `--drive` or `--replaces-drive` flag is ignored, for the reason that this sentence gives.
     IgnoredDriveFlag(String),
     /// The node uses a slower way of doing I/O.
@@ -178,11 +186,20 @@ pub enum Warning {
 }
 
 impl Warning {
+    /// Warns once the index takes two thirds of its limit. It grows in steps of a quarter, so that is more than a step ahead.
+    pub(super) fn of_index(index_bytes: u64, limit_bytes: u64) -> Option<Warning> {
+        (index_bytes > limit_bytes / 3 * 2).then_some(Warning::IndexMemory {
+            limit_bytes,
+            is_over_limit: index_bytes > limit_bytes,
+        })
+    }
+
     /// Returns the health check that reports this warning.
     pub fn check(&self) -> Check {
         let kind = match self {
             Warning::Fallback { .. } => CheckKind::Fallback,
             Warning::EncryptionOff => CheckKind::EncryptionOff,
+            Warning::IndexMemory { .. } => CheckKind::IndexMemory,
             Warning::ClockSkew { .. }
             | Warning::OldCredentialAccepted
             | Warning::CredentialDiffers(_)
@@ -221,6 +238,20 @@ impl Warning {
                                  the starts of other nodes may have to wait"
                     .to_owned()
             }
+            Warning::IndexMemory {
+                limit_bytes,
+                is_over_limit,
+            } => {
+                let share = if *is_over_limit {
+                    "more than"
+                } else {
+                    "over two thirds of"
+                };
+                let limit = bytes(*limit_bytes);
+                format!(
+                    "the index of the shards takes {share} the {limit} of memory that it can have"
+                )
+            }
             Warning::IgnoredDriveFlag(reason) => reason.clone(),
             Warning::Fallback { fallback, .. } => fallback.effect().to_owned(),
         }
@@ -238,6 +269,10 @@ impl Warning {
             }
             Warning::DataDirFull => FREE_DATA_DIR,
             Warning::LogFull => "delete other files on that disk, or enlarge it",
+            Warning::IndexMemory { .. } => {
+                "raise --memory if the node has that flag, and otherwise give the machine more \
+                 memory; or add nodes, or delete objects"
+            }
             Warning::IgnoredDriveFlag(_) => "fix the cause, or restart the node without that flag",
             Warning::Fallback { advice, .. } => advice,
         }
@@ -323,6 +358,14 @@ impl NodeHealth {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_index_is_reported_before_it_reaches_its_limit() {
+        let problem = |mib: u64| Warning::of_index(mib << 20, 90 << 20).map(|it| it.problem());
+        assert_eq!(problem(60), None);
+        assert!(problem(61).is_some_and(|text| text.contains("over two thirds of the 90")));
+        assert!(problem(91).is_some_and(|text| text.contains("more than the 90")));
+    }
 
     #[test]
     fn a_node_is_ready_while_it_serves_and_needs_nothing() {

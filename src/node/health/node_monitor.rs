@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::crypto::KeyRing;
-use engine::drives::Disk;
+use engine::drives::NodeDrives;
 use engine::io::{Fallback, Instant, now, sleep, spawn, timeout, unix_ms};
 use engine::limits::LEAST_ROOM_BYTES;
 use engine::transport::peer_health::LinkFault;
@@ -49,8 +49,8 @@ pub struct NodeSetup {
     pub region: String,
     /// This node's master keys.
     pub master_keys: Arc<KeyRing>,
-    /// The disk of the data directory.
-    pub system_disk: Arc<Disk>,
+    /// The drives, and the disk of the data directory.
+    pub drives: Arc<NodeDrives>,
     /// Knows which drive flags are ignored.
     pub drive_source: Arc<dyn DriveSource>,
     /// Receives the problems.
@@ -159,7 +159,7 @@ impl NodeMonitor {
         if now() >= full_log.draw_at {
             full_log.draw_at = now() + PURGE_WAIT;
             spawn(reserve::draw_for_log(
-                self.setup.system_disk.path().to_owned(),
+                self.setup.drives.system.path().to_owned(),
             ));
         }
     }
@@ -198,7 +198,7 @@ impl NodeMonitor {
         if let Some(cause) = stats.unavailable {
             needs.push(Need::Raft(cause));
         }
-        if let Some(fault) = self.setup.system_disk.fault() {
+        if let Some(fault) = self.setup.drives.system.fault() {
             needs.push(Need::WorkingDisk(fault));
         }
         // Only the S3 port needs the rest.
@@ -250,13 +250,18 @@ impl NodeMonitor {
         if !differing.is_empty() {
             warnings.push(Warning::CredentialDiffers(differing));
         }
-        let disk = &self.setup.system_disk;
+        let disk = &self.setup.drives.system;
         let is_stuck = |log: &FullLog| log.since.elapsed() > 2 * PURGE_WAIT;
         if self.full_log.as_ref().is_some_and(is_stuck) {
             warnings.push(Warning::LogFull);
         } else if disk.room_bytes() < LEAST_ROOM_BYTES || disk.lacks_metadata_space() {
             warnings.push(Warning::DataDirFull);
         }
+        let drives = &self.setup.drives;
+        warnings.extend(Warning::of_index(
+            drives.index_bytes(),
+            drives.index_limit_bytes(),
+        ));
         for flag in self.setup.drive_source.notes().skipped {
             warnings.push(Warning::IgnoredDriveFlag(flag.to_string()));
         }

@@ -445,7 +445,7 @@ fn monitor_setup(shared: &NodeContext) -> NodeSetup {
         credentials: plan.identity.credentials.clone(),
         region: plan.config.settings.region.clone(),
         master_keys: plan.keys.clone(),
-        system_disk: shared.drives.system.clone(),
+        drives: shared.drives.clone(),
         drive_source: shared.drive_source.clone(),
         health: plan.telemetry.health.clone(),
         registry: plan.telemetry.registry.clone(),

@@ -413,6 +413,7 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         records,
         source,
     } = drives::open(&data, &plan, cores, &kv.snapshot())?;
+    drives.set_index_allowance(memory.index_allowance);
     let _history = HistoryKeeper::start(data.path(), drives.clone())?;
     let cores = usize::from(cores);
     let number = plan.identity.record.number().into();

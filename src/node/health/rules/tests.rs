@@ -70,6 +70,9 @@ fn each_warning_has_a_named_check_with_a_next_step() {
     assert_finds(Warn, "node_warning", |status| {
         report(status, 1).set_warnings(&[Warning::DataDirFull])
     });
+    assert_finds(Warn, "index_memory", |status| {
+        report(status, 1).set_warnings(Warning::of_index(5, 6).as_slice())
+    });
     assert_finds(Warn, "suspect_shards", |status| {
         report(status, 1).suspect_shards = 1
     });
