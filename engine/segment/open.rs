@@ -324,7 +324,7 @@ impl Replay<'_> {
         disk.note_logs_found(ids.len());
         let mut memory = ReplayMemory::new(disk);
         let summaries = &mut self.state.summaries;
-        let mut reader = SummaryReader::new(self.config, self.dir, spans, summaries).await?;
+        let mut reader = SummaryReader::new(self.config, spans, summaries).await?;
         for id in ids {
             // The path of a missing drive may lead to another drive's files by now.
             if disk.missing_cause().is_some() {

@@ -26,30 +26,29 @@ use super::open::load_sealed;
 use super::prepare::remove_unfinished;
 use super::store::is_open;
 use super::vanished::{Listing, list_segments};
-use super::{Class, Config, segment_path};
+use super::{Class, Config, core_dir, segment_path};
 use crate::buf::Buf;
 use crate::error::{Corrupt, Error, Result};
 use crate::format::{LogSummary, Salt, decode_summary, encode_summary};
-use crate::io::{self, File, timeout};
+use crate::io::{self, File, JoinHandle, timeout};
 use crate::limits::{DISK_TIMEOUT, FULL_SUMMARY_BYTES, LOG_SEGMENT_BYTES, ZERO_FILL_BYTES};
 
 /// A merge ends with the piece that fills its summary, and no footer is longer than its log.
 const MAX_SUMMARY_BYTES: u64 = 2 * (FULL_SUMMARY_BYTES + LOG_SEGMENT_BYTES);
 
-/// Hands a start the copies of the footers. It reads each summary when its first log is due, so it holds about one at a time.
+/// Hands a start the copies of the footers. It reads one summary ahead, so that the drive and the core work at the same time.
 pub(super) struct SummaryReader<'a> {
     config: &'a Config,
-    dir: &'a Path,
     listing: Listing,
     unread: VecDeque<Span>,
+    next: Option<(Span, JoinHandle<Option<Vec<LogSummary>>>)>,
     copies: BTreeMap<u32, (Span, LogSummary)>,
 }
 
 impl<'a> SummaryReader<'a> {
-    /// Prepares to read the summaries with these spans, and registers them.
+    /// Begins to read the summaries with these spans, and registers them.
     pub(super) async fn new(
         config: &'a Config,
-        dir: &'a Path,
         mut spans: Vec<Span>,
         summaries: &mut Summaries,
     ) -> Result<SummaryReader<'a>> {
@@ -60,22 +59,30 @@ impl<'a> SummaryReader<'a> {
         let listing = if spans.is_empty() {
             Listing::new()
         } else {
-            list_segments(dir).await?
+            list_segments(&core_dir(&config.data_dir, config.core)).await?
         };
-        Ok(SummaryReader {
+        let mut reader = SummaryReader {
             config,
-            dir,
             listing,
             unread: spans.into(),
+            next: None,
             copies: BTreeMap::new(),
-        })
+        };
+        reader.read_ahead();
+        Ok(reader)
     }
 
     /// Returns a valid copy of a log's footer, if there is one. Call it for the logs in the order of their ids.
     pub(super) async fn take(&mut self, log: u32, summaries: &mut Summaries) -> Option<LogSummary> {
-        while let Some(span) = self.unread.pop_front_if(|span| span.first <= log) {
-            if span.last >= log {
-                self.load(span, summaries).await;
+        while let Some((span, read)) = self.next.take_if(|(span, _)| span.first <= log) {
+            let copies = read.await.flatten().unwrap_or_default();
+            self.read_ahead();
+            summaries.add_file(span, total_bytes(&copies));
+            for copy in copies {
+                let id = copy.salt.segment;
+                if self.listing.get(&(Class::Log, id)) == Some(&copy.inode) {
+                    self.copies.insert(id, (span, copy));
+                }
             }
         }
         let (span, copy) = self.copies.remove(&log)?;
@@ -83,17 +90,12 @@ impl<'a> SummaryReader<'a> {
         Some(copy)
     }
 
-    async fn load(&mut self, span: Span, summaries: &mut Summaries) {
-        let Some(copies) = read_or_warn(self.config, self.dir, span).await else {
-            return;
-        };
-        summaries.add_file(span, total_bytes(&copies));
-        for copy in copies {
-            let log = copy.salt.segment;
-            if self.listing.get(&(Class::Log, log)) == Some(&copy.inode) {
-                self.copies.insert(log, (span, copy));
-            }
-        }
+    fn read_ahead(&mut self) {
+        self.next = self.unread.pop_front().map(|span| {
+            let config = self.config.clone();
+            let read = io::spawn(async move { read_or_warn(&config, span).await });
+            (span, read)
+        });
     }
 }
 
@@ -204,7 +206,7 @@ impl SharedStore {
 
     /// Reads the copies in a summary that still count.
     async fn live_copies(&self, span: Span) -> Vec<LogSummary> {
-        let copies = read_or_warn(&self.config, &self.dir, span).await;
+        let copies = read_or_warn(&self.config, span).await;
         let summaries = &mut self.state.borrow_mut().summaries;
         let Some(mut copies) = copies else {
             summaries.distrust(span);
@@ -262,8 +264,8 @@ fn total_bytes(copies: &[LogSummary]) -> u64 {
     copies.iter().map(LogSummary::encoded_bytes).sum()
 }
 
-async fn read_or_warn(config: &Config, dir: &Path, span: Span) -> Option<Vec<LogSummary>> {
-    let path = dir.join(span.file_name());
+async fn read_or_warn(config: &Config, span: Span) -> Option<Vec<LogSummary>> {
+    let path = core_dir(&config.data_dir, config.core).join(span.file_name());
     let read = timeout(DISK_TIMEOUT, read_summary(config, &path, span)).await;
     match read.unwrap_or(Err(Error::DiskStalled)) {
         Ok(copies) => Some(copies),
