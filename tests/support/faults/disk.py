@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import fcntl
 import os
+import signal
 import struct
 import subprocess
 import threading
@@ -101,6 +102,18 @@ def frozen(point):
         yield
     finally:
         subprocess.run(["fsfreeze", "-u", point], check=True)
+
+
+@contextlib.contextmanager
+def unopenable(*paths):
+    """Makes attempts to open these files wait, each for at most 45 s (fs.lease-break-time). Nothing may have them open."""
+    with contextlib.ExitStack() as stack:
+        for path in paths:
+            file = stack.enter_context(open(path, "rb"))
+            # The holder of a lease gets a signal for each attempt. This one is ignored.
+            fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+        yield
 
 
 @contextlib.contextmanager
