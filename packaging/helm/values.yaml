@@ -60,7 +60,7 @@ nodeSelector: {}
 tolerations: []
 
 # With OnDelete, a change takes effect when you delete a pod, which you do after `hamster can-stop`.
-# RollingUpdate waits only until the previous pod is ready.
+# RollingUpdate waits only until the previous pod is ready, which it is before large drives have opened.
 updateStrategy: OnDelete
 
 service:
