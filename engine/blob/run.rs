@@ -12,7 +12,7 @@ use crate::error::{Corrupt, Error, IoOperation, Result};
 use crate::frame::{BlockId, Content, block_count, block_len, content_of, verify_block};
 use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS};
-use crate::shard::{BlobRef, Drive, Hold, Holder, ShardReader, ShardStore};
+use crate::shard::{BlobRef, Drive, Holder, ShardReader, ShardStore};
 
 /// The intact blocks of a run.
 #[derive(Default)]
@@ -146,8 +146,7 @@ pub enum Verdict {
 /// transfer may not recur.
 const ATTEMPTS: usize = 3;
 
-/// Reads all blocks of the shard with this index, and verifies their checksums. It needs no keys. While the core serves
-/// requests, it pauses after each read for as long as the read took.
+/// Reads all blocks of the shard with this index, and verifies their checksums. It needs no keys.
 ///
 /// # Errors
 /// The drive is missing or faulty, or the node is busy or stopping: the state of the shard is then unknown.
@@ -160,7 +159,7 @@ pub async fn verify_shard(
 ) -> Result<Verdict> {
     let blocks = blocks_of_shard(&blob, index);
     let mut bytes_read = 0;
-    let mut reader = ShardReader::new(holder, blob, index, Hold::All, None);
+    let mut reader = ShardReader::background(holder, blob, index);
     let memory = store.budget().background_holder();
     let step = REBUILD_BLOCKS.max(4);
     for start in (0..blocks).step_by(step) {
@@ -170,7 +169,6 @@ pub async fn verify_shard(
             limiter.acquire(len.max(io::ALIGNMENT)).await;
         }
         let held = memory.acquire(Class::Large, len + io::ALIGNMENT).await?;
-        let began = io::now();
         for attempt in 1.. {
             match Run::default()
                 .read(&reader, blob, blob.shard_at(index), stripes.clone())
@@ -187,15 +185,12 @@ pub async fn verify_shard(
                         return Err(Error::Busy("the drive is faulty"));
                     }
                     // A new reader locates the shard again, in case it has moved.
-                    reader = ShardReader::new(holder, blob, index, Hold::All, None);
+                    reader = ShardReader::background(holder, blob, index);
                 }
             }
         }
         drop(held);
         bytes_read += len as u64;
-        if limiter.is_some() && io::requests_in_flight() > 0 {
-            io::sleep(began.elapsed()).await;
-        }
     }
     Ok(Verdict::Intact(bytes_read))
 }

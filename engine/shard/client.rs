@@ -310,6 +310,7 @@ pub(crate) struct RemoteReader {
     hold: RefCell<Option<Channel>>,
     /// Whether a read pins the shard, because later reads may follow.
     pub(super) pins: Cell<bool>,
+    pub(super) is_background: Cell<bool>,
     retries: Cell<u8>,
 }
 
@@ -321,6 +322,7 @@ impl RemoteReader {
             shard,
             pins,
             hold: RefCell::default(),
+            is_background: Cell::new(false),
             retries: Cell::default(),
         }
     }
@@ -369,8 +371,11 @@ impl RemoteReader {
             shard: Some(BlobIds::one(self.shard.name)),
             start: stripes.start,
             bytes: len as u64,
+            is_background: self.is_background.get(),
         };
-        let _timed = self.drive.links.time_read(self.drive.id.node());
+        // A background read may wait for its turn, which says nothing about when to hedge a client's read.
+        let _timed =
+            (!read.is_background).then(|| self.drive.links.time_read(self.drive.id.node()));
         let read = message(ShardOp::Read, &read, Buf::empty());
         let blocks = wait_for_read(pin!(self.drive.call(read, ShardOp::Blocks))).await?;
         if blocks.bulk.len() == len {

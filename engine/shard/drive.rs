@@ -11,6 +11,7 @@ use super::writer::LocalWriter;
 use super::{BlobRef, Blocks, Hold, LocalDrive, LocatedShard, SmallShard};
 use crate::budget::BudgetHolder;
 use crate::buf::Buf;
+use crate::drives::IoSource;
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::ids::DataId;
@@ -234,6 +235,16 @@ impl ShardReader {
             }
             Drive::Remote(drive) => ShardReader::Remote(Rc::new(RemoteReader::new(drive, shard))),
         }
+    }
+
+    /// Creates a reader that pins the shard, and whose reads yield to those of clients.
+    pub(crate) fn background(holder: &Holder, blob: BlobRef, index: u8) -> ShardReader {
+        let mut reader = ShardReader::new(holder, blob, index, Hold::All, None);
+        match &mut reader {
+            ShardReader::Local(reader) => reader.source = IoSource::Background,
+            ShardReader::Remote(reader) => reader.is_background.set(true),
+        }
+        reader
     }
 
     fn shard(&self) -> &StoredShard {

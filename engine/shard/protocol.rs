@@ -157,6 +157,9 @@ pub(super) struct ReadBlocks {
     #[prost(uint64, tag = "3")]
     pub(super) bytes: u64,
     // Tag 4 is reserved: it held the number of a pin.
+    /// Whether the read should yield to clients. It is only a hint, which version 0.3 ignores, so it needs no generation.
+    #[prost(bool, tag = "5")]
+    pub(super) is_background: bool,
 }
 
 /// An error response.

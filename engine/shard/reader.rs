@@ -26,6 +26,7 @@ pub(super) async fn read_located(
     located: &LocatedShard,
     offset: u64,
     len: usize,
+    source: IoSource,
 ) -> Result<(Buf, usize)> {
     if located.slot.is_some_and(|slot| slot != drive.slot) {
         return Err(DRIVE_MISSING);
@@ -37,6 +38,11 @@ pub(super) async fn read_located(
         .ok_or(Corrupt::Field("length of an extent"))?;
     let start = location.offset + offset;
     let aligned_start = align_down(start);
+    let _turn = if source == IoSource::Background {
+        Some(Box::pin(drive.disk().background_turn()).await)
+    } else {
+        None
+    };
     let read = pin!(async {
         let file = drive
             .files()
@@ -46,7 +52,7 @@ pub(super) async fn read_located(
             aligned_start,
             (align_up(start + len) - aligned_start) as usize,
         );
-        let read = drive.disk().track(IoSource::Reads, read).await;
+        let read = drive.disk().track(source, read).await;
         read.map_err(|error| Error::io("read a blob", &error))
     });
     let buf = drive.wait_for_read(read).await.flatten()?;
@@ -61,6 +67,7 @@ pub(super) async fn read_located(
 pub(crate) struct LocalReader {
     pub(super) drive: LocalDrive,
     pub(super) shard: StoredShard,
+    pub(super) source: IoSource,
     hold: Hold,
     located: RefCell<Option<Rc<LocatedShard>>>,
     /// The indexed location at which the last read failed: the record has moved since, or is corrupt.
@@ -79,6 +86,7 @@ impl LocalReader {
         LocalReader {
             drive: drive.clone(),
             shard,
+            source: IoSource::Reads,
             hold,
             located,
             not_found_at: Cell::default(),
@@ -137,7 +145,7 @@ impl LocalReader {
         let located = self.locate().await?;
         let offset = stripes.start * BLOCK_BYTES as u64;
         let len = self.shard.blob.framed(self.shard.name.shard, &stripes);
-        read_located(&self.drive, &located, offset, len).await
+        read_located(&self.drive, &located, offset, len, self.source).await
     }
 
     /// Whether to retry, at a new location, a read that failed with `error` or returned corrupt bytes. The record of a

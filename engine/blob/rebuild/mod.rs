@@ -27,7 +27,7 @@ use crate::io;
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
 use crate::shard::{
-    BlobRef, Blocks, Drive, Durable, Hold, Holder, Placement, ShardReader, ShardStore, ShardWriter,
+    BlobRef, Blocks, Drive, Durable, Holder, Placement, ShardReader, ShardStore, ShardWriter,
     SmallShard,
 };
 
@@ -207,7 +207,7 @@ impl Sources {
         let shards = order
             .into_iter()
             .map(|(source_index, holder)| {
-                let reader = ShardReader::new(holder, blob, source_index, Hold::All, None);
+                let reader = ShardReader::background(holder, blob, source_index);
                 (source_index, Rc::new(reader))
             })
             .collect();

@@ -39,6 +39,13 @@ impl Counters {
         &self.sets[SET.with(|set| *set)]
     }
 
+    /// The number of operations that are in flight, or have succeeded since the last sample.
+    pub(super) fn begun(&self) -> u64 {
+        let begun =
+            |counts: &Counts| counts.in_flight.load(Relaxed) + counts.succeeded.load(Relaxed);
+        self.sets.iter().map(|counts| begun(counts)).sum()
+    }
+
     /// Takes the counts since the last call.
     pub(super) fn sample(&self) -> Sample {
         let mut sample = Sample::default();

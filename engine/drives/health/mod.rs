@@ -7,6 +7,7 @@
 mod counters;
 mod detector;
 mod history;
+mod turns;
 
 use crate::placement::layout::DriveClass;
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use counters::{Counters, Counts};
 use detector::{Detector, Sample, Verdict};
 pub use history::{DriveHistory, Integrity};
 use parking_lot::Mutex;
+use turns::{LONGEST_PAUSE, Turns};
 
 use super::Disk;
 use crate::breaker::Probe;
@@ -95,7 +97,7 @@ impl fmt::Display for DiskFault {
 }
 
 /// The origin of an operation. Sources are evaluated separately, so that progress in one does not hide a fault in another.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoSource {
     /// The writes to the segments of all cores.
     Segments,
@@ -105,11 +107,13 @@ pub enum IoSource {
     Probe,
     /// The Raft apply thread, which reads and writes the metadata store.
     Metadata,
-    /// The reads of shards.
+    /// The reads of shards for clients.
     Reads,
+    /// The reads of shards for the scrub and for moves. They take turns with the other sources.
+    Background,
 }
 
-const SOURCES: usize = 5;
+const SOURCES: usize = 6;
 
 /// The block device of a disk, as far as the system reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -147,6 +151,7 @@ pub(super) struct DiskHealth {
     is_corrupting: AtomicBool,
     history: Mutex<DriveHistory>,
     trial: Mutex<Trial>,
+    turns: Mutex<Turns>,
     device: OnceLock<Device>,
     /// Whether the monitor has been asked to stop.
     is_stopped: AtomicBool,
@@ -206,6 +211,17 @@ impl Drop for InFlight<'_> {
             count.fetch_add(1, Relaxed);
         }
         self.counters.in_flight.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Counts a background read as in flight until dropped.
+pub(crate) struct BackgroundRead<'a>(&'a DiskHealth);
+
+impl Drop for BackgroundRead<'_> {
+    fn drop(&mut self) {
+        let begun = |source: IoSource| self.0.sources[source as usize].begun();
+        let other_operations = || begun(IoSource::Reads) + begun(IoSource::Segments);
+        self.0.turns.lock().end_read(now(), other_operations);
     }
 }
 
@@ -451,6 +467,21 @@ impl Disk {
         in_flight
     }
 
+    /// Waits, for at most a second, until a background read may begin. Keep the result until the read has ended.
+    pub(crate) async fn background_turn(&self) -> BackgroundRead<'_> {
+        let deadline = now() + LONGEST_PAUSE;
+        loop {
+            let start = self.health.turns.lock().start;
+            let pause = start.min(deadline) - now();
+            if pause.is_zero() {
+                break;
+            }
+            sleep(pause).await;
+        }
+        self.health.turns.lock().begin_read(now());
+        BackgroundRead(&self.health)
+    }
+
     fn begin(&self, source: IoSource) -> InFlight<'_> {
         let counters = self.health.sources[source as usize].of_this_thread();
         counters.in_flight.fetch_add(1, Relaxed);
@@ -549,11 +580,12 @@ impl Disk {
         let segments = samples[IoSource::Segments as usize];
         let raft_log = samples[IoSource::RaftLog as usize];
         let reads = samples[IoSource::Reads as usize];
+        let background = samples[IoSource::Background as usize];
         let begins_to_hang = verdict.fault == Some(DiskFault::Hung) && !self.is_hung();
         self.update_history(|history| {
-            history.read_errors += reads.failed;
+            history.read_errors += reads.failed + background.failed;
             history.write_errors += segments.failed + raft_log.failed;
-            history.slow_operations += reads.slow + segments.slow + raft_log.slow;
+            history.slow_operations += reads.slow + background.slow + segments.slow + raft_log.slow;
             history.hangs += u64::from(begins_to_hang);
         });
     }

@@ -16,7 +16,7 @@ use super::writer::LocalWriter;
 use super::{Blocks, Hold, LocalDrive, ShardStore, SmallShard};
 use crate::budget::Class;
 use crate::buf::Buf;
-use crate::drives::UnconfirmedShard;
+use crate::drives::{IoSource, UnconfirmedShard};
 use crate::error::{Error, Result};
 use crate::format::BlobHeader;
 use crate::frame::{block_count, framed_len};
@@ -147,7 +147,12 @@ async fn read(shards: &ShardStore, request: ReadBlocks) -> Result<Buf> {
         .checked_mul(BLOCK_BYTES as u64)
         .ok_or(MALFORMED)?;
     let drive = drive_of(shards, name.drive.0)?;
-    let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len).await?;
+    let source = if request.is_background {
+        IoSource::Background
+    } else {
+        IoSource::Reads
+    };
+    let (mut blocks, start_in_buffer) = read_located(&drive, &located, offset, len, source).await?;
     // The record of a small shard may begin anywhere in a page.
     if start_in_buffer > 0 {
         blocks.copy_within(start_in_buffer..start_in_buffer + len, 0);

@@ -159,6 +159,7 @@ impl Fuzzer {
                         shard: Some(named),
                         start,
                         bytes: self.near(size),
+                        is_background: start == 1,
                     },
                     0,
                 )
