@@ -7,7 +7,8 @@
 //! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
 //! | failing | a write of a segment fails, and so does the trial that follows it | likewise |
 //! | unstable | the disk has hung or failed repeatedly | after a probation; see [`CircuitBreaker`] |
-//! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, or after a while without writes |
+//! | busy | a disk that may seek has worked off a queue at a healthy hard drive's pace in [`BUSY_TICKS`] | with a tick in which it has not |
+//! | slow writes | all writes of segments were slow in [`SLOW_WRITE_TICKS`] | with fast writes, after a while without writes, or when busy |
 
 use super::{DiskFault, IoSource, SOURCES, TICK};
 use crate::breaker::{BreakerState, CircuitBreaker, Probe};
@@ -26,6 +27,12 @@ const SLOW_WRITE_TICKS: u32 = 3;
 /// Slow writes are forgotten after this many ticks without a write, because new data avoids a slow
 /// disk.
 const SLOW_MEMORY_TICKS: u32 = 30;
+/// A healthy hard drive completes at least this many operations in a tick, even if each seeks, moves a megabyte and is synced.
+const BUSY_OPERATIONS: u64 = 20;
+/// Operations have waited in a queue if they take this long on average, microseconds. One seek takes a third of it.
+const QUEUED_MICROS: u64 = 40_000;
+/// A disk is busy after this many such ticks in a row. A single one also follows a stall.
+const BUSY_TICKS: u32 = 2;
 
 /// The operations of one source during one tick.
 #[derive(Clone, Copy, Default)]
@@ -51,6 +58,8 @@ pub(super) struct Verdict {
     pub(super) fault: Option<DiskFault>,
     pub(super) is_unstable: bool,
     pub(super) has_slow_writes: bool,
+    /// Whether the disk's queue explains why its operations take long.
+    pub(super) is_busy: bool,
     /// Whether a trial is due. A later tick must be told its result.
     pub(super) begins_trial: bool,
 }
@@ -69,6 +78,9 @@ struct History {
 
 #[derive(Default)]
 pub(super) struct Detector {
+    /// An SSD that is only as fast as a hard drive is slow, not busy.
+    pub(super) is_solid_state: bool,
+    busy_ticks: u32,
     now: Instant,
     sources: [History; SOURCES],
     /// Ticks since any write completed.
@@ -113,8 +125,13 @@ impl Detector {
             None
         };
         let writes = &samples[IoSource::Segments as usize];
+        let is_busy = self.is_busy(&samples);
+        if is_busy {
+            self.slow_write_ticks = 0;
+        }
         Verdict {
             fault,
+            is_busy,
             is_unstable: self.errors.keeps_failing(self.now) || self.hangs.keeps_failing(self.now),
             has_slow_writes: self.has_slow_writes(writes),
             begins_trial: !is_hung && !has_proven_fault && self.begin_trial(writes),
@@ -197,6 +214,20 @@ impl Detector {
             history.stalled_ticks >= HUNG_TICKS
                 && (self.silent_ticks >= HUNG_TICKS || history.overtaken >= OVERTAKING_PROBES)
         })
+    }
+
+    fn is_busy(&mut self, samples: &[Sample; SOURCES]) -> bool {
+        let shard_io = [IoSource::Segments, IoSource::Reads, IoSource::Background]
+            .map(|source| samples[source as usize]);
+        let operations: u64 = shard_io.iter().map(|sample| sample.succeeded).sum();
+        let micros: u64 = shard_io.iter().map(|sample| sample.micros).sum();
+        let works_off_queue = operations >= BUSY_OPERATIONS && micros >= operations * QUEUED_MICROS;
+        self.busy_ticks = if works_off_queue {
+            self.busy_ticks + 1
+        } else {
+            0
+        };
+        self.busy_ticks >= BUSY_TICKS && !self.is_solid_state
     }
 
     fn has_slow_writes(&mut self, writes: &Sample) -> bool {
@@ -334,6 +365,47 @@ mod tests {
         let hangs_twice = format!("wwwwwwo.wwwwwwo{}", ".".repeat(45));
         let expected = format!(".....h.......h{}{}", "u".repeat(29), ".".repeat(17));
         assert_eq!(run(&[".", ".", &hangs_twice], 60, Probe::Passed), expected);
+    }
+
+    /// Returns `b`usy or `s`low for each tick, in which one slow write completes beside a number of reads that take this long.
+    fn under_load(is_solid_state: bool, reads: &[u64], read_ms: u64) -> String {
+        let mut detector = Detector {
+            is_solid_state,
+            ..Detector::default()
+        };
+        let verdict = |&count: &u64| {
+            let mut samples = [Sample::default(); SOURCES];
+            samples[IoSource::Segments as usize] = Sample {
+                succeeded: 1,
+                slow: 1,
+                micros: 1_500_000,
+                ..Sample::default()
+            };
+            samples[IoSource::Reads as usize] = Sample {
+                succeeded: count,
+                micros: count * read_ms * 1000,
+                ..Sample::default()
+            };
+            match detector.tick(samples, None) {
+                verdict if verdict.has_slow_writes => 's',
+                verdict if verdict.is_busy => 'b',
+                _ => '.',
+            }
+        };
+        reads.iter().map(verdict).collect()
+    }
+
+    #[test]
+    fn a_queue_excuses_slow_writes_only_at_the_pace_of_a_healthy_hard_drive() {
+        assert_eq!(under_load(false, &[80; 5], 700), ".bbbb");
+        assert_eq!(under_load(true, &[80; 5], 700), "..sss", "an SSD");
+        assert_eq!(under_load(false, &[8; 5], 700), "..sss", "too few");
+        assert_eq!(under_load(false, &[800; 5], 1), "..sss", "no queue");
+        assert_eq!(
+            under_load(false, &[0, 80, 0, 80, 0], 700),
+            "..sss",
+            "stalls"
+        );
     }
 
     #[test]

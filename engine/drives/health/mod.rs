@@ -36,7 +36,7 @@ const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest wait for the next probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
-/// A probe is slow if it takes this long. A hard disk with a full queue needs about a third of it.
+/// A probe is slow if it takes this long, unless the disk is busy.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
 /// A disk counts as slow after this many slow probes in a row, and recovers after as many fast
 /// probes.
@@ -146,6 +146,8 @@ pub(super) struct DiskHealth {
     fault: AtomicU8,
     has_slow_probes: AtomicBool,
     has_slow_writes: AtomicBool,
+    /// See [`Verdict::is_busy`].
+    is_busy: AtomicBool,
     is_unstable: AtomicBool,
     /// Mirrors [`DriveHistory::integrity`], for the placement of each write.
     is_corrupting: AtomicBool,
@@ -294,6 +296,13 @@ impl Disk {
         self.health.device.get()
     }
 
+    /// Whether the disk is known to need no seeks. The order and the pace of a hard drive are safe for any other, such as a virtual
+    /// disk.
+    pub fn is_solid_state(&self) -> bool {
+        self.device()
+            .is_some_and(|device| device.class == Some(DriveClass::Ssd))
+    }
+
     /// Sets the block device, once.
     pub fn set_device(&self, device: Device) {
         self.health.device.get_or_init(|| device);
@@ -327,11 +336,8 @@ impl Disk {
     /// Records the duration of a probe. `streak` counts the probes in a row that contradict the earlier ones.
     fn note_probe(&self, duration: Duration, streak: &mut u32) {
         let was_slow = self.health.has_slow_probes.load(Relaxed);
-        *streak = if (duration >= SLOW_PROBE) == was_slow {
-            0
-        } else {
-            *streak + 1
-        };
+        let is_slow = duration >= SLOW_PROBE && !self.health.is_busy.load(Relaxed);
+        *streak = if is_slow == was_slow { 0 } else { *streak + 1 };
         if *streak < SLOW_PROBES {
             return;
         }
@@ -550,7 +556,9 @@ impl Disk {
         while !self.health.is_stopped.load(Relaxed) || self.is_probing() {
             sleep(TICK).await;
             let samples = self.health.sources.each_ref().map(Counters::sample);
+            detector.is_solid_state = self.is_solid_state();
             let verdict = detector.tick(samples, self.take_trial_result());
+            self.health.is_busy.store(verdict.is_busy, Relaxed);
             self.add_to_history(&samples, verdict);
             self.set_fault(verdict.fault);
             if verdict.begins_trial {
