@@ -35,6 +35,9 @@ impl Turns {
     /// `other_operations` returns a count that changes while the drive serves others.
     pub(super) fn end_read(&mut self, now: Instant, other_operations: impl FnOnce() -> u64) {
         self.in_flight -= 1;
+        // The part of a pause in which earlier reads were still in flight has not been left to others.
+        let overlap = self.start.min(now) - self.counted_until;
+        self.start = (self.start + overlap).min(now + LONGEST_PAUSE);
         self.busy += now - self.counted_until;
         self.counted_until = now;
         if self.busy < TURN {
