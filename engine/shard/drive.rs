@@ -71,6 +71,7 @@ impl Holder {
     /// drives are faulty, slow or down.
     pub(crate) fn read_rank(&self) -> ReadRank {
         let latency = match &self.drive {
+            Drive::Local(drive) if drive.disk().is_congested() => HEDGE_DELAY_MAX,
             Drive::Local(_) => Duration::ZERO,
             Drive::Remote(drive) => drive.hedge_delay(),
         };
@@ -271,7 +272,9 @@ impl ShardReader {
 
     /// Whether the shard is read only as a last resort: it is damaged, or its drive is down, faulty or slow.
     pub(crate) fn is_avoided(&self) -> bool {
-        self.is_known_damaged() || self.drive().is_avoided()
+        let is_congested =
+            matches!(self, ShardReader::Local(reader) if reader.drive.disk().is_congested());
+        is_congested || self.is_known_damaged() || self.drive().is_avoided()
     }
 
     /// Returns how long to wait for a read before hedging it with a read from another node.

@@ -24,6 +24,7 @@ pub(super) struct Counts {
     pub(super) succeeded: AtomicU64,
     pub(super) failed: AtomicU64,
     pub(super) slow: AtomicU64,
+    pub(super) abandoned: AtomicU64,
     pub(super) micros: AtomicU64,
 }
 
@@ -54,6 +55,7 @@ impl Counters {
             sample.succeeded += counts.succeeded.swap(0, Relaxed);
             sample.failed += counts.failed.swap(0, Relaxed);
             sample.slow += counts.slow.swap(0, Relaxed);
+            sample.abandoned += counts.abandoned.swap(0, Relaxed);
             sample.micros += counts.micros.swap(0, Relaxed);
         }
         if let Some(mean) = sample.micros.checked_div(sample.completed()) {

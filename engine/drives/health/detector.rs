@@ -2,7 +2,7 @@
 //!
 //! | state | begins | ends |
 //! |---|---|---|
-//! | hung | an operation has stalled for [`HUNG_TICKS`] | when it completes |
+//! | hung | an operation has stalled for [`HUNG_TICKS`], or [`BUSY_STALL_FACTOR`] times as long while busy | when it completes |
 //! | failing | the probe or the Raft log fails in [`FAILING_TICKS`] without a success | with a success |
 //! | failing | writes of segments fail in as many ticks, even among successes | when a trial passes, after a back-off |
 //! | failing | a write of a segment fails, and so does the trial that follows it | likewise |
@@ -33,6 +33,10 @@ const BUSY_OPERATIONS: u64 = 20;
 const QUEUED_MICROS: u64 = 40_000;
 /// A disk is busy after this many such ticks in a row. A single one also follows a stall.
 const BUSY_TICKS: u32 = 2;
+/// The disk still carries out abandoned reads, but nobody sees them end. So this many ticks in a row with such reads prove nothing.
+const UNSEEN_TICKS: u32 = 3;
+/// While a disk is busy, only one in this many ticks counts towards a stall. A sync is several transfers, each of which queues anew.
+const BUSY_STALL_FACTOR: u32 = 5;
 
 /// The operations of one source during one tick.
 #[derive(Clone, Copy, Default)]
@@ -42,6 +46,8 @@ pub(super) struct Sample {
     pub(super) failed: u64,
     /// The number of completed operations that were slow.
     pub(super) slow: u64,
+    /// Those that were cancelled after a long wait, as when another drive has answered first.
+    pub(super) abandoned: u64,
     /// The total duration of the completed operations, microseconds.
     pub(super) micros: u64,
 }
@@ -81,6 +87,8 @@ pub(super) struct Detector {
     /// An SSD that is only as fast as a hard drive is slow, not busy.
     pub(super) is_solid_state: bool,
     busy_ticks: u32,
+    /// Ticks since the disk was seen to work off a queue.
+    unseen_ticks: u32,
     now: Instant,
     sources: [History; SOURCES],
     /// Ticks since any write completed.
@@ -97,7 +105,9 @@ impl Detector {
     /// Processes the samples of one tick. If a trial ended during the tick, `trial` is its result.
     pub(super) fn tick(&mut self, samples: [Sample; SOURCES], trial: Option<Probe>) -> Verdict {
         self.now += TICK;
-        self.update_histories(&samples);
+        let is_busy = self.is_busy(&samples);
+        let counts_as_stall = !is_busy || self.busy_ticks.is_multiple_of(BUSY_STALL_FACTOR);
+        self.update_histories(&samples, counts_as_stall);
         let is_hung = self.is_hung();
         if is_hung {
             self.hangs.record_failure(self.now);
@@ -125,7 +135,6 @@ impl Detector {
             None
         };
         let writes = &samples[IoSource::Segments as usize];
-        let is_busy = self.is_busy(&samples);
         if is_busy {
             self.slow_write_ticks = 0;
         }
@@ -174,14 +183,14 @@ impl Detector {
         self.sources[source as usize].failed_ticks >= FAILING_TICKS
     }
 
-    fn update_histories(&mut self, samples: &[Sample; SOURCES]) {
+    fn update_histories(&mut self, samples: &[Sample; SOURCES], counts_as_stall: bool) {
         // The apply thread's writes only reach the page cache, and a frozen disk serves reads, so neither proves anything.
         let synced = &samples[..IoSource::Metadata as usize];
         let is_silent = synced.iter().all(|sample| sample.completed() == 0);
         self.silent_ticks = if is_silent { self.silent_ticks + 1 } else { 0 };
         for (source, (history, sample)) in self.sources.iter_mut().zip(samples).enumerate() {
             if sample.in_flight > 0 && sample.completed() == 0 {
-                history.stalled_ticks += 1;
+                history.stalled_ticks += u32::from(counts_as_stall);
                 history.overtaken += samples[IoSource::Probe as usize].succeeded;
             } else {
                 history.stalled_ticks = 0;
@@ -222,7 +231,15 @@ impl Detector {
         let operations: u64 = shard_io.iter().map(|sample| sample.succeeded).sum();
         let micros: u64 = shard_io.iter().map(|sample| sample.micros).sum();
         let works_off_queue = operations >= BUSY_OPERATIONS && micros >= operations * QUEUED_MICROS;
-        self.busy_ticks = if works_off_queue {
+        self.unseen_ticks = if works_off_queue {
+            0
+        } else {
+            self.unseen_ticks.saturating_add(1)
+        };
+        let works_unseen = self.busy_ticks > 0
+            && self.unseen_ticks <= UNSEEN_TICKS
+            && samples[IoSource::Reads as usize].abandoned > 0;
+        self.busy_ticks = if works_off_queue || works_unseen {
             self.busy_ticks + 1
         } else {
             0
@@ -261,6 +278,7 @@ mod tests {
                     u64::from(letters.contains(&source.as_bytes()[tick % source.len()]))
                 };
                 Sample {
+                    abandoned: 0,
                     in_flight: is(b"w"),
                     succeeded: is(b"oms"),
                     failed: is(b"em"),
@@ -393,6 +411,39 @@ mod tests {
             }
         };
         reads.iter().map(verdict).collect()
+    }
+
+    #[test]
+    fn a_probe_may_wait_longer_behind_the_reads_of_a_hard_drive_but_not_for_ever() {
+        let ticks_until_hung = |is_solid_state| {
+            let mut detector = Detector {
+                is_solid_state,
+                ..Detector::default()
+            };
+            let mut samples = [Sample::default(); SOURCES];
+            samples[IoSource::Probe as usize].in_flight = 1;
+            samples[IoSource::Reads as usize].succeeded = 80;
+            samples[IoSource::Reads as usize].micros = 80 * 700_000;
+            (1..100).find(|_| detector.tick(samples, None).fault == Some(DiskFault::Hung))
+        };
+        assert_eq!(ticks_until_hung(true), Some(6));
+        assert_eq!(ticks_until_hung(false), Some(25));
+    }
+
+    #[test]
+    fn abandoned_reads_keep_a_disk_busy_only_briefly_and_never_make_it_so() {
+        let mut detector = Detector::default();
+        let is_busy = [0, 0, 80, 0, 0, 0, 0, 0].map(|succeeded| {
+            let mut samples = [Sample::default(); SOURCES];
+            samples[IoSource::Reads as usize] = Sample {
+                succeeded,
+                micros: succeeded * 700_000,
+                abandoned: 50,
+                ..Sample::default()
+            };
+            u8::from(detector.tick(samples, None).is_busy)
+        });
+        assert_eq!(is_busy, [0, 0, 0, 1, 1, 1, 0, 0]);
     }
 
     #[test]

@@ -36,6 +36,10 @@ const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest wait for the next probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// An operation that is cancelled after this long has been overtaken by a hedged read.
+const ABANDONED_AFTER: Duration = Duration::from_millis(900);
+/// Reads then prefer other drives for this long.
+const CONGESTION: Duration = Duration::from_millis(500);
 /// A probe is slow if it takes this long, unless the disk is busy.
 const SLOW_PROBE: Duration = Duration::from_millis(500);
 /// A disk counts as slow after this many slow probes in a row, and recovers after as many fast
@@ -169,6 +173,8 @@ pub(super) struct DiskHealth {
     probe_count: AtomicU64,
     /// The [`Instant`] at which the last fault-free probe began.
     good_probe_began: AtomicU64,
+    /// The [`Instant`] until which the disk is [congested](Disk::is_congested); 0 if it never was.
+    congested_until: AtomicU64,
 }
 
 /// Returns the probe count in the contents of a [`PROBE_FILE`]; `None` if it has none or is corrupt.
@@ -194,6 +200,7 @@ pub fn probe_page(count: u64) -> Buf {
 
 /// Counts an operation as in flight until dropped.
 struct InFlight<'a> {
+    congested_until: &'a AtomicU64,
     counters: &'a Counts,
     /// The counter to increment on drop; `None` if the operation was cancelled.
     result: Option<&'a AtomicU64>,
@@ -211,6 +218,9 @@ impl Drop for InFlight<'_> {
                 self.counters.slow.fetch_add(1, Relaxed);
             }
             count.fetch_add(1, Relaxed);
+        } else if self.began.elapsed() >= ABANDONED_AFTER {
+            self.counters.abandoned.fetch_add(1, Relaxed);
+            self.congested_until.store((now() + CONGESTION).0, Relaxed);
         }
         self.counters.in_flight.fetch_sub(1, Relaxed);
     }
@@ -301,6 +311,13 @@ impl Disk {
     pub fn is_solid_state(&self) -> bool {
         self.device()
             .is_some_and(|device| device.class == Some(DriveClass::Ssd))
+    }
+
+    /// Whether an operation was just abandoned after a long wait. It stays in the disk's queue while its client goes on, so the
+    /// queue would grow without limit if reads kept coming. That is no fault of the disk.
+    pub(crate) fn is_congested(&self) -> bool {
+        let until = self.health.congested_until.load(Relaxed);
+        until != 0 && now() < Instant(until)
     }
 
     /// Sets the block device, once.
@@ -492,6 +509,7 @@ impl Disk {
         let counters = self.health.sources[source as usize].of_this_thread();
         counters.in_flight.fetch_add(1, Relaxed);
         InFlight {
+            congested_until: &self.health.congested_until,
             counters,
             result: None,
             began: now(),
@@ -577,7 +595,7 @@ impl Disk {
                 let seconds = SLOW_OPERATION.as_secs();
                 tracing::warn!(%path, "the disk is slow: each write takes {seconds} s or more");
             }
-            if detector.stalled_ticks() == SLOW_TICKS {
+            if detector.stalled_ticks() == SLOW_TICKS && !verdict.is_busy {
                 tracing::warn!(%path, "the disk is slow: an operation has waited for {SLOW_TICKS} s");
             }
         }
