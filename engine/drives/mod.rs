@@ -437,6 +437,7 @@ impl NodeDrives {
             is_slow: disk.is_slow(),
             is_unstable: disk.is_unstable(),
             is_corrupting: disk.is_corrupting(),
+            seeks: !disk.is_solid_state(),
         }
     }
 

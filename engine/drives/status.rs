@@ -3,8 +3,8 @@
 //! A report is a list of three-byte entries: a drive's number (little-endian), and a value. The first entry of a drive holds its
 //! flags, the second its room for clients, and the third its room for repair. A room that is unknown is left out.
 //!
-//! A drive that is opening has a fourth entry. Version 0.3 ignores that, so the first three then describe a drive that is full and
-//! slow: such a peer neither writes to it nor marks it out, and reads it last.
+//! A fourth entry says that the drive seeks, or is opening. Version 0.3 ignores it, so the first three describe an opening drive
+//! as full and slow: such a peer neither writes to it nor marks it out, and reads it last.
 //!
 //! | bits of the flags | meaning |
 //! |---|---|
@@ -21,6 +21,7 @@ use crate::io::ALIGNMENT;
 
 /// The flag in the fourth entry of a drive that is opening.
 const OPENING: u8 = 1 << 1;
+const SEEKS: u8 = 1;
 
 /// The status of a drive, as its node reports it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub struct DriveStatus {
     pub is_unstable: bool,
     /// Whether the drive keeps corrupting shards.
     pub is_corrupting: bool,
+    /// Whether the drive may be a hard drive, and its node can tell where shards lie and read neighbours together.
+    pub seeks: bool,
 }
 
 impl DriveStatus {
@@ -89,6 +92,7 @@ impl DriveStatus {
                 room_bytes: Some(0),
                 repair_room_bytes: Some(0),
                 is_slow: true,
+                seeks: false,
                 ..self
             };
             stand_in.append_to(report, number);
@@ -103,10 +107,13 @@ impl DriveStatus {
             | (u8::from(self.has_repair_room) << 5)
             | (u8::from(self.is_unstable) << 6)
             | (u8::from(self.is_corrupting) << 7);
-        let rooms = [self.room_bytes, self.repair_room_bytes]
-            .into_iter()
-            .map_while(|room| room.map(encode_room));
-        for value in [flags].into_iter().chain(rooms) {
+        let values = [
+            Some(flags),
+            self.room_bytes.map(encode_room),
+            self.repair_room_bytes.map(encode_room),
+            self.seeks.then_some(SEEKS),
+        ];
+        for value in values.into_iter().map_while(|value| value) {
             report.extend_from_slice(&number.to_le_bytes());
             report.push(value);
         }
@@ -126,7 +133,8 @@ impl DriveStatus {
         let has_flag = |bit: u8| flags & (1 << bit) != 0;
         let room_bytes = values.next().map(decode_room);
         let repair_room_bytes = values.next().map(decode_room);
-        let is_opening = values.next().is_some_and(|flags| flags & OPENING != 0);
+        let more_flags = values.next().unwrap_or(0);
+        let is_opening = more_flags & OPENING != 0;
         DriveStatus {
             is_opening,
             is_full: has_flag(0) && !is_opening,
@@ -138,6 +146,7 @@ impl DriveStatus {
             is_corrupting: has_flag(7),
             room_bytes: room_bytes.filter(|_| !is_opening),
             repair_room_bytes: repair_room_bytes.filter(|_| !is_opening),
+            seeks: more_flags & SEEKS != 0,
         }
     }
 }
@@ -207,6 +216,18 @@ mod tests {
         assert_eq!(old_view.fault, None);
         assert!(old_view.is_avoided() && !old_view.is_verified);
         assert!(!old_view.fits(1) && !old_view.fits_repair(1));
+    }
+
+    #[test]
+    fn a_drive_seeks_only_if_its_node_says_so() {
+        let of_version_0_3 = [1, 0, 2, 1, 0, 9, 1, 0, 9];
+        let mut status = DriveStatus::in_report(&of_version_0_3, 1);
+        assert!(!status.seeks);
+        status.seeks = true;
+        let mut report = Vec::new();
+        status.append_to(&mut report, 1);
+        assert_eq!(report, [&of_version_0_3[..], &[1, 0, 1]].concat());
+        assert_eq!(DriveStatus::in_report(&report, 1), status);
     }
 
     #[test]

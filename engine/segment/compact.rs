@@ -28,6 +28,8 @@ use crate::limits::{MAX_BATCH_BYTES, MAX_DELETES_PER_RECORD, MAX_QUEUED_BYTES};
 const COMPACT_PERCENT: u64 = 50;
 /// Replaces [`COMPACT_PERCENT`] while disk space is low.
 const LOW_SPACE_COMPACT_PERCENT: u64 = 90;
+/// Replaces it while moves read the drive from front to back. The rest of the segment that they have reached is about to leave.
+const MOVING_COMPACT_PERCENT: u64 = 1;
 /// Free log segments kept while disk space is low: deletes and compaction need them.
 const LOW_SPACE_FREE_SEGMENTS: usize = 2;
 /// Records of tombstones that compaction queues in one step. Other writers wait for the step, and it fits the queue.
@@ -69,6 +71,9 @@ impl SharedStore {
     /// Returns the log segment to compact next, if any is worth it.
     fn choose_victim(&self, low_space: bool) -> Option<u32> {
         let logs = &self.state.borrow().logs;
+        if !low_space && self.config.disk.is_read_in_order() {
+            return logs.victim(MOVING_COMPACT_PERCENT);
+        }
         if !low_space {
             return logs.victim(COMPACT_PERCENT);
         }

@@ -14,9 +14,10 @@ use prost::Message as _;
 
 use super::blob::{ShardName, StoredShard};
 use super::protocol::{
-    BlobIds, Failed, ReadBlocks, ShardOp, Shards, Write, blob_message, data_ids_of, message,
+    BlobIds, Failed, Places, ReadBlocks, ShardOp, Shards, WholeShards, Write, blob_message,
+    data_ids_of, message,
 };
-use super::{SmallShard, deadline};
+use super::{Place, SmallShard, deadline};
 use crate::budget::BudgetPermit;
 use crate::buf::Buf;
 use crate::drives::UnconfirmedShard;
@@ -111,6 +112,12 @@ impl RemoteDrive {
         self.links.is_skipped(self.id.node()) || self.is_down_or_faulty()
     }
 
+    /// See [`crate::drives::DriveStatus::seeks`].
+    pub(super) fn seeks(&self) -> bool {
+        self.link()
+            .is_ok_and(|link| link.drive_status(self.id.number()).seeks)
+    }
+
     fn is_down_or_faulty(&self) -> bool {
         self.links
             .link(self.id.node())
@@ -193,6 +200,40 @@ impl RemoteDrive {
             Ok(Some(channel))
         });
         wait_for_read(open).await
+    }
+
+    /// See [`super::LocalDrive::places`].
+    pub(super) async fn places(&self, names: &[ShardName]) -> Result<Vec<Place>> {
+        let mut all_places = Vec::new();
+        for batch in names.chunks(IDS_PER_REQUEST) {
+            let shards = Shards {
+                shards: batch.iter().copied().map(BlobIds::one).collect(),
+            };
+            let request = message(ShardOp::Locate, &shards, Buf::empty());
+            let response = wait_for_read(pin!(self.call(request, ShardOp::Locate))).await?;
+            let Places { places } =
+                Places::decode(&response.body[..]).map_err(|_| Corrupt::Body)?;
+            if places.len() != batch.len() * Place::BYTES {
+                return Err(Corrupt::Body.into());
+            }
+            all_places.extend(places.chunks(Place::BYTES).filter_map(Place::decode));
+        }
+        Ok(all_places)
+    }
+
+    /// See [`super::LocalDrive::read_all`].
+    pub(super) async fn read_all(&self, shards: &[(ShardName, usize)]) -> Result<Buf> {
+        let request = WholeShards {
+            shards: shards.iter().map(|(name, _)| BlobIds::one(*name)).collect(),
+            lengths: shards.iter().map(|(_, len)| *len as u32).collect(),
+        };
+        let request = message(ShardOp::ReadAll, &request, Buf::empty());
+        let blocks = wait_for_read(pin!(self.call(request, ShardOp::Blocks))).await?;
+        let total_bytes: usize = shards.iter().map(|(_, len)| len).sum();
+        if blocks.bulk.len() != total_bytes {
+            return Err(Corrupt::Short.into());
+        }
+        Ok(blocks.bulk)
     }
 
     /// Asks the node to verify a shard that could not be read.

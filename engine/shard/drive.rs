@@ -104,6 +104,14 @@ impl Drive {
         }
     }
 
+    /// See [`crate::drives::DriveStatus::seeks`].
+    pub fn seeks(&self) -> bool {
+        match self {
+            Drive::Local(drive) => !drive.disk().is_solid_state(),
+            Drive::Remote(drive) => drive.seeks(),
+        }
+    }
+
     /// Stores a small shard. It is durable on return.
     pub(crate) async fn store(&self, shard: SmallShard) -> Result<()> {
         match self {

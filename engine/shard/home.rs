@@ -174,6 +174,12 @@ impl Home {
                 shard,
                 hold,
             } => self.locate(data_id, shard, hold).map(StoreReply::Located),
+            StoreRequest::LocateAll(shards, hold) => {
+                let locate = |(data_id, shard)| self.locate(data_id, shard, hold);
+                Ok(StoreReply::AllLocated(
+                    shards.into_iter().map(locate).collect(),
+                ))
+            }
             StoreRequest::DeleteOrphans(data_ids) => store
                 .delete_orphans(&data_ids)
                 .await

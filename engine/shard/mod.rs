@@ -20,6 +20,7 @@ mod in_flight;
 mod lease;
 mod local;
 mod pin;
+mod place;
 mod placement;
 mod protocol;
 mod reader;
@@ -28,6 +29,7 @@ mod request;
 mod server;
 mod slots;
 mod stragglers;
+mod sweep;
 #[cfg(test)]
 pub(crate) mod test_harness;
 mod writer;
@@ -56,10 +58,12 @@ pub(crate) use in_flight::InFlightWrites;
 pub use lease::{Hold, LocatedShard, ReservedSpace};
 pub use local::LocalDrive;
 pub use pin::Pins;
+pub use place::Place;
 pub use placement::Placement;
 use request::{MeshRequest, MeshResponse, StoreId};
 pub use server::serve;
 use smallvec::SmallVec;
+pub use sweep::ExpectedShard;
 pub(crate) use writer::Blocks;
 #[cfg(test)]
 pub(crate) use writer::LocalWriter;

@@ -6,6 +6,8 @@
 //! | write a shard: runs of blocks, then finish | done, once durable |
 //! | pin shards | done; the pins last until the channel is dropped |
 //! | read some blocks of a shard | the blocks |
+//! | locate shards | their places |
+//! | read several whole shards | their blocks |
 //! | delete blobs | done, once deleted |
 //! | verify a shard that could not be read | done, once it is queued |
 //! | which of these blobs are in flight | their data ids |
@@ -51,6 +53,10 @@ pub(super) enum ShardOp {
     Pin = 138,
     /// [`BlobIds`], with the data id of one blob.
     Verify = 139,
+    /// [`Shards`] in the request, [`Places`] in the response. Only for a drive that reports that it seeks.
+    Locate = 140,
+    /// [`WholeShards`]. Likewise.
+    ReadAll = 141,
 }
 
 /// The header of a blob.
@@ -143,6 +149,23 @@ impl BlobIds {
 pub(super) struct Shards {
     #[prost(message, repeated, tag = "1")]
     pub(super) shards: Vec<BlobIds>,
+}
+
+/// The stored form of the [`super::Place`] of each shard of a request.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct Places {
+    #[prost(bytes = "vec", tag = "1")]
+    pub(super) places: Vec<u8>,
+}
+
+/// A request to read at most [`crate::limits::LOCATED_PARTS`] shards of one drive, of [`crate::limits::SWEEP_READ_BYTES`] in all.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub(super) struct WholeShards {
+    #[prost(message, repeated, tag = "1")]
+    pub(super) shards: Vec<BlobIds>,
+    /// The framed length of each.
+    #[prost(uint32, repeated, tag = "2")]
+    pub(super) lengths: Vec<u32>,
 }
 
 /// A request to read consecutive blocks of a shard, all in one extent.

@@ -47,6 +47,8 @@ pub enum StoreRequest {
         /// What to pin.
         hold: Hold,
     },
+    /// Like `Locate`, for many blobs, each with the number of its shard.
+    LocateAll(Vec<(DataId, u8)>, Hold),
     /// Deletes blobs, durably. Blobs that are not stored are not an error.
     Delete(Vec<DataId>),
     /// Like `Delete`, but counts the blobs as orphans.
@@ -93,6 +95,8 @@ pub enum StoreReply {
     Withholds(bool),
     /// The location of the shard.
     Located(LocatedShard),
+    /// The location of each shard, in order.
+    AllLocated(Vec<Result<LocatedShard>>),
     /// Success, with no result.
     Done,
 }

@@ -22,6 +22,7 @@ pub(super) struct DriveResources {
     pub(super) files: Rc<Files>,
     /// Whether a read has timed out.
     pub(super) read_timed_out: Cell<bool>,
+    pub(super) last_page: Cell<Option<super::sweep::LastPage>>,
     /// Bounds the writes of extents in flight.
     pub(super) write_slots: Semaphore,
     /// The tasks that open the stores. Until they end, they may change the drive's directories.
@@ -72,6 +73,7 @@ impl Slots {
                 homes: (0..drive.stores).map(|_| OnceCell::new()).collect(),
                 files: Rc::new(Files::sharing(drive.disk.path(), drive.open_files.clone())),
                 read_timed_out: Cell::new(false),
+                last_page: Cell::new(None),
                 write_slots: Semaphore::new(WRITES_PER_DRIVE),
                 openings: RefCell::default(),
                 stage: Cell::new(Stage::Open),

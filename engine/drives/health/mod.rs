@@ -36,6 +36,8 @@ const COUNT_OFFSET: usize = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest wait for the next probe.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// It exceeds the delay after which the shards that were moved are deleted.
+const ORDERED_READ_MEMORY: Duration = Duration::from_secs(5);
 /// An operation that is cancelled after this long has been overtaken by a hedged read.
 const ABANDONED_AFTER: Duration = Duration::from_millis(900);
 /// Reads then prefer other drives for this long.
@@ -158,6 +160,8 @@ pub(super) struct DiskHealth {
     history: Mutex<DriveHistory>,
     trial: Mutex<Trial>,
     turns: Mutex<Turns>,
+    /// When moves have last read small shards in the order of the disk.
+    ordered_read_at: Mutex<Option<Instant>>,
     device: OnceLock<Device>,
     /// Whether the monitor has been asked to stop.
     is_stopped: AtomicBool,
@@ -503,6 +507,17 @@ impl Disk {
         }
         self.health.turns.lock().begin_read(now());
         BackgroundRead(&self.health)
+    }
+
+    /// Notes that moves are reading small shards in the order of the disk.
+    pub(crate) fn note_ordered_read(&self) {
+        *self.health.ordered_read_at.lock() = Some(now());
+    }
+
+    /// Whether they have done so in the last [`ORDERED_READ_MEMORY`].
+    pub(crate) fn is_read_in_order(&self) -> bool {
+        let read_at = *self.health.ordered_read_at.lock();
+        read_at.is_some_and(|at| at.elapsed() < ORDERED_READ_MEMORY)
     }
 
     fn begin(&self, source: IoSource) -> InFlight<'_> {

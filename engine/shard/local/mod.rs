@@ -460,7 +460,7 @@ impl LocalDrive {
 }
 
 /// Returns the error for a reply whose kind does not match the request.
-fn unexpected<T>(reply: &StoreReply) -> Result<T> {
+pub(super) fn unexpected<T>(reply: &StoreReply) -> Result<T> {
     debug_assert!(false, "unexpected {reply:?}");
     Err(Error::Invalid(
         "another core sent an unexpected kind of response",

@@ -5,10 +5,11 @@
 
 use std::sync::Arc;
 
+use super::blob::ShardName;
 use super::home::ALREADY_STORED;
 use super::protocol::{
-    Blob, BlobIds, Failed, MALFORMED, ReadBlocks, ShardOp, Shards, Write, data_ids_of, decode,
-    message, partition_of, shard_of,
+    Blob, BlobIds, Failed, MALFORMED, Places, ReadBlocks, ShardOp, Shards, WholeShards, Write,
+    data_ids_of, decode, message, partition_of, shard_of,
 };
 use super::reader::read_located;
 use super::request::{DRIVE_MISSING, StoreRequest};
@@ -23,7 +24,7 @@ use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::limits::{
     BLOCK_BYTES, LINK_BULK_BYTES, LOCATED_PARTS, MAX_RECORD_BODY_BYTES, PIECE_BLOCKS,
-    SMALL_BLOB_BYTES,
+    SMALL_BLOB_BYTES, SWEEP_READ_BYTES,
 };
 use crate::placement::DriveId;
 use crate::transport::link::{Channel, Message};
@@ -129,8 +130,44 @@ async fn handle(shards: &ShardStore, channel: &mut Channel, request: Message) ->
             let blocks = read(shards, decode(&body)?).await?;
             Ok(message(ShardOp::Blocks, &(), blocks))
         }
+        Ok(ShardOp::Locate) => {
+            let (drive, names) = names_on_one_drive(shards, &decode::<Shards>(&body)?.shards)?;
+            let mut response = Places::default();
+            for place in drive.places(&names).await? {
+                place.encode(&mut response.places);
+            }
+            Ok(message(ShardOp::Locate, &response, Buf::empty()))
+        }
+        Ok(ShardOp::ReadAll) => {
+            let blocks = read_all(shards, decode(&body)?).await?;
+            Ok(message(ShardOp::Blocks, &(), blocks))
+        }
         _ => Err(Error::Unsupported("a request of a later version")),
     }
+}
+
+fn names_on_one_drive(
+    shards: &ShardStore,
+    requested: &[BlobIds],
+) -> Result<(LocalDrive, Vec<ShardName>)> {
+    let drive = requested.first().ok_or(MALFORMED)?.drive;
+    if requested.len() > LOCATED_PARTS || requested.iter().any(|shard| shard.drive != drive) {
+        return Err(MALFORMED);
+    }
+    let names: Result<Vec<_>> = requested.iter().map(BlobIds::shard_name).collect();
+    Ok((drive_of(shards, drive)?, names?))
+}
+
+async fn read_all(shards: &ShardStore, request: WholeShards) -> Result<Buf> {
+    let (drive, names) = names_on_one_drive(shards, &request.shards)?;
+    let total_bytes: u64 = request.lengths.iter().copied().map(u64::from).sum();
+    if request.lengths.len() != names.len() || !(1..=SWEEP_READ_BYTES as u64).contains(&total_bytes)
+    {
+        return Err(MALFORMED);
+    }
+    let lengths = request.lengths.iter().map(|len| *len as usize);
+    let with_lengths: Vec<_> = names.into_iter().zip(lengths).collect();
+    drive.read_all(&with_lengths).await
 }
 
 /// Reads consecutive blocks of a shard.

@@ -105,7 +105,7 @@ impl Fuzzer {
         let mut message = message(kind, body, Buf::with_capacity(len));
         message.bulk.set_len(len);
         match self.below(40) {
-            0 => message.kind = 126 + self.below(15) as u16,
+            0 => message.kind = 126 + self.below(17) as u16,
             1 => message.body.truncate(self.below(30) as usize),
             _ => {}
         }
@@ -136,7 +136,7 @@ impl Fuzzer {
             shard: small(if k > 1 { shard } else { 0 }),
         };
         let size = self.below(SMALL_BLOB_BYTES as u64) * self.below(8).min(1);
-        let only = match self.below(9) {
+        let only = match self.below(11) {
             0 => {
                 let header = header(1 + self.below(2), size);
                 self.message(ShardOp::Store, &header, framed_len(size))
@@ -151,6 +151,17 @@ impl Fuzzer {
             2 => self.message(ShardOp::Delete, &named, 0),
             3 => self.message(ShardOp::InFlight, &named, 0),
             8 => self.message(ShardOp::Verify, &named, 0),
+            9 => {
+                let shards = vec![named; self.below(3) as usize];
+                self.message(ShardOp::Locate, &Shards { shards }, 0)
+            }
+            10 => {
+                let request = WholeShards {
+                    shards: vec![named; self.near(2).min(9) as usize],
+                    lengths: vec![small(framed_len(size)); 2],
+                };
+                self.message(ShardOp::ReadAll, &request, 0)
+            }
             4 => {
                 let start = self.near(self.below(2));
                 self.message(
