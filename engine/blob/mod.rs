@@ -9,4 +9,4 @@ pub mod write;
 
 pub use rate::RateLimiter;
 pub use recoverable::{Source, is_recoverable};
-pub use run::{Verdict, verify_shard};
+pub use run::{Verdict, is_damage, verify_shard};

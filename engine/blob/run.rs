@@ -1,10 +1,9 @@
-//! Reads a run of consecutive blocks of one shard and verifies each, for rebuilding and for the
-//! scrub. A bad block or an unreadable sector affects only the stripe that it belongs to.
+//! Reads a run of consecutive blocks of one shard and verifies each, for rebuilding and for
+//! confirming damage. A bad block or an unreadable sector affects only the stripe that it belongs to.
 
 use std::ops::Range;
 use std::rc::Rc;
 
-use super::rate::RateLimiter;
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::erasure::Position;
@@ -54,6 +53,21 @@ impl Run {
         stripes: Range<u64>,
     ) -> Result<()> {
         let (buf, start) = reader.read(stripes.clone()).await?;
+        self.add(buf, start, blob, shard, stripes).await
+    }
+
+    /// Keeps the intact blocks of `stripes`, which begin at `start` in `buf`.
+    ///
+    /// # Errors
+    /// [`Error::Corrupt`] if any block is not intact.
+    pub(super) async fn add(
+        &mut self,
+        buf: Buf,
+        start: usize,
+        blob: BlobRef,
+        shard: u8,
+        stripes: Range<u64>,
+    ) -> Result<()> {
         let layout = blob.layout();
         let mut result = Ok(());
         for (stripe, from) in stripes.zip((start..).step_by(BLOCK_BYTES)) {
@@ -92,7 +106,7 @@ pub(super) fn verified(block: Option<&[u8]>, payload: usize, stripe: u64) -> Opt
     }
 }
 
-fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
+pub(super) fn blocks_of_shard(blob: &BlobRef, index: u8) -> u64 {
     block_count(blob.layout().shard_payload(blob.shard_at(index)))
 }
 
@@ -155,7 +169,6 @@ pub async fn verify_shard(
     holder: &Holder,
     blob: BlobRef,
     index: u8,
-    limiter: Option<&RateLimiter>,
 ) -> Result<Verdict> {
     let blocks = blocks_of_shard(&blob, index);
     let mut bytes_read = 0;
@@ -165,9 +178,6 @@ pub async fn verify_shard(
     for start in (0..blocks).step_by(step) {
         let stripes = start..blocks.min(start + step as u64);
         let len = blob.framed(blob.shard_at(index), &stripes);
-        if let Some(limiter) = limiter {
-            limiter.acquire(len.max(io::ALIGNMENT)).await;
-        }
         let held = memory.acquire(Class::Large, len + io::ALIGNMENT).await?;
         for attempt in 1.. {
             match Run::default()
@@ -216,7 +226,7 @@ fn is_faulty(drive: &Drive) -> bool {
 }
 
 /// Whether an error of a read is the shard's fault, rather than a shortage of this process, such as of file descriptors.
-pub(super) fn is_damage(error: &Error) -> bool {
+pub fn is_damage(error: &Error) -> bool {
     match error {
         Error::NotFound | Error::Corrupt(_) => true,
         Error::Io { during, kind, .. } => {

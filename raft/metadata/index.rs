@@ -83,8 +83,8 @@ impl Metadata {
         Ok(Some(entries))
     }
 
-    /// Reads some entries of the blobs that have a shard on `drive`, from the row `start` to the partition `end` (exclusive).
-    /// Also returns the next `start`, unless the range has ended. A blob that moves between two calls may be missed.
+    /// Reads some entries of the blobs that have a shard on `drive`, from the row `start` on.
+    /// Also returns the next `start`, unless the index has ended. A blob that moves between two calls may be missed.
     ///
     /// # Errors
     /// The store can't be read.
@@ -92,10 +92,9 @@ impl Metadata {
         &self,
         drive: DriveId,
         start: Vec<u8>,
-        end: Partition,
     ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
         let chunk = move |view: &View<'_>| {
-            let end = key::index_of_partition(end);
+            let end = key::index_of_partition(PARTITIONS);
             let budget = ScanBudget {
                 rows_left: JOB_BATCH,
             };
@@ -103,6 +102,20 @@ impl Metadata {
                 group.drives.contains(&drive)
             })
         };
+        self.0.readers.background(chunk).await
+    }
+
+    /// Like [`Metadata::blobs_of`], without the blobs' records.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn entries_of(
+        &self,
+        group: &Group,
+        start: Option<Vec<u8>>,
+    ) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
+        let prefix = key::index_of_group(group);
+        let chunk = move |view: &View<'_>| entries_with_prefix(view, prefix, start);
         self.0.readers.background(chunk).await
     }
 
@@ -118,22 +131,25 @@ impl Metadata {
     ) -> Result<(Vec<ResolvedEntry>, Option<Vec<u8>>)> {
         let prefix = key::index_of_group(group);
         let chunk = move |view: &View<'_>| {
-            let end = key::prefix_end(&prefix);
-            let budget = ScanBudget {
-                rows_left: JOB_BATCH,
-            };
-            let (entries, next) =
-                index::entries(view, (&start.unwrap_or(prefix), &end), budget, |_| true)?;
-            let mut blobs = Vec::new();
-            for entry in entries {
-                match entry.resolve(view) {
-                    blob @ (Ok(_) | Err(Error::Corrupt { .. })) => blobs.push((entry, blob)),
-                    Err(error) => return Err(error),
-                }
-            }
-            Ok((blobs, next))
+            let (entries, next) = entries_with_prefix(view, prefix, start)?;
+            Ok((resolve_all(view, entries)?, next))
         };
         self.0.readers.background(chunk).await
+    }
+
+    /// Finds the entries and the records of several blobs, in order. It leaves out those that no version or part references.
+    ///
+    /// # Errors
+    /// The store can't be read.
+    pub async fn find_blobs(&self, blobs: Vec<(Partition, DataId)>) -> Result<Vec<ResolvedEntry>> {
+        let find = move |view: &View<'_>| {
+            let mut entries = Vec::new();
+            for (partition, data_id) in blobs {
+                entries.extend(index::find(view, partition, data_id.0.into())?);
+            }
+            resolve_all(view, entries)
+        };
+        self.0.readers.background(find).await
     }
 
     /// Finds the record of a blob; `None` if no version or part references it.
@@ -183,6 +199,30 @@ impl Metadata {
             .background(move |view| referenced_blobs(view, &start.unwrap_or(vec![TAG_UPLOAD])))
             .await
     }
+}
+
+/// Returns one batch of the entries whose keys begin with `prefix`, and the key at which to continue.
+fn entries_with_prefix(
+    reader: &impl Reader,
+    prefix: Vec<u8>,
+    start: Option<Vec<u8>>,
+) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>)> {
+    let end = key::prefix_end(&prefix);
+    let budget = ScanBudget {
+        rows_left: JOB_BATCH,
+    };
+    index::entries(reader, (&start.unwrap_or(prefix), &end), budget, |_| true)
+}
+
+fn resolve_all(reader: &impl Reader, entries: Vec<IndexEntry>) -> Result<Vec<ResolvedEntry>> {
+    let mut blobs = Vec::new();
+    for entry in entries {
+        match entry.resolve(reader) {
+            blob @ (Ok(_) | Err(Error::Corrupt { .. })) => blobs.push((entry, blob)),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(blobs)
 }
 
 /// Returns the blobs in one batch of rows from `start` on, and the key at which to continue. No row has more than one blob.

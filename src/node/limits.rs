@@ -28,8 +28,17 @@ pub const REPAIR_BACKOFF: Backoff = Backoff::new(
 pub const REPAIR_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
 /// Maximum number of suspect shards that are verified at the same time.
 pub const VERIFY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 32 };
-/// Maximum number of blobs that the scrub reads at the same time.
-pub const SCRUB_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 8 };
+/// A job that reads a drive in the order of the disk sorts its shards in this many parts, each of which takes a scan of the
+/// placement index. A part takes about 100 bytes for each of its shards.
+pub const DISK_ORDER_WINDOWS: u64 = if cfg!(sim) { 4 } else { 16 };
+/// Such a part may have this many shards, however few the drive has. Builds for tests need several parts early.
+pub const DISK_ORDER_MIN_SHARDS: usize = if cfg!(sim) {
+    8
+} else if cfg!(debug_assertions) {
+    1 << 10
+} else {
+    1 << 14
+};
 /// How often writers are asked about shards that no record names, and how old such a shard must be.
 pub const ORPHAN_GC_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 10 });
 /// The minimum time between two inventories of a drive after failed writes, each of which scans the placement index.

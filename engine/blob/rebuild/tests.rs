@@ -10,6 +10,7 @@ use crate::crypto::{DataKey, WrappingKey};
 use crate::drives::DiskFault;
 use crate::hash::Plan;
 use crate::limits::{BLOCK_PAYLOAD_BYTES, BODY_BUDGET_BYTES};
+use crate::shard::Hold;
 use crate::shard::LocalDrive;
 use crate::shard::mesh_inits;
 use crate::shard::test_harness::{directory, drives_in, fill, flip, keep, open, pattern};
@@ -177,14 +178,7 @@ impl Stored {
     }
 
     async fn verify(&self, index: usize) -> Result<Verdict> {
-        verify_shard(
-            &self.store,
-            &self.shards[index],
-            self.blob,
-            index as u8,
-            None,
-        )
-        .await
+        verify_shard(&self.store, &self.shards[index], self.blob, index as u8).await
     }
 
     fn framed(&self, index: usize) -> u64 {

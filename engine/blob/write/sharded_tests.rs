@@ -396,7 +396,7 @@ fn a_small_shard_takes_one_sync_and_is_rebuilt_into_a_log() {
                     location(&holder, blob, index).await.class,
                     segment::Class::Log
                 );
-                let verdict = verify_shard(&spare, &holder, blob, index, None).await;
+                let verdict = verify_shard(&spare, &holder, blob, index).await;
                 assert!(matches!(verdict, Ok(Verdict::Intact(_))), "{verdict:?}");
                 shards[usize::from(index)] = holder;
             }

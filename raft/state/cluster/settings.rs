@@ -197,8 +197,7 @@ impl Record for SettingsRecord {
 /// The saved progress of one node's scrub.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
 pub struct ScrubRecord {
-    /// The key in the placement index at which the current pass continues on the slowest drive;
-    /// empty at the start of a pass.
+    /// Where the current pass continues on the slowest drive; empty at the start of a pass. Only the node's scrub job interprets it.
     #[prost(bytes = "vec", tag = "1")]
     pub cursor: Vec<u8>,
     /// When the current pass started, milliseconds since 1970.
@@ -220,7 +219,7 @@ pub struct ScrubRecord {
     /// When that pass ended, milliseconds since 1970; 0 if none has.
     #[prost(uint64, tag = "7")]
     pub last_finished_ms: u64,
-    /// The keys at which the pass continues on the drives that are ahead of `cursor`, by drive
+    /// Where the pass continues on the drives that are ahead of `cursor`, by drive
     /// number. Since generation 8.
     #[prost(btree_map = "uint32, bytes", tag = "8")]
     pub drive_cursors: std::collections::BTreeMap<u32, Vec<u8>>,

@@ -10,7 +10,6 @@ use engine::placement::layout::Role;
 use engine::placement::plan::{Reason, Topology, reencode_reason};
 use raft::state::command::{ChangeSettings, TopologyChange};
 use raft::state::generation::CHECK_GENERATION;
-use raft::state::key;
 use raft::state::record::{MemberState, ScrubFindings, ScrubRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -461,7 +460,7 @@ fn node_scrub(member: &Member, record: &ScrubRecord, request: u64) -> NodeScrub 
     let (findings, fraction) = if finished {
         (record.last, 1.0)
     } else if record.started_request >= request {
-        let partition = key::partition_in_index(&record.cursor);
+        let partition = crate::jobs::scrub::progress_of(&record.cursor);
         (record.current, f64::from(partition) / f64::from(PARTITIONS))
     } else {
         (ScrubFindings::default(), 0.0)

@@ -6,6 +6,7 @@
 //! To add one, implement [`Job`] and start it in that list. `usage.rs` is a short example.
 
 pub(crate) mod access_keys;
+mod disk_order;
 pub(crate) mod drives;
 pub(crate) mod identity;
 pub(crate) mod inventory;

@@ -43,7 +43,7 @@ enum Method {
 impl Context {
     /// Verifies a shard, and commits the result if it differs from the record. Returns whether the shard is damaged; false
     /// if no record names it.
-    pub(super) async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
+    async fn verify(&self, shard: UnconfirmedShard) -> Result<bool, JobError> {
         self.record_verdict(shard, Method::Read).await
     }
 
@@ -81,7 +81,7 @@ impl Context {
             let verdict = if keeps_stalling {
                 Verdict::Damaged(engine::Error::DiskStalled)
             } else {
-                verify_shard(&self.shards, &holder, blob, index, None).await?
+                verify_shard(&self.shards, &holder, blob, index).await?
             };
             let is_damaged = matches!(verdict, Verdict::Damaged(_));
             if is_damaged == address.is_damaged {

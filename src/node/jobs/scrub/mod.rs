@@ -1,41 +1,43 @@
 //! The scrub: reads every shard on this node's drives, verifies its checksums, and records damage. It needs no keys.
 //!
-//! A pass follows the placement index, so it also finds the shards that a drive has lost. The continuous scrub spreads the
-//! partitions evenly over the scrub interval. `hamster scrub` begins a new pass that runs at the scrub rate. The position
-//! is saved in the metadata, so a pass continues after a restart.
+//! A pass takes its shards from the placement index, so it also finds those that a drive has lost, and reads them in the order of
+//! the disk ([`reader`]). The continuous scrub spreads each drive's bytes evenly over the scrub interval. `hamster scrub` begins a new
+//! pass that runs at the scrub rate. The position is saved in the metadata, so a pass continues after a restart.
 //!
 //! Each drive has its own position, so a slow drive holds up no other. A shard that cannot be
 //! verified now is counted as skipped, and left to [`super::verify`]. A drive with a burst of
 //! corrupt shards begins its pass again, at the scrub rate.
 
+mod cursor;
+mod reader;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::blob::{RateLimiter, Verdict, verify_shard};
-use engine::drives::{DiskFault, Integrity, UnconfirmedShard};
-use engine::io::{Instant, now, spawn, unix_ms};
+pub(crate) use cursor::progress_of;
+use engine::blob::RateLimiter;
+use engine::drives::{DiskFault, Integrity};
+use engine::io::{Instant, now, unix_ms};
 use engine::placement::group::BlobCount;
 use engine::placement::{DriveId, PARTITIONS, Partition};
 use engine::shard::LocalDrive;
-use raft::state::cluster::index::IndexEntry;
 use raft::state::command::{CommandKind, SaveScrub};
-use raft::state::key;
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
+use reader::{DriveReader, Plan, Step};
 
 use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next};
-use crate::limits::{JOB_POLL_INTERVAL, SCRUB_CONCURRENCY};
 use crate::telemetry::metrics::JobProgress;
 
-/// The continuous scrub reads each partition at no less than this rate, bytes per second.
+/// The continuous scrub reads what is due at no less than this rate, bytes per second.
 const SLOWEST_RATE: u64 = 4 << 20;
 /// How often the position is saved in a requested pass, whose progress an operator watches.
 const REQUESTED_SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the position is saved in a continuous pass.
 const CONTINUOUS_SAVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The pass waits this long for a drive that hangs or fails, before it skips its shards. Skipping is as fast as reading the index.
+/// A pass that is due to end waits this long for a drive that hangs or fails, before it skips the rest of its shards.
 const FAULT_GRACE: Duration = Duration::from_secs(30);
 
 /// The scrub job.
@@ -46,7 +48,7 @@ pub struct Scrub {
     record: Option<ScrubRecord>,
     /// The progress that was last saved, and when.
     saved: (ScrubRecord, Instant),
-    lanes: Lanes<StepProgress>,
+    lanes: Lanes<Step>,
     /// The current pass on each drive. Results of steps from an earlier pass are ignored.
     passes: BTreeMap<DriveId, DrivePass>,
     /// The number of passes begun on all drives together, from which each takes its number.
@@ -63,14 +65,8 @@ struct DrivePass {
     /// The drive's count of corrupt shards at the start; `None` if the pass has met damage or skipped a shard, or began before a
     /// restart.
     corrupt_before: Option<u64>,
-}
-
-/// The result of one step on one drive.
-struct StepProgress {
-    /// See [`DrivePass::number`].
-    pass: u64,
-    cursor: Vec<u8>,
-    findings: ScrubFindings,
+    /// A step takes it along, and loses it if it fails.
+    plan: Plan,
 }
 
 fn cursor_of(record: &ScrubRecord, drive: DriveId) -> &[u8] {
@@ -99,7 +95,7 @@ fn begin_pass(record: &mut ScrubRecord) {
     record.drive_cursors.clear();
 }
 
-/// Follows the operator's requests. Returns the partition up to which the pass is due (exclusive).
+/// Follows the operator's requests. Returns the progress that is due, out of [`PARTITIONS`].
 fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
     let interval_ms = settings.scrub_interval().as_millis();
     let partitions = u128::from(PARTITIONS);
@@ -109,8 +105,7 @@ fn schedule(record: &mut ScrubRecord, settings: &SettingsRecord) -> Partition {
     }
     if is_requested(record) && settings.is_scrub_cancelled {
         // Backdate the start, so that the pass continues from here at the continuous pace.
-        let ahead_ms =
-            interval_ms * u128::from(key::partition_in_index(&record.cursor)) / partitions;
+        let ahead_ms = interval_ms * u128::from(progress_of(&record.cursor)) / partitions;
         record.started_ms = unix_ms().saturating_sub(ahead_ms as u64);
         record.finished_request = record.started_request;
     }
@@ -181,25 +176,23 @@ impl Scrub {
             .map(|drive| (drive.number().into(), cursor_of(record, drive).to_vec()))
             .collect();
         cursors.insert(moved.number().into(), cursor);
-        record.cursor = cursors.values().min().cloned().unwrap_or_default();
+        let slowest = cursors.values().min_by_key(|cursor| progress_of(cursor));
+        record.cursor = slowest.cloned().unwrap_or_default();
         cursors.retain(|_, cursor| *cursor != record.cursor);
         record.drive_cursors = cursors;
     }
 
-    /// Whether the pass should wait for a drive, because it is opening, or its fault is recent and may soon end.
-    fn should_wait(&mut self, drive: &LocalDrive) -> bool {
-        if drive.shared().is_opening() {
-            return true;
-        }
-        if matches!(drive.disk().fault(), None | Some(DiskFault::Missing)) {
-            self.faulty_since.remove(&drive.id());
+    /// Whether the pass should wait for a drive, because its fault is recent and may soon end.
+    fn should_wait(&mut self, drive: DriveId, fault: Option<DiskFault>) -> bool {
+        if matches!(fault, None | Some(DiskFault::Missing)) {
+            self.faulty_since.remove(&drive);
             return false;
         }
-        let since = self.faulty_since.entry(drive.id()).or_insert_with(now);
+        let since = self.faulty_since.entry(drive).or_insert_with(now);
         since.elapsed() < FAULT_GRACE
     }
 
-    /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before the partition `end`.
+    /// Starts a step on a drive if one is due. Returns whether the drive has shards to read before its progress reaches `end`.
     fn start_step(
         &mut self,
         record: &mut ScrubRecord,
@@ -208,12 +201,12 @@ impl Scrub {
     ) -> bool {
         let id = drive.id();
         let history = drive.disk().history();
-        let should_wait = self.should_wait(&drive);
-        if history.integrity() != Integrity::Suspect || drive.disk().fault().is_some() {
+        let fault = drive.disk().fault();
+        let is_faulty = fault.is_some();
+        let should_wait = drive.shared().is_opening() || self.should_wait(id, fault);
+        if history.integrity() != Integrity::Suspect || is_faulty {
             self.urgent_drives.remove(&id);
-        } else if !is_requested(record)
-            || key::partition_in_index(cursor_of(record, id)) >= PARTITIONS
-        {
+        } else if !is_requested(record) || progress_of(cursor_of(record, id)) >= PARTITIONS {
             // The part that was read before the burst may have been damaged since.
             if self.urgent_drives.insert(id) {
                 self.set_cursor(record, id, Vec::new());
@@ -222,7 +215,9 @@ impl Scrub {
             end = PARTITIONS;
         }
         let cursor = cursor_of(record, id).to_vec();
-        if key::partition_in_index(&cursor) >= end {
+        // A faulty drive may return in time to catch up.
+        let is_postponed = is_faulty && end < PARTITIONS;
+        if progress_of(&cursor) >= end || is_postponed {
             return false;
         }
         if self.lanes.is_ready(id) && !should_wait {
@@ -231,10 +226,12 @@ impl Scrub {
                 DrivePass {
                     number: self.passes_begun,
                     corrupt_before: cursor.is_empty().then_some(history.corrupt_shards),
+                    plan: Plan::default(),
                 }
             });
-            let step = StepProgress {
+            let step = Step {
                 pass: pass.number,
+                plan: std::mem::take(&mut pass.plan),
                 cursor,
                 findings: ScrubFindings::default(),
             };
@@ -243,23 +240,28 @@ impl Scrub {
                 limiter: self.limiter.clone(),
                 drive,
             };
-            self.lanes.start(id, reader.advance(step, end));
+            if is_faulty {
+                self.lanes.start(id, reader.skip_rest(step));
+            } else {
+                self.lanes.start(id, reader.advance(step, end));
+            }
         }
         true
     }
 
     /// Records the result of a step.
-    fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: StepProgress) {
+    fn end_step(&mut self, record: &mut ScrubRecord, id: DriveId, step: Step) {
         let Some(pass) = self.passes.get_mut(&id) else {
             return;
         };
         if pass.number != step.pass {
             return;
         }
+        pass.plan = step.plan;
         if step.findings.skipped + step.findings.damaged > 0 {
             pass.corrupt_before = None;
         }
-        let is_complete = key::partition_in_index(&step.cursor) >= PARTITIONS;
+        let is_complete = progress_of(&step.cursor) >= PARTITIONS;
         if is_complete
             && let Some(drive) = self.context.shards.drive(id)
             && drive.disk().fault().is_none()
@@ -320,7 +322,7 @@ impl Scrub {
             progress.add_traffic(step.findings.bytes, 0);
             self.end_step(record, drive, step);
         }
-        let position = key::partition_in_index(&record.cursor);
+        let position = progress_of(&record.cursor);
         progress.set_fraction(Some(f64::from(position) / f64::from(PARTITIONS)));
         let has_no_drive = self.context.shards.drives().next().is_none();
         if end == PARTITIONS && (position >= PARTITIONS || has_no_drive) {
@@ -357,109 +359,6 @@ fn add(sum: &mut ScrubFindings, more: ScrubFindings) {
     sum.skipped += more.skipped;
 }
 
-/// Reads the shards of one drive.
-#[derive(Clone)]
-struct DriveReader {
-    context: Context,
-    limiter: Arc<RateLimiter>,
-    drive: LocalDrive,
-}
-
-impl DriveReader {
-    /// Continues the pass for about a second, up to the partition `end`.
-    async fn advance(
-        self,
-        mut step: StepProgress,
-        end: Partition,
-    ) -> Result<StepProgress, JobError> {
-        let began = now();
-        let fault = self.drive.disk().fault();
-        if step.cursor.is_empty() && fault.is_none() {
-            self.drive.check_open_files().await?;
-        }
-        let start = step.cursor.clone().max(key::index_of_partition(0));
-        let (entries, next) = self
-            .context
-            .metadata
-            .entries_on(self.drive.id(), start, end)
-            .await?;
-        for (number, batch) in entries.chunks(SCRUB_CONCURRENCY).enumerate() {
-            if number > 0
-                && (began.elapsed() > JOB_POLL_INTERVAL || self.drive.disk().fault() != fault)
-            {
-                return Ok(step);
-            }
-            let tasks: Vec<_> = batch
-                .iter()
-                .map(|entry| spawn(self.clone().verify(entry.clone())))
-                .collect();
-            for task in tasks {
-                let verified = task.await.ok_or("the node is stopping")?;
-                add(&mut step.findings, verified?);
-            }
-            let last = &batch[batch.len() - 1];
-            step.cursor = [key::index(&last.group, last.data_id), vec![0]].concat();
-        }
-        step.cursor = next.unwrap_or(key::index_of_partition(end));
-        Ok(step)
-    }
-
-    /// Verifies the drive's shard of one blob.
-    async fn verify(self, entry: IndexEntry) -> Result<ScrubFindings, JobError> {
-        let DriveReader {
-            context,
-            limiter,
-            drive,
-        } = self;
-        let skipped = ScrubFindings {
-            skipped: 1,
-            ..ScrubFindings::default()
-        };
-        let Some(index) = entry.group.drives.iter().position(|id| *id == drive.id()) else {
-            return Ok(skipped);
-        };
-        if drive.disk().fault().is_some() {
-            return Ok(skipped);
-        }
-        let blob = entry.blob();
-        let shard = entry.shard(index);
-        let holder = context.cluster.holders([shard].into_iter()).remove(0);
-        let suspect = UnconfirmedShard {
-            drive: drive.id(),
-            partition: blob.partition,
-            data_id: blob.data_id,
-        };
-        let read = ScrubFindings {
-            shards: 1,
-            ..ScrubFindings::default()
-        };
-        let verdict =
-            verify_shard(&context.shards, &holder, blob, index as u8, Some(&limiter)).await;
-        let error = match verdict {
-            Ok(Verdict::Intact(bytes)) if !shard.is_damaged => {
-                return Ok(ScrubFindings { bytes, ..read });
-            }
-            Ok(_) => match context.verify(suspect).await {
-                Ok(is_damaged) => {
-                    return Ok(ScrubFindings {
-                        damaged: is_damaged.into(),
-                        ..read
-                    });
-                }
-                // Without a quorum nothing can be recorded, so the scrub waits.
-                Err(error) if error.is::<raft::Error>() => return Err(error),
-                Err(error) => error,
-            },
-            Err(error) => error.into(),
-        };
-        engine::reach!("scrub-skipped-a-shard");
-        tracing::warn!(drive = %drive.id(), blob = %blob.data_id, %error, "the scrub cannot verify a shard now");
-        // If the queue is full, the next pass comes back to it.
-        drive.node_drives().suspects.add(suspect);
-        Ok(skipped)
-    }
-}
-
 impl Job for Scrub {
     const NAME: &'static str = "scrub";
 
@@ -486,6 +385,8 @@ impl Job for Scrub {
 
 #[cfg(test)]
 mod tests {
+    use raft::state::key;
+
     use super::*;
 
     const HOUR_MS: u64 = 3_600_000;
@@ -549,7 +450,7 @@ mod tests {
         assert_eq!(
             (
                 schedule(&mut record, &settings),
-                key::partition_in_index(&record.cursor)
+                progress_of(&record.cursor)
             ),
             (PARTITIONS, 900)
         );
