@@ -26,6 +26,8 @@ pub const REPAIR_BACKOFF: Backoff = Backoff::new(
 );
 /// Maximum number of small blobs that one core repairs at the same time. Larger blobs count several times.
 pub const REPAIR_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 64 };
+/// Maximum number of neighbouring shards that repair reads from a hard drive together.
+pub const REPAIR_BATCH_BLOBS: usize = if cfg!(sim) { 3 } else { 128 };
 /// Maximum number of suspect shards that are verified at the same time.
 pub const VERIFY_CONCURRENCY: usize = if cfg!(sim) { 2 } else { 32 };
 /// A job that reads a drive in the order of the disk sorts its shards in this many parts, each of which takes a scan of the

@@ -45,6 +45,7 @@ pub const REACHED: &[&str] = &[
     "scan-includes-staged-rows",
     "removed-drive-closed",
     "repair-group-interrupted",
+    "shards-moved-together",
     "quota-exceeded",
     "version-expired",
     "unfilled-segment-removed",

@@ -7,10 +7,14 @@
 //! shard is stored under a new id, so no late delete of an earlier instance can hit it. The caller updates the blob's
 //! record.
 
+mod prefetch;
+
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
+pub use prefetch::{Move, Prefetched, batch_bytes, hard_drive_source, prefetch};
 use smallvec::SmallVec;
 
 use super::rate::RateLimiter;
@@ -23,7 +27,7 @@ use crate::format::BlobHeader;
 use crate::frame::{block_count, framed_len};
 use crate::hash::Ranges;
 use crate::ids::DataId;
-use crate::io;
+use crate::io::{self, Permit};
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
 use crate::shard::{
@@ -41,8 +45,29 @@ pub struct Target {
     pub stored_as: DataId,
 }
 
-/// Copies or rebuilds a shard from `holders`, which are all shards of the blob. `on_read` gets the number of bytes of each
-/// read. `limiter` paces a large blob; the caller paces small blobs. Dropping the result deletes the new shard.
+/// How the sources of a shard are read.
+pub struct Reads {
+    /// Gets the number of bytes of each read.
+    pub on_read: Rc<dyn Fn(usize)>,
+    /// The blocks that were read in advance.
+    pub prefetched: Prefetched,
+    /// Released after the last read, so that the next shard can be read while this one is synced.
+    pub turn: Option<Permit>,
+}
+
+impl Reads {
+    /// Reads everything when it is needed.
+    pub fn new(on_read: Rc<dyn Fn(usize)>) -> Reads {
+        Reads {
+            on_read,
+            prefetched: Prefetched::default(),
+            turn: None,
+        }
+    }
+}
+
+/// Copies or rebuilds a shard from `holders`, which are all shards of the blob.
+/// `limiter` paces a large blob; the caller paces small blobs. Dropping the result deletes the new shard.
 ///
 /// # Errors
 /// [`Error::Corrupt`] or [`Error::NotFound`] if a stripe has too few intact blocks, [`Error::Unreachable`] if too few can be
@@ -53,7 +78,7 @@ pub async fn rebuild_shard(
     blob: BlobRef,
     target: Target,
     limiter: &RateLimiter,
-    on_read: Rc<dyn Fn(usize)>,
+    reads: Reads,
 ) -> Result<Durable> {
     let Target {
         index,
@@ -71,7 +96,7 @@ pub async fn rebuild_shard(
     if blob.size == 0 {
         return Err(Error::Invalid("an empty blob has no shards"));
     }
-    let sources = Rc::new(Sources::new(store, holders, blob, index, on_read));
+    let sources = Rc::new(Sources::new(store, holders, blob, index, reads));
     let single_shard = Profile { k: 1, m: 0 };
     let placement = Placement::over(store, single_shard, [drive.clone()])?;
     let in_flight = placement.track_in_flight(stored_as);
@@ -104,12 +129,16 @@ pub async fn rebuild_shard(
         if !is_small_blob {
             limiter.acquire(len).await;
         }
-        let source_bytes = framed_len(blob.size) as usize;
-        let _held = store
-            .budget()
-            .background_holder()
-            .acquire(Class::Large, source_bytes + 2 * len)
-            .await?;
+        let memory = store.budget().background_holder();
+        let _held = if sources.prefetched.has_memory() {
+            None
+        } else {
+            Some(
+                memory
+                    .acquire(Class::Large, working_bytes(&blob, len))
+                    .await?,
+            )
+        };
         let framed = sources.build_blocks(0..block_count(payload)).await?;
         match drive.store(SmallShard::of(header, shard, framed)).await {
             // The drive may still have room in its extents.
@@ -120,6 +149,29 @@ pub async fn rebuild_shard(
     let writer = write_extents(&sources, &drive, limiter).await?;
     writer.finish(header).await?;
     Ok(durable)
+}
+
+/// The memory that it takes to build a shard of `shard_bytes` in one piece, bytes.
+fn working_bytes(blob: &BlobRef, shard_bytes: usize) -> usize {
+    framed_len(blob.size) as usize + 2 * shard_bytes
+}
+
+/// The number of stripes that are read and written at a time. It is a power of two, so that no step crosses an extent boundary.
+fn stripes_per_step(profile: Profile) -> usize {
+    let k = usize::from(profile.k);
+    (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1)
+}
+
+/// Returns the indices of a blob's shards in the order in which they are tried as sources for shard `index`: the old shard first if
+/// it works, and faulty or damaged shards last.
+fn source_order(holders: &[Holder], index: u8) -> Vec<u8> {
+    let mut order: Vec<u8> = (0..holders.len() as u8).collect();
+    order.sort_by_cached_key(|source_index| {
+        let holder = &holders[usize::from(*source_index)];
+        let is_avoided = holder.read_rank().is_avoided;
+        (is_avoided, *source_index != index, !holder.drive.is_local())
+    });
+    order
 }
 
 /// Writes a large shard in steps, reading several steps ahead.
@@ -136,8 +188,7 @@ async fn write_extents(
     let holder = store.budget().background_holder();
     let stripes = block_count(payload);
     let k = usize::from(blob.profile.k);
-    // A power of two, so that no step crosses an extent boundary.
-    let stripes_per_step = (REBUILD_BLOCKS / k.div_ceil(4).next_power_of_two()).max(1) as u64;
+    let stripes_per_step = stripes_per_step(blob.profile) as u64;
     let mut next_stripe = 0;
     let mut written_stripes = 0;
     let mut reads = VecDeque::new();
@@ -146,23 +197,28 @@ async fn write_extents(
             let range = next_stripe..stripes.min(next_stripe + stripes_per_step);
             let len = (range.end - range.start) as usize * BLOCK_BYTES;
             // Waiting for memory while holding some could deadlock, and clients need it more than read-ahead does.
-            let held = if reads.is_empty() {
-                Some(holder.acquire(Class::Large, (k + 1) * len).await?)
-            } else if store.budget().is_plentiful() {
-                holder.try_acquire(Class::Large, (k + 1) * len)
-            } else {
+            let mut held = if sources.prefetched.has_memory() {
                 None
+            } else if reads.is_empty() {
+                Some(holder.acquire(Class::Large, (k + 1) * len).await?)
+            } else if store.budget().is_plentiful()
+                && let Some(held) = holder.try_acquire(Class::Large, (k + 1) * len)
+            {
+                Some(held)
+            } else {
+                break;
             };
-            let Some(mut held) = held else { break };
             limiter.acquire(len).await;
             next_stripe = range.end;
             let sources = sources.clone();
             reads.push_back(io::spawn(async move {
                 let buf = sources.build_blocks(range).await?;
-                held.shrink(len);
+                if let Some(held) = &mut held {
+                    held.shrink(len);
+                }
                 Ok::<_, Error>(Blocks {
                     buf,
-                    held: Some(held),
+                    held,
                     unhashed: Ranges::new(),
                 })
             }));
@@ -171,6 +227,9 @@ async fn write_extents(
             break;
         };
         let blocks = read.await.unwrap_or(Err(Error::Closed))?;
+        if next_stripe == stripes && reads.is_empty() {
+            sources.turn.take();
+        }
         let len = blocks.buf.len();
         let extent_bytes = holder.extent_bytes(written_stripes * BLOCK_BYTES as u64);
         writer.append(&holder, extent_bytes, blocks, len).await?;
@@ -186,9 +245,11 @@ struct Sources {
     blob: BlobRef,
     /// The shard to write.
     index: u8,
-    /// In the order in which they are tried: the old shard first if it works, and faulty or damaged shards last.
+    /// In the order of [`source_order`].
     shards: Vec<(u8, Rc<ShardReader>)>,
     on_read: Rc<dyn Fn(usize)>,
+    prefetched: Prefetched,
+    turn: Cell<Option<Permit>>,
 }
 
 impl Sources {
@@ -197,16 +258,16 @@ impl Sources {
         holders: &[Holder],
         blob: BlobRef,
         index: u8,
-        on_read: Rc<dyn Fn(usize)>,
+        reads: Reads,
     ) -> Sources {
-        let mut order: Vec<(u8, &Holder)> = (0..).zip(holders).collect();
-        order.sort_by_key(|(source_index, holder)| {
-            let is_avoided = holder.read_rank().is_avoided;
-            (is_avoided, *source_index != index, !holder.drive.is_local())
-        });
-        let shards = order
+        for (_, run) in &reads.prefetched.runs {
+            (reads.on_read)(run.bytes());
+        }
+        let shards = source_order(holders, index)
             .into_iter()
-            .map(|(source_index, holder)| {
+            .filter(|source_index| !reads.prefetched.has_shard(*source_index))
+            .map(|source_index| {
+                let holder = &holders[usize::from(source_index)];
                 let reader = ShardReader::background(holder, blob, source_index);
                 (source_index, Rc::new(reader))
             })
@@ -216,7 +277,9 @@ impl Sources {
             blob,
             index,
             shards,
-            on_read,
+            on_read: reads.on_read,
+            prefetched: reads.prefetched,
+            turn: Cell::new(reads.turn),
         }
     }
 
@@ -273,8 +336,9 @@ impl Sources {
     /// Writes the new shard's block of a stripe to `area`. If `runs` do not suffice, returns how many blocks they lack.
     fn restore(&self, runs: &[(u8, Run)], stripe: u64, area: &mut [u8]) -> Result<Option<usize>> {
         let shard = self.blob.shard_at(self.index);
+        let runs = runs.iter().chain(&self.prefetched.runs);
         let mut copies = runs
-            .iter()
+            .clone()
             .filter(|(source_index, _)| self.blob.shard_at(*source_index) == shard);
         if let Some(block) = copies.find_map(|(_, run)| run.block(stripe)) {
             area[..block.len()].copy_from_slice(block);
@@ -283,12 +347,12 @@ impl Sources {
         let layout = self.blob.layout();
         let k = usize::from(self.blob.profile.k);
         // A data shard that ends before this stripe counts as known, even if it is lost.
-        let other_shards = (0..self.shards.len() as u8)
+        let other_shards = (0..self.blob.profile.shards() as u8)
             .filter(|source_index| self.blob.shard_at(*source_index) != shard);
         let mut source_blocks = SmallVec::<[_; 4]>::new();
         for source_index in other_shards {
             let block = runs
-                .iter()
+                .clone()
                 .filter(|(run_index, _)| *run_index == source_index)
                 .find_map(|(_, run)| run.block(stripe));
             let payload = layout.payload(Position {

@@ -46,7 +46,7 @@ pub(crate) async fn rebuild(
         blob,
         target,
         &RateLimiter::new(u64::MAX),
-        on_read,
+        Reads::new(on_read),
     )
     .await?
     .keep();
@@ -388,7 +388,7 @@ fn a_new_shard_that_is_not_kept_is_deleted_and_the_old_one_is_not() {
             stored.blob,
             target,
             &limiter,
-            Rc::new(drop),
+            Reads::new(Rc::new(drop)),
         )
         .await;
         assert!(
@@ -447,5 +447,65 @@ fn verification_finds_any_bad_block_and_blames_no_shard_for_the_fault_of_its_dri
             .disk()
             .set_missing("unmounted".to_owned());
         assert!(matches!(stored.verify(0).await, Err(Error::Busy(_))));
+    });
+}
+
+#[test]
+fn a_move_reads_only_what_a_prefetch_has_not_brought_intact() {
+    on_drives(4, async |store| {
+        let mut blobs = Vec::new();
+        for (profile, len) in [
+            ((1, 2), 5000),
+            ((1, 2), 70_000),
+            ((2, 1), 200_000),
+            ((2, 1), 700_000),
+        ] {
+            blobs.push(Stored::write(&store, profile, len, false).await);
+        }
+        blobs[1].corrupt(0, 1).await;
+        blobs[3].shards[0].is_damaged = true;
+        let to_move = |stored: &Stored| Move {
+            blob: stored.blob,
+            holders: stored.shards.clone(),
+            index: 0,
+        };
+        let moves: Vec<_> = blobs.iter().map(to_move).collect();
+        let all_prefetched = prefetch(&store, &moves).await.expect("has memory");
+        let expected: [&[u8]; 4] = [&[0], &[], &[0], &[1, 2]];
+        for ((mut stored, prefetched), sources) in
+            blobs.into_iter().zip(all_prefetched).zip(expected)
+        {
+            let found: Vec<_> = prefetched.runs.iter().map(|(index, _)| *index).collect();
+            assert_eq!(found, sources);
+            let originals = stored.shards.clone();
+            if !sources.is_empty() {
+                (0..3).for_each(|index| stored.lose(index));
+            }
+            let stored_as = new_id();
+            let drive = Drive::Local(stored.spare());
+            let target = Target {
+                index: 0,
+                drive: drive.clone(),
+                stored_as,
+            };
+            let reads = Reads {
+                prefetched,
+                ..Reads::new(Rc::new(drop))
+            };
+            let limiter = RateLimiter::new(u64::MAX);
+            let new = rebuild_shard(&store, &stored.shards, stored.blob, target, &limiter, reads);
+            new.await.expect("rebuilt").keep();
+            stored.shards = originals;
+            stored.shards[0] = Holder {
+                stored_as: Some(stored_as),
+                ..drive.into()
+            };
+            assert_eq!(
+                stored.verify(0).await,
+                Ok(Verdict::Intact(stored.framed(0)))
+            );
+            stored.assert_readable().await;
+        }
+        assert_eq!(store.take_suspects().len(), 1, "the corrupt copy");
     });
 }

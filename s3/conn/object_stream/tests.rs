@@ -200,7 +200,7 @@ async fn relocate(service: &Service, data_id: Bytes16, content: Option<&[u8]>) -
                 old.to_ref().unwrap(),
                 target,
                 &limiter,
-                Rc::new(drop),
+                engine::blob::rebuild::Reads::new(Rc::new(drop)),
             );
             copy.await.unwrap().keep();
             old.with_shard(0, drive.id(), stored_as)

@@ -5,25 +5,30 @@
 //! go to its node, most urgent first. The placement index is the queue: a blob leaves its group when its step is committed.
 //! A record changes by compare-and-swap, so two nodes that disagree only waste work.
 //!
+//! The groups that have a shard on a hard drive all belong to the last core, which moves them in the order of the disk ([`ordered`]).
+//!
 //! Nothing holds up urgent work for long: a plan is renewed every few seconds, even within a group, and steps that are optional
 //! or write to a slow drive get only half of the permits.
 
+mod ordered;
 mod step;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine::blob::RateLimiter;
+use engine::blob::rebuild::Reads;
 use engine::crypto::KeyRing;
 use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
 use engine::placement::group::{BlobCount, Group};
-use engine::placement::home_core;
 use engine::placement::plan::{Action, Reason, Step, Topology};
+use engine::placement::{DriveId, home_core};
+use ordered::Queues;
 use raft::Metadata;
-use raft::state::cluster::index::ReferencedBlob;
+use raft::state::cluster::index::{IndexEntry, ReferencedBlob};
 use raft::state::key;
 use raft::state::record::{Bytes16, Member};
 
@@ -39,13 +44,13 @@ const BYTES_PER_PERMIT: u64 = 512 << 10;
 /// The repair job of one core.
 pub struct Repair {
     repairer: Rc<Repairer>,
-    permits: Semaphore,
-    /// Low-priority steps (see [`Repair::is_low_priority`]) need these permits too.
-    low_priority_permits: Semaphore,
+    queues: Queues,
     /// For each interrupted group, the row at which to resume.
     resume: BTreeMap<Group, Vec<u8>>,
     /// The topology for which `settled` and the back-off are valid.
     topology: Option<Topology>,
+    /// Likewise, the drives that seek.
+    hard_drives: BTreeSet<DriveId>,
     /// The groups in which this node has nothing to do.
     settled: BTreeSet<Group>,
     /// The version of the census in which all groups were settled.
@@ -59,15 +64,44 @@ struct Round {
     topology: Topology,
     ends: Instant,
     /// Whether a step was started for any blob.
-    has_started: bool,
+    has_started: Cell<bool>,
     /// Whether a group was interrupted, so that the plan must be renewed.
-    is_over: bool,
+    is_over: Cell<bool>,
+    topology_checked_at: Cell<Instant>,
 }
 
 /// A group and its step, shared by the tasks for the group's blobs.
 struct PlannedStep {
     group: Group,
     step: Step,
+    /// The number of the group's blobs.
+    blobs: u64,
+    urgency: Urgency,
+}
+
+/// The sort key of steps, most urgent first. Fields are compared from first to last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Urgency {
+    /// Whether the step is optional, or writes to a slow or unstable drive.
+    is_low_priority: bool,
+    reason: Reason,
+    /// A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
+    is_unreadable: bool,
+    margin: i32,
+}
+
+/// What some blobs take before their steps may start.
+struct Load {
+    /// See [`BYTES_PER_PERMIT`].
+    weight_bytes: u64,
+    /// See [`step::charge_in_advance`].
+    charged_bytes: usize,
+}
+
+/// The permits of some blobs, which last until the step of each has ended.
+struct Admission {
+    _permit: Permit,
+    _low_priority_permit: Option<Permit>,
 }
 
 /// Takes the steps for single blobs. The job shares it with its tasks.
@@ -77,6 +111,9 @@ struct Repairer {
     keys: Arc<KeyRing>,
     /// Limits the bytes that the node writes.
     limiter: Arc<RateLimiter>,
+    permits: Semaphore,
+    /// Low-priority steps need these permits too.
+    low_priority_permits: Semaphore,
     /// The blobs that are being worked on.
     in_flight: RefCell<BTreeSet<Bytes16>>,
     /// The groups in which a blob has failed: in how many rounds, and when to try again.
@@ -93,14 +130,16 @@ impl Repair {
                 context,
                 keys,
                 limiter,
+                permits: Semaphore::new(REPAIR_CONCURRENCY),
+                low_priority_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
                 in_flight: RefCell::default(),
                 failed: RefCell::default(),
                 done: RefCell::default(),
             }),
-            permits: Semaphore::new(REPAIR_CONCURRENCY),
-            low_priority_permits: Semaphore::new(REPAIR_CONCURRENCY.div_ceil(2)),
+            queues: Queues::default(),
             resume: BTreeMap::new(),
             topology: None,
+            hard_drives: BTreeSet::new(),
             settled: BTreeSet::new(),
             idle_at: None,
             is_announced: false,
@@ -108,7 +147,7 @@ impl Repair {
     }
 
     /// Returns this core's steps, most urgent first.
-    async fn plan(&mut self, topology: &Topology) -> Vec<(Group, Step)> {
+    async fn plan(&mut self, topology: &Topology) -> Vec<Rc<PlannedStep>> {
         let Context {
             metadata,
             shards,
@@ -117,17 +156,36 @@ impl Repair {
         } = &self.repairer.context;
         let mut steps = Vec::new();
         let mut groups = 0;
+        let is_last_core = shards.core() + 1 == shards.cores();
+        let is_home = |partition| home_core(partition, shards.cores()) == shards.core();
+        let takes_other_partitions = is_last_core && !self.hard_drives.is_empty();
         metadata
             .census()
             .for_each(
-                |partition| home_core(partition, shards.cores()) == shards.core(),
-                |group: Group, _| {
-                    groups += 1;
-                    if self.settled.contains(&group) {
+                |partition| is_home(partition) || takes_other_partitions,
+                |group: Group, count| {
+                    let is_own = if group
+                        .drives
+                        .iter()
+                        .any(|drive| self.hard_drives.contains(drive))
+                    {
+                        is_last_core
+                    } else {
+                        is_home(group.partition)
+                    };
+                    groups += usize::from(is_own);
+                    if !is_own || self.settled.contains(&group) {
                         return;
                     }
                     match topology.plan(&group) {
-                        Some(step) if step.node() == cluster.number() => steps.push((group, step)),
+                        Some(step) if step.node() == cluster.number() => {
+                            steps.push(Rc::new(PlannedStep {
+                                urgency: self.repairer.urgency(&step),
+                                group,
+                                step,
+                                blobs: count.blobs,
+                            }))
+                        }
                         _ => {
                             self.settled.insert(group);
                         }
@@ -144,127 +202,64 @@ impl Repair {
             .borrow_mut()
             .retain(|group, _| has_step(&steps, group));
         self.resume.retain(|group, _| has_step(&steps, group));
-        // A blob with too few intact shards can rarely be repaired, and must not hold up the endangered ones.
-        steps.sort_by_cached_key(|(_, step)| {
-            (
-                self.is_low_priority(step),
-                step.reason,
-                step.margin < 0,
-                step.priority(),
-            )
-        });
+        steps.sort_by_key(|planned| planned.urgency);
         engine::reach!(
             "most-endangered-repaired-first",
             steps
                 .windows(2)
-                .any(|pair| pair[0].1.margin < pair[1].1.margin)
+                .any(|pair| pair[0].step.margin < pair[1].step.margin)
         );
         steps
     }
 
-    /// Whether a step has low priority: it is optional, or writes to a slow or unstable drive.
-    fn is_low_priority(&self, step: &Step) -> bool {
-        let targets = match &step.action {
-            Action::Move { to, .. } => std::slice::from_ref(to),
-            Action::Reencode { to, .. } => &to[..],
-        };
-        let mut statuses = targets
-            .iter()
-            .filter_map(|drive| self.repairer.context.cluster.drive_status(*drive));
-        step.reason != Reason::Repair || statuses.any(|status| status.is_limping())
-    }
-
-    /// Waits for the permits for a blob of this size; `None` if that takes longer than a plan lasts.
-    async fn admit(&self, size: u64, is_low_priority: bool) -> Option<(Permit, Option<Permit>)> {
-        let weight = usize::try_from(size.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
-        let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
-        let low_priority_permit = if is_low_priority {
-            Some(
-                self.low_priority_permits
-                    .acquire_within(weight, PLAN_LIFETIME)
-                    .await?,
-            )
-        } else {
-            None
-        };
-        let permit = self.permits.acquire_within(weight, PLAN_LIFETIME).await?;
-        Some((permit, low_priority_permit))
-    }
-
-    /// Starts a task for each blob of a group, until the round is over.
+    /// Starts a task for each blob of a group, in the order of the index, until the round is over.
     async fn start_group(
         &mut self,
-        round: &mut Round,
-        group: Group,
-        step: Step,
+        round: &Round,
+        planned: &Rc<PlannedStep>,
     ) -> Result<(), JobError> {
-        let repairer = self.repairer.clone();
-        let Context {
-            metadata, cluster, ..
-        } = &repairer.context;
-        let limiter = &repairer.limiter;
-        let in_flight = &repairer.in_flight;
-        let is_low_priority = self.is_low_priority(&step);
-        let mut start = self.resume.remove(&group);
-        let planned = Rc::new(PlannedStep { group, step });
-        let mut topology_checked_at = now();
+        let repairer = &self.repairer;
+        let PlannedStep { group, step, .. } = &**planned;
+        let mut start = self.resume.remove(group);
         loop {
-            let (blobs, next) = metadata.blobs_of(&planned.group, start).await?;
+            let (blobs, next) = repairer.context.metadata.blobs_of(group, start).await?;
             for (entry, resolved) in blobs {
-                let (row, blob) = match resolved {
-                    Ok(referenced_blob) => referenced_blob,
-                    Err(error) => {
-                        repairer.fail(&planned.group, &planned.step, &entry.record.owner, &error);
-                        continue;
-                    }
-                };
-                if in_flight.borrow().contains(&entry.data_id) {
+                let Some((row, blob)) = repairer.startable(planned, &entry, resolved) else {
                     continue;
-                }
-                if is_low_priority {
-                    // Let the steps that were started join the limiter's queue, and start no more until it is served. A
-                    // repair that comes up would have to wait behind all of them.
-                    yield_now().await;
-                    limiter.acquire(0).await;
-                }
-                let has_time = !round.has_started || now() <= round.ends;
-                let permits = if has_time {
-                    self.admit(blob.size, is_low_priority).await
-                } else {
-                    None
                 };
-                if permits.is_some()
-                    && let Some(bytes) = step::charge_in_advance(&planned.step.action, blob.size)
-                {
-                    limiter.acquire(bytes).await;
-                }
-                round.is_over = permits.is_none();
-                if topology_checked_at.elapsed() > JOB_POLL_INTERVAL / 4 {
-                    topology_checked_at = now();
-                    round.is_over |= cluster.topology() != round.topology;
-                }
-                if round.is_over {
-                    engine::reach!("repair-group-interrupted");
-                    self.resume.insert(
-                        planned.group.clone(),
-                        key::index(&planned.group, blob.data_id),
-                    );
+                let load = Load {
+                    weight_bytes: blob.size,
+                    charged_bytes: step::charge_in_advance(&step.action, blob.size).unwrap_or(0),
+                };
+                let Some(admission) = repairer.admit(round, load, planned.urgency).await else {
+                    self.resume
+                        .insert(group.clone(), key::index(group, blob.data_id));
                     return Ok(());
-                }
-                in_flight.borrow_mut().insert(blob.data_id);
-                let repairer = self.repairer.clone();
-                let planned = planned.clone();
-                spawn(async move {
-                    repairer
-                        .run(&planned.group, &planned.step, (row, blob))
-                        .await;
-                    drop(permits);
-                });
-                round.has_started = true;
+                };
+                repairer.start(round, planned, (row, blob), repairer.reads(step), admission);
             }
             let Some(next) = next else { return Ok(()) };
             start = Some(next);
         }
+    }
+
+    /// Starts steps of equal urgency, until the round is over.
+    async fn start_tier(
+        &mut self,
+        round: &Rc<Round>,
+        tier: &[Rc<PlannedStep>],
+    ) -> Result<(), JobError> {
+        let (workers, unordered) = self.queues.start(&self.repairer, round, tier);
+        let mut result = Ok(());
+        for planned in unordered {
+            if result.is_err() || self.repairer.has_ended(round) {
+                break;
+            }
+            if !self.repairer.is_backing_off(&planned.group) {
+                result = self.start_group(round, &planned).await;
+            }
+        }
+        result.and(self.queues.join(workers).await)
     }
 
     /// Logs the beginning and the end of a run of work.
@@ -297,8 +292,11 @@ impl Job for Repair {
         }
         let topology = cluster.topology();
         let version = metadata.census().versions().groups;
-        if self.topology.as_ref() != Some(&topology) {
+        let drives = topology.layout.drives().iter().map(|drive| drive.id);
+        let hard_drives = drives.filter(|id| cluster.drive(*id).seeks()).collect();
+        if self.topology.as_ref() != Some(&topology) || self.hard_drives != hard_drives {
             self.topology = Some(topology.clone());
+            self.hard_drives = hard_drives;
             self.idle_at = None;
             self.settled.clear();
             self.repairer.failed.borrow_mut().clear();
@@ -307,29 +305,26 @@ impl Job for Repair {
             return Ok(Next::Idle);
         }
         let steps = self.plan(&topology).await;
-        self.log_start_or_finish(steps.first().map(|(_, step)| step));
+        self.log_start_or_finish(steps.first().map(|planned| &planned.step));
+        self.queues.retain(&self.repairer, &steps);
         if steps.is_empty() {
             self.idle_at = Some(version);
             return Ok(Next::Idle);
         }
-        let mut round = Round {
+        let round = Rc::new(Round {
             topology,
             ends: now() + PLAN_LIFETIME,
-            has_started: false,
-            is_over: false,
-        };
-        for (group, step) in steps {
-            if round.is_over {
-                return Ok(Next::Continue);
+            has_started: Cell::new(false),
+            is_over: Cell::new(false),
+            topology_checked_at: Cell::new(now()),
+        });
+        for tier in steps.chunk_by(|first, second| first.urgency == second.urgency) {
+            if self.repairer.has_ended(&round) {
+                break;
             }
-            if round.has_started && (now() > round.ends || cluster.topology() != round.topology) {
-                return Ok(Next::Continue);
-            }
-            if !self.repairer.is_backing_off(&group) {
-                self.start_group(&mut round, group, step).await?;
-            }
+            self.start_tier(&round, tier).await?;
         }
-        Ok(if round.has_started || round.is_over {
+        Ok(if round.has_started.get() || round.is_over.get() {
             Next::Continue
         } else {
             Next::Wait
@@ -338,9 +333,9 @@ impl Job for Repair {
 }
 
 /// Whether a group is among the `steps`, which must be ordered by group.
-fn has_step(steps: &[(Group, Step)], group: &Group) -> bool {
+fn has_step(steps: &[Rc<PlannedStep>], group: &Group) -> bool {
     steps
-        .binary_search_by(|(planned, _)| planned.cmp(group))
+        .binary_search_by(|planned| planned.group.cmp(group))
         .is_ok()
 }
 
@@ -359,6 +354,130 @@ pub fn is_awaited(member: &Member) -> bool {
 }
 
 impl Repairer {
+    fn urgency(&self, step: &Step) -> Urgency {
+        let targets = match &step.action {
+            Action::Move { to, .. } => std::slice::from_ref(to),
+            Action::Reencode { to, .. } => &to[..],
+        };
+        let mut statuses = targets
+            .iter()
+            .filter_map(|drive| self.context.cluster.drive_status(*drive));
+        let (reason, margin) = step.priority();
+        Urgency {
+            is_low_priority: reason != Reason::Repair || statuses.any(|status| status.is_limping()),
+            reason,
+            is_unreadable: margin < 0,
+            margin,
+        }
+    }
+
+    /// Whether the plan must be renewed before another blob is started.
+    fn has_ended(&self, round: &Round) -> bool {
+        let has_time = !round.has_started.get() || now() <= round.ends;
+        if !has_time || self.is_outdated(round) {
+            round.is_over.set(true);
+        }
+        round.is_over.get()
+    }
+
+    /// Whether the topology has changed since the plan, which ends the round.
+    fn is_outdated(&self, round: &Round) -> bool {
+        if round.topology_checked_at.get().elapsed() <= JOB_POLL_INTERVAL / 4 {
+            return false;
+        }
+        if self.context.cluster.topology() == round.topology {
+            round.topology_checked_at.set(now());
+            return false;
+        }
+        round.is_over.set(true);
+        true
+    }
+
+    /// Returns the blob of an entry, unless it is being worked on, or its record is damaged, which is reported.
+    fn startable(
+        &self,
+        planned: &PlannedStep,
+        entry: &IndexEntry,
+        resolved: raft::Result<ReferencedBlob>,
+    ) -> Option<ReferencedBlob> {
+        let report = |error: &raft::Error| {
+            self.fail(&planned.group, &planned.step, &entry.record.owner, error)
+        };
+        let blob = resolved.inspect_err(report).ok()?;
+        (!self.in_flight.borrow().contains(&entry.data_id)).then_some(blob)
+    }
+
+    /// Waits until steps may start; `None` if the round is over first.
+    async fn admit(&self, round: &Round, load: Load, urgency: Urgency) -> Option<Rc<Admission>> {
+        if urgency.is_low_priority {
+            // Let the steps that were started join the limiter's queue, and start no more until it is served. A
+            // repair that comes up would have to wait behind all of them.
+            yield_now().await;
+            self.limiter.acquire(0).await;
+        }
+        let admission = if self.has_ended(round) {
+            None
+        } else {
+            self.acquire_permits(load.weight_bytes, urgency).await
+        };
+        if admission.is_none() {
+            round.is_over.set(true);
+        } else if load.charged_bytes > 0 {
+            self.limiter.acquire(load.charged_bytes).await;
+        }
+        let admission = admission.filter(|_| !self.is_outdated(round));
+        engine::reach!("repair-group-interrupted", admission.is_none());
+        admission.map(Rc::new)
+    }
+
+    /// Returns `None` if that takes longer than a plan lasts.
+    async fn acquire_permits(&self, weight_bytes: u64, urgency: Urgency) -> Option<Admission> {
+        let weight = usize::try_from(weight_bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(usize::MAX);
+        let weight = weight.min(REPAIR_CONCURRENCY.div_ceil(4));
+        let low_priority_permit = if urgency.is_low_priority {
+            Some(
+                self.low_priority_permits
+                    .acquire_within(weight, PLAN_LIFETIME)
+                    .await?,
+            )
+        } else {
+            None
+        };
+        Some(Admission {
+            _permit: self.permits.acquire_within(weight, PLAN_LIFETIME).await?,
+            _low_priority_permit: low_priority_permit,
+        })
+    }
+
+    /// Returns reads that count as the traffic of a step.
+    fn reads(&self, step: &Step) -> Reads {
+        let progress = self.context.registry.job(step.reason.name());
+        Reads::new(Rc::new(move |bytes| progress.add_traffic(bytes as u64, 0)))
+    }
+
+    /// Starts the task that takes a step for one blob.
+    fn start(
+        self: &Rc<Self>,
+        round: &Round,
+        planned: &Rc<PlannedStep>,
+        (row, blob): ReferencedBlob,
+        reads: Reads,
+        admission: Rc<Admission>,
+    ) {
+        if !self.in_flight.borrow_mut().insert(blob.data_id) {
+            return;
+        }
+        let repairer = self.clone();
+        let planned = planned.clone();
+        spawn(async move {
+            repairer
+                .run(&planned.group, &planned.step, (row, blob), reads)
+                .await;
+            drop(admission);
+        });
+        round.has_started.set(true);
+    }
+
     /// Whether a blob of the group has failed, and it is too early to try again.
     fn is_backing_off(&self, group: &Group) -> bool {
         let failed = self.failed.borrow();
@@ -368,12 +487,14 @@ impl Repairer {
     }
 
     /// Takes a step for one blob, and records the result.
-    async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob) {
+    async fn run(&self, group: &Group, step: &Step, (row, blob): ReferencedBlob, reads: Reads) {
         let progress = self.context.registry.job(step.reason.name());
         let id = blob.data_id;
         let size = blob.size;
         let _busy = progress.busy();
-        let result = self.execute_step(step, &row, blob.clone(), &progress).await;
+        let result = self
+            .execute_step(step, &row, blob.clone(), reads, &progress)
+            .await;
         if matches!(result, Ok(true)) {
             progress.add(BlobCount::one(size));
             *self.done.borrow_mut() += BlobCount::one(size);

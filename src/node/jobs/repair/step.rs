@@ -1,11 +1,10 @@
 //! Takes one step of the planner for one blob: writes the new shards, then commits the record that names them. Apply
 //! releases the old shards, or the new ones if the record has changed meanwhile.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::blob::read::BlobReader;
-use engine::blob::rebuild::{Target, rebuild_shard};
+use engine::blob::rebuild::{Reads, Target, rebuild_shard};
 use engine::blob::write::BlobWriter;
 use engine::drives::{Integrity, UnconfirmedShard};
 use engine::erasure::Layout;
@@ -63,6 +62,7 @@ impl Repairer {
         step: &Step,
         row: &[u8],
         old: BlobRecord,
+        reads: Reads,
         progress: &Arc<JobProgress>,
     ) -> Result<bool, JobError> {
         let blob = old.to_ref().ok_or("the blob's record is out of range")?;
@@ -70,10 +70,19 @@ impl Repairer {
         let action = fallback_action.as_ref().unwrap_or(&step.action);
         let (durable, new) = match action {
             Action::Move { shard, to } => {
-                self.move_shard(&old, blob, (*shard as u8, *to), step.reason, progress)
-                    .await?
+                self.move_shard(
+                    &old,
+                    blob,
+                    (*shard as u8, *to),
+                    step.reason,
+                    reads,
+                    progress,
+                )
+                .await?
             }
             Action::Reencode { profile, to } => {
+                // It may hold memory, and re-encoding waits for its own.
+                drop(reads);
                 self.reencode(&old, blob, *profile, to, progress).await?
             }
         };
@@ -151,6 +160,7 @@ impl Repairer {
         blob: BlobRef,
         (index, to): (u8, DriveId),
         reason: Reason,
+        reads: Reads,
         progress: &Arc<JobProgress>,
     ) -> Result<(Durable, BlobRecord), JobError> {
         let Context {
@@ -181,14 +191,12 @@ impl Repairer {
         engine::reach!("moved-to-its-class", reason == Reason::Transition);
         let stored_as = metadata.new_data_id();
         let holders = cluster.holders(old.shards());
-        let counter = progress.clone();
-        let on_read = Rc::new(move |bytes| counter.add_traffic(bytes as u64, 0));
         let target = Target {
             index,
             drive,
             stored_as,
         };
-        let durable = rebuild_shard(shards, &holders, blob, target, &self.limiter, on_read).await?;
+        let durable = rebuild_shard(shards, &holders, blob, target, &self.limiter, reads).await?;
         engine::reach!("shard-rebuilt");
         progress.add_traffic(0, size);
         Ok((durable, old.with_shard(index.into(), to, stored_as)))
