@@ -3,6 +3,7 @@
 import io
 import json
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -321,6 +322,39 @@ def test_the_store_of_the_previous_release_is_converted_if_its_log_is_purged(lab
     node.kill()
     shutil.rmtree(node.data_dir)
     node.start()
+    node.check(objects)
+
+
+def test_a_scrub_and_a_drain_work_among_mixed_versions_and_across_a_rollback(lab):
+    old = previous_release.build()
+    new = binary()
+    for program in (old, new, new):
+        node = lab.node()
+        node.binary = node.cli_binary = program
+        node.start()
+    node.set_up()
+    lab.settle()
+    objects = {**node.fill("small", 200, 20_000), **node.fill("large", 10, 3 * MIB)}
+    lab.healed()
+
+    def scrubbed_shards():
+        found = re.search(r'^hamster_job_done_blobs_total{.*"scrub".*} (\d+)', node.admin("/metrics")[1], re.MULTILINE)
+        return int(found[1]) if found else 0
+
+    node.does("tune", "--scrub-rate", "1MiB")
+    node.does("scrub", "--no-wait")
+    for program in (old, new):
+        until(lambda: scrubbed_shards() >= 30, 60, "a part of the scrub")
+        restart_with(node, program)
+    node.does("tune", "--scrub-rate", "default")
+    node.wait_logged("scrub finished")
+    shards = re.search(r"scrub finished .*damaged=0 shards=(\d+) skipped=0", node.log())
+    assert int(shards[1]) >= node.shards(node)
+
+    for drained in lab.nodes[:2]:
+        node.does("drain", "--node", drained.name, "--drive", "1", "--yes")
+    lab.healed()
+    assert "the scrub found no damage" in node.does("scrub")
     node.check(objects)
 
 

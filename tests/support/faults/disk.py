@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import fcntl
 import os
+import pathlib
 import signal
 import struct
 import subprocess
@@ -79,6 +80,14 @@ def release(point):
     """Unmounts a file system of `mounted` now, and frees its space."""
     quiet("umount", "-l", str(point))
     (point.parent / "image").unlink(missing_ok=True)
+
+
+def set_rotational(point, is_rotational):
+    """Makes the loop device of a file system claim to be a hard drive, or an SSD, until the cleanup."""
+    device = os.stat(point).st_dev
+    flag = pathlib.Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/queue/rotational")
+    add_cleanup(flag.write_text, flag.read_text())
+    flag.write_text(str(int(is_rotational)))
 
 
 def free_bytes(point):

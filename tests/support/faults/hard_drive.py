@@ -14,6 +14,7 @@ import sys
 import time
 
 from support.faults import bad_sector
+from support.faults.disk import set_rotational
 from support.nodes.server import temp_dir
 
 # A drive of 7,200 rpm: the mean seek with half a rotation, and the mean rate between the outer and the inner tracks.
@@ -62,6 +63,7 @@ class HardDrive(bad_sector.Disk):
         path.write_bytes(bytes(COUNTS.size + 1))
         self._shared = map_file(path)
         super().__init__(mib, server=(__name__, path))
+        set_rotational(self.point, True)
 
     @contextlib.contextmanager
     def counting(self):
