@@ -35,6 +35,7 @@ pub mod io;
 pub mod limits;
 pub mod lru;
 pub mod placement;
+pub mod rate;
 pub mod segment;
 pub mod shard;
 pub mod transport;

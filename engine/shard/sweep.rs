@@ -13,7 +13,6 @@ use super::blob::ShardName;
 use super::reader::read_located;
 use super::request::{StoreReply, StoreRequest};
 use super::{BlobRef, Drive, Hold, LocalDrive, LocatedShard, Place};
-use crate::blob::RateLimiter;
 use crate::budget::Class;
 use crate::buf::Buf;
 use crate::drives::IoSource;
@@ -24,6 +23,7 @@ use crate::ids::DataId;
 use crate::io::{ALIGNMENT, Instant, align_down, align_up, now, yield_if_needed};
 use crate::limits::SWEEP_READ_BYTES;
 use crate::placement::DriveId;
+use crate::rate::RateLimiter;
 use crate::segment::{self, Location};
 
 /// A shard that a drive should hold.

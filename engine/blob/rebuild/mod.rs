@@ -17,7 +17,6 @@ use std::rc::Rc;
 pub use prefetch::{Move, Prefetched, batch_bytes, hard_drive_source, prefetch};
 use smallvec::SmallVec;
 
-use super::rate::RateLimiter;
 use super::run::{Run, read_run, verified};
 use crate::budget::Class;
 use crate::buf::Buf;
@@ -30,6 +29,7 @@ use crate::ids::DataId;
 use crate::io::{self, Permit};
 use crate::limits::{BLOCK_BYTES, REBUILD_BLOCKS, REBUILD_STEPS_IN_FLIGHT, SMALL_BLOB_BYTES};
 use crate::placement::Profile;
+use crate::rate::RateLimiter;
 use crate::shard::{
     BlobRef, Blocks, Drive, Durable, Holder, Placement, ShardReader, ShardStore, ShardWriter,
     SmallShard,

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 
-use engine::blob::RateLimiter;
 use engine::blob::rebuild::{Target, rebuild_shard};
 use engine::blob::write::BlobWriter;
 use engine::buf::Buf;
@@ -11,6 +10,7 @@ use engine::ids::DataId;
 use engine::io::unix_ms;
 use engine::limits::SMALL_BLOB_BYTES;
 use engine::placement::DriveId;
+use engine::rate::RateLimiter;
 use engine::segment::Files;
 use engine::shard::Placement;
 use raft::state::command::{ChangeBlob, CommandKind, Outcome, PutVersion};

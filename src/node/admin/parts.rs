@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
 use engine::io::timeout;
+use engine::rate::RateLimiter;
 use raft::state::record::CaRecord;
 
 use super::status::history::LoadHistory;

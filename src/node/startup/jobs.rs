@@ -6,8 +6,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
+use engine::rate::RateLimiter;
 use raft::state::record::CaRecord;
 
 use crate::changes::secrets::TargetSecretsUpdater;

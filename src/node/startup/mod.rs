@@ -14,10 +14,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use engine::blob::RateLimiter;
 use engine::crypto::KeyRing;
 use engine::drives::NodeDrives;
 use engine::io::run_executors;
+use engine::rate::RateLimiter;
 use engine::segment::Sizes;
 use engine::shard;
 use parking_lot::Mutex;

@@ -8,8 +8,8 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Once, OnceLock};
 
-use engine::blob::RateLimiter;
 use engine::io::unix_ms;
+use engine::rate::RateLimiter;
 use futures_lite::future::BoxedLocal;
 use hamster_client::copier::attributes::Governance;
 use hamster_client::copier::client::{Client, Failure, Result, RetryPolicy, header};

@@ -19,13 +19,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::blob::RateLimiter;
 use engine::blob::rebuild::Reads;
 use engine::crypto::KeyRing;
 use engine::io::{Instant, Permit, Semaphore, now, spawn, yield_now};
 use engine::placement::group::{BlobCount, Group};
 use engine::placement::plan::{Action, Reason, Step, Topology};
 use engine::placement::{DriveId, home_core};
+use engine::rate::RateLimiter;
 use ordered::Queues;
 use raft::Metadata;
 use raft::state::cluster::index::{IndexEntry, ReferencedBlob};

@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(crate) use cursor::progress_of;
-use engine::blob::RateLimiter;
 use engine::drives::{DiskFault, Integrity};
 use engine::io::{Instant, now, unix_ms};
 use engine::placement::group::BlobCount;
 use engine::placement::{DriveId, PARTITIONS, Partition};
+use engine::rate::RateLimiter;
 use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, SaveScrub};
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use engine::blob::{RateLimiter, is_damage};
+use engine::blob::is_damage;
 use engine::drives::UnconfirmedShard;
 use engine::io::now;
 use engine::limits::SWEEP_READ_BYTES;
 use engine::placement::{PARTITIONS, Partition};
+use engine::rate::RateLimiter;
 use engine::shard::{Drive, LocalDrive, Place};
 use raft::state::key;
 use raft::state::record::ScrubFindings;
