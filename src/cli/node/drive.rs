@@ -63,7 +63,17 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         Action::Add { path } => add(&remote, &path, None, yes, out),
         Action::Replace { old, path } => add(&remote, &path, Some(old), yes, out),
         Action::Class { drive, class } => {
-            let report = remote.call::<SetDriveClass>(&DriveClassRequest { drive, class })?;
+            let mut request = DriveClassRequest {
+                drive,
+                class,
+                confirmed: yes,
+            };
+            let mut report = remote.call::<SetDriveClass>(&request)?;
+            if !report.question.is_empty() {
+                remote.confirm(out, &report, &report.question, yes)?;
+                request.confirmed = true;
+                report = remote.call::<SetDriveClass>(&request)?;
+            }
             let mut lines = vec![match &report.class {
                 Some(class) => format!("drive {} is an {class}", report.number),
                 None => format!(

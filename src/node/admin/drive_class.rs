@@ -1,13 +1,14 @@
 //! Sets the class of one of this node's drives.
 
-use engine::placement::layout::DriveClass;
+use engine::placement::DriveId;
+use engine::placement::layout::{DriveClass, Layout};
 use raft::state::command::{ChangeDriveClasses, CommandKind, Outcome};
 use raft::state::record::{DriveRecord, StoredDriveClass};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::drives::{find_drive, own_drives};
-use super::topology::{class_profile_changes, refused};
+use super::topology::{class_profile_changes, refused, storage_overhead};
 use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
@@ -25,6 +26,9 @@ pub struct DriveClassRequest {
     /// `ssd`, `hdd`, or `auto` for the class that the node detects.
     #[prost(string, tag = "2")]
     pub class: String,
+    /// The operator has agreed that objects take more space.
+    #[prost(bool, tag = "3")]
+    pub confirmed: bool,
 }
 
 /// The response of [`super::api::SetDriveClass`]. Field numbers are frozen.
@@ -39,6 +43,10 @@ pub struct DriveClassReport {
     /// The consequences, one sentence each.
     #[prost(string, repeated, tag = "3")]
     pub facts: Vec<String>,
+    /// What the operator must agree to. If there is a question, nothing has changed: repeat the
+    /// request with `confirmed`.
+    #[prost(string, tag = "4")]
+    pub question: String,
 }
 
 fn parse_class(text: &str) -> RpcResult<Option<DriveClass>> {
@@ -54,11 +62,49 @@ fn parse_class(text: &str) -> RpcResult<Option<DriveClass>> {
     Ok(named)
 }
 
+/// Returns the layout in which one drive has another class.
+fn with_class(layout: &Layout, id: DriveId, class: Option<DriveClass>) -> Layout {
+    let mut drives = layout.drives().to_vec();
+    for drive in drives.iter_mut().filter(|drive| drive.id == id) {
+        drive.class = class;
+    }
+    Layout::new(drives, layout.policy())
+}
+
+/// Returns what the operator must agree to if large objects without a storage class would take more space.
+fn question_about_space(before: &Layout, after: &Layout) -> Option<String> {
+    let old = before.for_blob(None, None).profile();
+    let new = after.for_blob(None, None).profile();
+    let old_overhead = storage_overhead(old);
+    let new_overhead = storage_overhead(new);
+    (new_overhead > old_overhead).then(|| {
+        format!(
+            "Large objects will be re-encoded from {old} to {new}, and their storage overhead \
+             rises from {old_overhead:.2}x to {new_overhead:.2}x. To set several classes first, run \
+             `hamster tune --drive-classes off`. Change the class?"
+        )
+    })
+}
+
 pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<DriveClassReport> {
     let chosen = StoredDriveClass::from(parse_class(&request.class)?);
     admin.wait_for_start().await?;
     let before = admin.current_topology().await?.layout;
-    let drive = find_drive(&own_drives(admin)?, &request.drive)?.clone();
+    let drive = DriveRecord {
+        chosen_class: chosen.into(),
+        ..find_drive(&own_drives(admin)?, &request.drive)?.clone()
+    };
+    let id = DriveId::new(admin.peers.number(), drive.number as u16);
+    if !request.confirmed
+        && let Some(question) =
+            question_about_space(&before, &with_class(&before, id, drive.class()))
+    {
+        return Ok(DriveClassReport {
+            number: drive.number,
+            question,
+            ..DriveClassReport::default()
+        });
+    }
     let change = ChangeDriveClasses {
         node: admin.peers.number().into(),
         classes: [(drive.number, chosen.into())].into(),
@@ -81,13 +127,10 @@ pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<
     } else {
         facts.push("the cluster does not place objects by class: see `hamster status`".to_owned());
     }
-    let drive = DriveRecord {
-        chosen_class: chosen.into(),
-        ..drive
-    };
     Ok(DriveClassReport {
         number: drive.number,
         class: drive.class().map(|class| class.name().to_owned()),
         facts,
+        question: String::new(),
     })
 }

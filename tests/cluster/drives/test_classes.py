@@ -16,7 +16,7 @@ SMALL, LARGE = 4 * KIB, 600 * KIB
 
 def set_classes(node, *classes):
     for path, name in zip(node.drives, classes):
-        said = node.does("drive", "class", path, name)
+        said = node.does("drive", "class", path, name, "--yes")
     return said
 
 
@@ -131,8 +131,11 @@ def test_a_lost_class_loses_nothing_and_stops_no_write(lab):
     # With one drive on each node, the class of SSDs is one node.
     node.does("drive", "class", "0", "hdd")
     nodes[1].does("drive", "class", "0", "hdd")
-    assert "1+1" in nodes[2].does("drive", "class", "0", "ssd")
-    lab.healed()
+    code, said = nodes[2].run_command("drive", "class", "0", "ssd")
+    assert code != 0 and "from 2+1 to 1+1" in said and node.status()["data"]["classes"] == []
+    assert "1+1" in nodes[2].does("drive", "class", "0", "ssd", "--yes")
+    data = lab.healed()
+    assert data["usable_bytes"] <= data["free_bytes"] / 2, "large objects are stored twice"
     objects = node.fill("small", 3, SMALL) | node.fill("large", 3, LARGE)
     assert classes_of(node, "small0") == {"ssd", "hdd"}, "two copies on one node would not survive its loss"
     assert classes_of(node, "large0") == {"hdd"}

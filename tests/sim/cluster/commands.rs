@@ -161,6 +161,7 @@ async fn change_class(node: &Node, random: &mut Random) {
     let request = DriveClassRequest {
         drive: node.any_drive(random).id.number().to_string(),
         class: ["ssd", "hdd", "auto"][random.index(3)].to_owned(),
+        confirmed: true,
     };
     let turn_on = TuneRequest {
         drive_classes: Some(true),

@@ -500,7 +500,8 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         State::ALL.map(|state| redundancy.count(state).into());
     let [repair, drain, spread, transition, optimize, rebalance] = redundancy.work.map(Into::into);
     let drives = members.iter().flat_map(|member| &member.drives);
-    let space = space::of(members, topology.layout.profile());
+    let large_blobs = topology.layout.for_blob(None, None);
+    let space = space::of(members, large_blobs.profile());
     Data {
         is_current: false,
         // The layout is empty only before a new node has read its metadata.
