@@ -251,7 +251,7 @@ pub fn names_new_key(
     // A mistake in the policy is reported when its step is planned.
     let policy = Policy::parse(&text, Holder::Bucket(name));
     Ok(policy.is_ok_and(|policy| {
-        let mut keys = policy.key_names().into_iter();
+        let mut keys = policy.key_names();
         keys.any(|key| !state.keys.contains_key(key))
     }))
 }

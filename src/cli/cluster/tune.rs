@@ -144,27 +144,14 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             "backup-interval {}",
             duration(Duration::from_millis(settings.backup_interval_ms))
         ),
-        format!(
-            "default-acls {}",
-            if settings.default_acls { "on" } else { "off" }
-        ),
+        format!("default-acls {}", on_or_off(settings.default_acls)),
         format!("default-cors {origins}"),
-        format!(
-            "minio-compat {}",
-            if settings.minio_compat { "on" } else { "off" }
-        ),
-        format!(
-            "drive-classes {}",
-            if settings.drive_classes { "on" } else { "off" }
-        ),
+        format!("minio-compat {}", on_or_off(settings.minio_compat)),
+        format!("drive-classes {}", on_or_off(settings.drive_classes)),
         format!("change-log-limit {}", settings.change_log_limit),
         format!(
             "signature-v2 {}",
-            if settings.signature_v2 == Some(false) {
-                "off"
-            } else {
-                "on"
-            }
+            on_or_off(settings.signature_v2 != Some(false))
         ),
     ];
     if let Some(Labels {
@@ -192,6 +179,10 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         );
     }
     flags.remote.print(out, &settings, &lines.join("\n"))
+}
+
+fn on_or_off(is_on: bool) -> &'static str {
+    if is_on { "on" } else { "off" }
 }
 
 fn ignored_by_node(flag: &str) -> Error {
