@@ -120,6 +120,7 @@ OPERATE = [
             "add-minio-service-account",
             "change-minio-policy",
             "attach-minio-policies",
+            "set-drive-class",
         )
     ),
     ("tune", {"change_log_limit": 2000}),
