@@ -254,14 +254,21 @@ def test_quickstart_is_ready_only_once_the_file_is_applied(lab):
     node = quickstart(lab, path)
     assert "hamster.toml:2: " in node.refusal() and not (node.data_dir / "identity").exists()
 
-    path.write_text(KEY + "".join(f"[buckets.bucket-{number}]\n" for number in range(40)))
-    node.spawn()
-    node.wait_logged("applied: ")
-    assert node.stop() == 0 and "Hamster serves S3" not in node.log()
+    # The signal races with the run, so the file grows until the signal arrives before its last bucket.
+    for buckets in (40, 200, 1000):
+        path.write_text(KEY + "".join(f"[buckets.bucket-{number:04}]\n" for number in range(buckets)))
+        start = len(node.log())
+        node.spawn()
+        until(lambda start=start: "applied: " in node.log()[start:], 60, "the first change")
+        assert node.stop() == 0
+        log = node.log()[start:]
+        if f"create the bucket bucket-{buckets - 1:04}" not in log:
+            break
+    assert "Hamster serves S3" not in log
     node.spawn()
     until(lambda: any(node.admin(path)[0] == 200 for path in ("/health/ready", "/-/health/live")), 60, "readiness")
-    assert lists(node, "first-secret", "bucket-9") == "ok"
-    assert len(node.boto3().list_buckets()["Buckets"]) == 40
+    assert lists(node, "first-secret", f"bucket-{buckets - 1:04}") == "ok"
+    assert len(node.boto3().list_buckets()["Buckets"]) == buckets
 
 
 def test_a_restart_does_not_bring_back_revoked_or_rotated_credentials(lab):
