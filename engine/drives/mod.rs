@@ -106,6 +106,13 @@ impl NodeDrive {
         self.unopened_stores.load(Ordering::Acquire) > 0 && !self.is_gone()
     }
 
+    /// Returns the fault of the drive's disk. A drive whose opening is overdue counts as hung, so that its shards are rebuilt
+    /// elsewhere. It goes on opening, because they may be needed.
+    pub fn fault(&self) -> Option<DiskFault> {
+        let is_overdue = self.is_opening() && self.disk.is_past_opening_deadline();
+        self.disk.fault().or(is_overdue.then_some(DiskFault::Hung))
+    }
+
     /// Whether the drive is open and has no fault, so that it knows which shards it has.
     pub fn is_working(&self) -> bool {
         !self.is_opening() && !self.is_gone() && self.disk.fault().is_none()
@@ -326,8 +333,7 @@ impl NodeDrives {
         self.current_slots().map(|slot| self.in_slot(slot))
     }
 
-    /// Waits until no drive is opening, but no longer than `limit`. An opening ends by itself, because each of its reads has a
-    /// timeout, and a drive that hangs is marked as missing.
+    /// Waits until no drive is opening, but no longer than `limit`.
     ///
     /// # Errors
     /// The stores in the data directory cannot be opened. Any other drive that fails is marked as missing.
@@ -427,7 +433,7 @@ impl NodeDrives {
             .saturating_sub(headroom)
             .min(self.room_beside_metadata(drive));
         DriveStatus {
-            fault: disk.fault().or(self.system.fault()),
+            fault: drive.fault().or(self.system.fault()),
             is_full: room < LEAST_ROOM_BYTES,
             has_repair_room: disk.room_bytes() >= LEAST_ROOM_BYTES,
             room_bytes: Some(room),

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::health::DiskHealth;
-use crate::io::{FileSystemSize, Isolation, isolate, measure_file_system};
+use crate::io::{FileSystemSize, Instant, Isolation, isolate, measure_file_system, now};
 use crate::limits::{
-    FIRST_GROWTH_BYTES, GROWTH_DIVISOR, MIN_RESERVE_BYTES, RESERVE_BYTES, RESERVE_DIVISOR,
+    DISK_TIMEOUT, FIRST_GROWTH_BYTES, GROWTH_DIVISOR, MIN_RESERVE_BYTES, OPENING_STEP_TIMEOUT,
+    RESERVE_BYTES, RESERVE_DIVISOR,
 };
 
 /// Returns the free bytes that new data leaves for deletes and metadata on a file system of this size. 0 stands for an unknown size.
@@ -59,6 +60,8 @@ pub struct Disk {
     /// The log segments that the stores have found when they opened, and how many of them they have replayed.
     logs_found: AtomicU64,
     logs_replayed: AtomicU64,
+    /// The [`Instant`] at which the opening of the stores is overdue; `u64::MAX` before it begins.
+    opening_deadline: AtomicU64,
     pub(super) health: DiskHealth,
     _threads: Isolation,
 }
@@ -90,6 +93,7 @@ impl Disk {
             rescues: AtomicU64::new(0),
             logs_found: AtomicU64::new(0),
             logs_replayed: AtomicU64::new(0),
+            opening_deadline: AtomicU64::new(u64::MAX),
             health: DiskHealth::default(),
         })
     }
@@ -243,6 +247,20 @@ impl Disk {
 
     pub(crate) fn note_log_replayed(&self) {
         self.logs_replayed.fetch_add(1, Ordering::Relaxed);
+        self.note_opening_step();
+    }
+
+    /// Records that a store begins to open, or has finished a step such as one file. Each step earns
+    /// [`OPENING_STEP_TIMEOUT`], and at most [`DISK_TIMEOUT`] can be saved up. So a stall and a crawl are both noticed.
+    pub(crate) fn note_opening_step(&self) {
+        let latest = now() + DISK_TIMEOUT;
+        let extend = |deadline| latest.min(Instant(deadline) + OPENING_STEP_TIMEOUT).0;
+        self.opening_deadline
+            .update(Ordering::Relaxed, Ordering::Relaxed, extend);
+    }
+
+    pub(super) fn is_past_opening_deadline(&self) -> bool {
+        now() > Instant(self.opening_deadline.load(Ordering::Relaxed))
     }
 
     /// Returns how much of the index the stores have loaded, percent.

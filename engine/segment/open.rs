@@ -118,6 +118,7 @@ fn ignore_read_only_error(result: std::io::Result<()>) -> Result<()> {
 
 /// Opens a core's directory, creating it if necessary. Returns the shared state and the segment to append to.
 pub(super) async fn open(config: Config) -> Result<(Rc<SharedStore>, Option<ActiveSegment>)> {
+    config.disk.note_opening_step();
     let dir = core_dir(&config.data_dir, config.core);
     let mut files: BTreeMap<Role, Vec<u32>> = BTreeMap::new();
     let paths = io::list_or_create_dir(&dir)
@@ -235,6 +236,7 @@ async fn load_extents(
         }
         let key = (config.core, Class::Extent, id);
         config.open_files.insert(key, Arc::new(file));
+        config.disk.note_opening_step();
     }
     Ok(())
 }
@@ -339,6 +341,7 @@ impl Replay<'_> {
         }
         for table in 0..self.state.index.tables() {
             self.check_extents(table);
+            disk.note_opening_step();
             io::yield_if_needed().await;
         }
         Ok(())

@@ -134,6 +134,7 @@ impl ClusterView {
         };
         match status.fault {
             Some(DiskFault::Missing) => Condition::Down,
+            Some(_) if status.is_opening => Condition::Down,
             Some(_) => Condition::Faulty,
             None if status.is_opening => Condition::Opening,
             None if status.is_corrupting => Condition::Corrupting,

@@ -98,6 +98,24 @@ def test_a_drive_that_opens_for_longer_than_the_out_delay_is_not_repaired(lab):
     last.check(objects)
 
 
+def test_a_drive_whose_opening_stalls_is_rebuilt_elsewhere_and_returns_when_it_has_opened(lab):
+    node = lab.add(cores=1, drives=4)
+    node.does("tune", "--out-delay", "3s")
+    objects = node.fill("small", 8, 4 * KIB) | node.fill("large", 8, 600 * KIB)
+    lab.healed()
+    stalled = node.drives[0]
+    assert node.drive(stalled)["shards"] and node.stop() == 0
+    with held(stalled):
+        node.start()
+        until(lambda: node.drive(stalled)["fault"] == "hung", 120, "the opening to be overdue")
+        until(lambda: node.drive(stalled)["shards"] == 0, what="the shards to be rebuilt")
+        assert node.drive(stalled)["opening"] and node.blobs(*UNHEALTHY) == 0
+        node.check(objects)
+    until(lambda: node.drive(stalled)["state"] == "active", 120, "the drive to return")
+    lab.healed()
+    node.check(objects)
+
+
 def test_the_index_displaces_the_object_cache_and_health_warns_before_it_does_not_fit(lab):
     node = lab.add(cores=1, drives=1, serve_args=["--memory", "90MiB"])
     limit_bytes = 4 * MIB

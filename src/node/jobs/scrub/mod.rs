@@ -201,9 +201,10 @@ impl Scrub {
     ) -> bool {
         let id = drive.id();
         let history = drive.disk().history();
-        let fault = drive.disk().fault();
+        let fault = drive.shared().fault();
         let is_faulty = fault.is_some();
-        let should_wait = drive.shared().is_opening() || self.should_wait(id, fault);
+        let is_opening = drive.shared().is_opening() && !is_faulty;
+        let should_wait = is_opening || self.should_wait(id, fault);
         if history.integrity() != Integrity::Suspect || is_faulty {
             self.urgent_drives.remove(&id);
         } else if !is_requested(record) || progress_of(cursor_of(record, id)) >= PARTITIONS {
@@ -264,7 +265,7 @@ impl Scrub {
         let is_complete = progress_of(&step.cursor) >= PARTITIONS;
         if is_complete
             && let Some(drive) = self.context.shards.drive(id)
-            && drive.disk().fault().is_none()
+            && drive.shared().is_working()
         {
             drive.disk().update_history(|history| {
                 history.end_scrub(pass.corrupt_before == Some(history.corrupt_shards));
