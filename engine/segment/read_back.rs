@@ -15,7 +15,7 @@ use crate::error::{Error, Result};
 use crate::format::{
     EntryKind, FooterTrailer, HEADER_BYTES, PAGE_BYTES, RecordHeader, Salt, SegmentEntry,
 };
-use crate::io::File;
+use crate::io::{File, random_u64};
 
 /// A store with 4,000 logs is covered in an hour and a half.
 const TRAILERS_PER_CHECK: usize = 8;
@@ -53,8 +53,8 @@ pub(super) struct ReadBack {
     /// The newest record at the last check, and the later publish records. An intact record says nothing about earlier ones,
     /// because it may have been appended to an overwritten file.
     unchecked: RefCell<Vec<Record>>,
-    /// The sealed log that was read last.
-    cursor: Cell<u32>,
+    /// The sealed log that was read last; `None` before the first check.
+    cursor: Cell<Option<u32>>,
 }
 
 impl ReadBack {
@@ -126,11 +126,15 @@ impl SharedStore {
                 .filter(|(_, log)| log.stage == Stage::Sealed)
                 .map(|(id, _)| id)
         };
-        let last_read = cursor.get();
+        // A node that restarts more often than a round takes must not always check the same logs.
+        let random_log = || sealed().nth(random_u64() as usize % sealed().count().max(1));
+        let Some(last_read) = cursor.get().or_else(random_log) else {
+            return Vec::new();
+        };
         let later = sealed().filter(|id| *id > last_read);
         let earlier = sealed().filter(|id| *id <= last_read);
         let ids: Vec<u32> = later.chain(earlier).take(TRAILERS_PER_CHECK).collect();
-        cursor.set(ids.last().copied().unwrap_or(last_read));
+        cursor.set(ids.last().copied());
         ids
     }
 
