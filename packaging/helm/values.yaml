@@ -60,7 +60,7 @@ nodeSelector: {}
 tolerations: []
 
 # With OnDelete, a change takes effect when you delete a pod, which you do after `hamster can-stop`.
-# RollingUpdate waits only until the previous pod is ready, which it is before large drives have opened.
+# RollingUpdate waits only until the previous pod is ready and its drives have opened, and not for repairs.
 updateStrategy: OnDelete
 
 service:

@@ -5,6 +5,7 @@
 //! | `/metrics` | Prometheus text | |
 //! | `/health/live` | 200 while the process responds; 503 while a core is blocked | |
 //! | `/health/ready` | 200 when the node serves, else 503 with the reasons | |
+//! | `/health/opened` | the same, but 503 until the drives have opened | |
 //! | those of `--s3-health` | the same, but 503 until the node has started | |
 //! | `/`, `/assets/` | the console's files | |
 //! | `/api/openapi.json` | the description of the routes below | |
@@ -16,7 +17,7 @@
 //! and the cores serve the S3 requests. With TLS, plain HTTP still reaches metrics and health, and
 //! nothing else.
 //!
-//! The optional metrics port serves only the first three paths, in plain HTTP. It has a thread and
+//! The optional metrics port serves only the first four paths, in plain HTTP. It has a thread and
 //! connection limits of its own.
 
 mod api;
@@ -108,7 +109,8 @@ pub(crate) fn start(port: Port) -> Result<()> {
         let router = monitoring_routes(&port).fallback(async || {
             text(
                 StatusCode::NOT_FOUND,
-                "this port serves only /metrics, /health/live and /health/ready\n".to_owned(),
+                "this port serves only /metrics, /health/live, /health/ready and /health/opened\n"
+                    .to_owned(),
             )
         });
         let listener = Listener {
@@ -143,10 +145,23 @@ pub(crate) fn start(port: Port) -> Result<()> {
 fn monitoring_routes(port: &Port) -> Router {
     let metrics = get(serve_metrics).with_state((port.registry.clone(), port.health.clone()));
     let readiness = get(serve_readiness).with_state(port.health.clone());
+    let opened = get(serve_opened).with_state(port.health.clone());
     Router::new()
         .route("/metrics", metrics)
         .route("/health/live", get(serve_liveness))
         .route("/health/ready", readiness)
+        .route("/health/opened", opened)
+}
+
+async fn serve_opened(State(health): State<Arc<NodeHealth>>) -> Response {
+    if health.has_opened_drives() {
+        serve_readiness(State(health)).await
+    } else {
+        text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "waiting for the drives to open\n".to_owned(),
+        )
+    }
 }
 
 async fn serve_liveness() -> Response {

@@ -261,3 +261,10 @@ def test_a_hook_applies_the_file_with_secrets_from_a_secret(network, folder):
     network.addresses[f"s3-hamster-console.{NAMESPACE}.svc.cluster.local"] = network.addresses[node.name]
     assert hook.start().wait() == 0
     assert node.s3(key=("app", "the-apps-secret")).list_objects_v2(Bucket="photos")["KeyCount"] == 0
+
+
+@pytest.mark.parametrize(("strategy", "path"), [("OnDelete", "/health/ready"), ("RollingUpdate", "/health/opened")])
+def test_a_rolling_update_waits_for_the_drives_to_open(strategy, path):
+    stateful = render({**VALUES, "updateStrategy": strategy})["StatefulSet", "s3-hamster"]["spec"]
+    (container,) = stateful["template"]["spec"]["containers"]
+    assert container["readinessProbe"]["httpGet"]["path"] == path

@@ -111,7 +111,12 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
+            {{- if eq .Values.updateStrategy "RollingUpdate" }}
+            # The next pod must not stop while this one's drives are still opening.
+            httpGet: {path: /health/opened, port: metrics}
+            {{- else }}
             httpGet: {path: /health/ready, port: metrics}
+            {{- end }}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{ toJson .Values.resources }}

@@ -306,6 +306,7 @@ pub struct NodeHealth(Mutex<Latest>);
 struct Latest {
     stage: Stage,
     problems: Problems,
+    has_opened_drives: bool,
 }
 
 impl NodeHealth {
@@ -348,6 +349,15 @@ impl NodeHealth {
     /// Records a step of the node's start or shutdown.
     pub fn set_stage(&self, stage: Stage) {
         self.0.lock().stage = stage;
+    }
+
+    /// Whether each drive with which the node has started is open or missing.
+    pub fn has_opened_drives(&self) -> bool {
+        self.0.lock().has_opened_drives
+    }
+
+    pub(crate) fn note_drives_opened(&self) {
+        self.0.lock().has_opened_drives = true;
     }
 
     pub(super) fn set_problems(&self, problems: Problems) {

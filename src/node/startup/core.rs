@@ -194,6 +194,7 @@ async fn report_when_open(shared: Arc<NodeContext>, shards: ShardStore) {
         index_entries += home.segments().stats().index_entries;
     }
     shared.core_opened(index_entries);
+    shared.plan.telemetry.health.note_drives_opened();
 }
 
 fn exit_unopened(error: &engine::Error) -> ! {

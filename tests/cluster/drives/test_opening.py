@@ -67,7 +67,9 @@ def test_a_node_serves_while_its_only_drive_opens(lab, drives):
         assert causes(status) == {"drive_opening"}
         assert "% done" in node.checks()["drive_opening"]
         assert node.blobs("lost") == 0
+        assert node.is_ready() and node.admin("/health/opened")[0] == 503
     lab.healed()
+    until(lambda: node.admin("/health/opened")[0] == 200)
     node.check(objects)
     node.wait_for_metric("hamster_index_entries", len(objects))
 
