@@ -25,8 +25,14 @@ struct Lane {
 }
 
 struct Ended<T> {
-    results: RefCell<Vec<(DriveId, Result<T, JobError>)>>,
+    results: RefCell<Vec<StepResult<T>>>,
     event: Event,
+}
+
+struct StepResult<T> {
+    drive: DriveId,
+    output: Option<T>,
+    error: Option<JobError>,
 }
 
 impl<T: 'static> Lanes<T> {
@@ -59,11 +65,30 @@ impl<T: 'static> Lanes<T> {
         drive: DriveId,
         step: impl Future<Output = Result<T, JobError>> + 'static,
     ) {
+        self.start_resumable(drive, async move {
+            match step.await {
+                Ok(output) => (Some(output), None),
+                Err(error) => (None, Some(error)),
+            }
+        });
+    }
+
+    /// Starts a step that may yield an output even if it fails, so that its work is not repeated.
+    pub fn start_resumable(
+        &mut self,
+        drive: DriveId,
+        step: impl Future<Output = (Option<T>, Option<JobError>)> + 'static,
+    ) {
         self.lanes.entry(drive).or_default().is_running = true;
         let ended = self.ended.clone();
         spawn(async move {
-            let result = step.await;
-            ended.results.borrow_mut().push((drive, result));
+            let (output, error) = step.await;
+            let result = StepResult {
+                drive,
+                output,
+                error,
+            };
+            ended.results.borrow_mut().push(result);
             ended.event.notify();
         });
     }
@@ -78,15 +103,18 @@ impl<T: 'static> Lanes<T> {
             }
         }
         let mut outputs = Vec::new();
-        for (drive, result) in self.ended.results.take() {
+        for StepResult {
+            drive,
+            output,
+            error,
+        } in self.ended.results.take()
+        {
             let lane = self.lanes.entry(drive).or_default();
             lane.is_running = false;
-            match result {
-                Ok(output) => {
-                    lane.failures = 0;
-                    outputs.push((drive, output));
-                }
-                Err(error) => {
+            outputs.extend(output.map(|output| (drive, output)));
+            match error {
+                None => lane.failures = 0,
+                Some(error) => {
                     lane.failures += 1;
                     lane.retry_at = now() + JOB_BACKOFF.pause(lane.failures);
                     progress.fail(&format_args!("{drive}: {error}"));

@@ -24,7 +24,7 @@ use engine::rate::RateLimiter;
 use engine::shard::LocalDrive;
 use raft::state::command::{CommandKind, SaveScrub};
 use raft::state::record::{ScrubFindings, ScrubRecord, SettingsRecord};
-use reader::{DriveReader, Plan, Step};
+use reader::{DriveReader, Plan, Step, add};
 
 use super::lanes::Lanes;
 use super::{Context, Job, JobError, Next};
@@ -65,7 +65,7 @@ struct DrivePass {
     /// The drive's count of corrupt shards at the start; `None` if the pass has met damage or skipped a shard, or began before a
     /// restart.
     corrupt_before: Option<u64>,
-    /// A step takes it along, and loses it if it fails.
+    /// A step takes it along.
     plan: Plan,
 }
 
@@ -230,7 +230,7 @@ impl Scrub {
                     plan: Plan::default(),
                 }
             });
-            let step = Step {
+            let mut step = Step {
                 pass: pass.number,
                 plan: std::mem::take(&mut pass.plan),
                 cursor,
@@ -244,7 +244,10 @@ impl Scrub {
             if is_faulty {
                 self.lanes.start(id, reader.skip_rest(step));
             } else {
-                self.lanes.start(id, reader.advance(step, end));
+                self.lanes.start_resumable(id, async move {
+                    let error = reader.advance(&mut step, end).await.err();
+                    (Some(step), error)
+                });
             }
         }
         true
@@ -351,13 +354,6 @@ impl Scrub {
             Ok(Next::Idle)
         }
     }
-}
-
-fn add(sum: &mut ScrubFindings, more: ScrubFindings) {
-    sum.shards += more.shards;
-    sum.bytes += more.bytes;
-    sum.damaged += more.damaged;
-    sum.skipped += more.skipped;
 }
 
 impl Job for Scrub {

@@ -39,6 +39,8 @@ struct Stretch {
     first_progress: Partition,
     /// The sum of [`OrderedShard::cost`] over the shards that were read.
     cost_done: u64,
+    /// The shards that have left the window, and are not verified yet.
+    batch: Vec<OrderedShard>,
 }
 
 impl Stretch {
@@ -59,17 +61,18 @@ impl Stretch {
         }
     }
 
-    /// Takes the next shards that fill about one read.
-    fn take_batch(&mut self) -> Vec<OrderedShard> {
-        let mut batch = Vec::new();
+    /// Takes the next shards that fill about one read, unless the last ones are still to be verified.
+    fn fill_batch(&mut self) {
+        if !self.batch.is_empty() {
+            return;
+        }
         let limit = self.cost_done + SWEEP_READ_BYTES as u64;
         while self.cost_done < limit
             && let Some(next) = self.window.pop()
         {
             self.cost_done += next.cost();
-            batch.push(next);
+            self.batch.push(next);
         }
-        batch
     }
 }
 
@@ -82,6 +85,13 @@ pub(super) struct Step {
     pub(super) findings: ScrubFindings,
 }
 
+pub(super) fn add(sum: &mut ScrubFindings, more: ScrubFindings) {
+    sum.shards += more.shards;
+    sum.bytes += more.bytes;
+    sum.damaged += more.damaged;
+    sum.skipped += more.skipped;
+}
+
 /// Reads the shards of one drive.
 pub(super) struct DriveReader {
     pub(super) context: Context,
@@ -90,8 +100,9 @@ pub(super) struct DriveReader {
 }
 
 impl DriveReader {
-    /// Continues the pass for about a second, or until its progress reaches `end`.
-    pub(super) async fn advance(self, mut step: Step, end: Partition) -> Result<Step, JobError> {
+    /// Continues the pass for about a second, or until its progress reaches `end`. After an error, `step` can be continued
+    /// without another scan of the index.
+    pub(super) async fn advance(self, step: &mut Step, end: Partition) -> Result<(), JobError> {
         let began = now();
         if step.cursor.is_empty() && step.plan.stretch.is_none() {
             self.drive.check_open_files().await?;
@@ -102,17 +113,20 @@ impl DriveReader {
         {
             let mut stretch = match step.plan.stretch.take() {
                 Some(stretch) => stretch,
-                None => self.begin_stretch(&step, end).await,
+                None => self.begin_stretch(step, end).await,
             };
             let is_used_up = if stretch.next_row.is_some() {
-                self.scan(&mut stretch, &mut step.plan).await?;
-                false
+                let scanned = self.scan(&mut stretch, &mut step.plan).await;
+                scanned.map(|()| false)
             } else {
-                self.read(&mut stretch, &mut step).await?
+                self.read(&mut stretch, step).await
             };
-            step.plan.stretch = (!is_used_up).then_some(stretch);
+            if !matches!(is_used_up, Ok(true)) {
+                step.plan.stretch = Some(stretch);
+            }
+            is_used_up?;
         }
-        Ok(step)
+        Ok(())
     }
 
     async fn count_shards(&self) -> u64 {
@@ -154,12 +168,13 @@ impl DriveReader {
             is_final: end == PARTITIONS,
             first_progress: progress_of(&step.cursor),
             cost_done: 0,
+            batch: Vec::new(),
         }
     }
 
     /// Offers the next entries of the index to the window.
     async fn scan(&self, stretch: &mut Stretch, plan: &mut Plan) -> Result<(), JobError> {
-        let Some(start) = stretch.next_row.take() else {
+        let Some(start) = stretch.next_row.clone() else {
             return Ok(());
         };
         let metadata = &self.context.metadata;
@@ -179,8 +194,8 @@ impl DriveReader {
 
     /// Verifies the next shards of the window, and moves the cursor past them. Returns whether another window is needed.
     async fn read(&self, stretch: &mut Stretch, step: &mut Step) -> Result<bool, JobError> {
-        let batch = stretch.take_batch();
-        let Some(last) = batch.last() else {
+        stretch.fill_batch();
+        let Some(last) = stretch.batch.last() else {
             if stretch.is_final && !stretch.window.has_overflowed() {
                 step.cursor = final_cursor();
             } else if !stretch.window.has_overflowed() {
@@ -189,17 +204,15 @@ impl DriveReader {
             }
             return Ok(true);
         };
-        self.verify(&batch, &mut step.findings).await?;
+        add(&mut step.findings, self.verify(&stretch.batch).await?);
         step.cursor = cursor_at(stretch.progress(), self.drive.id(), last.place);
+        stretch.batch.clear();
         Ok(stretch.progress() == stretch.expiry())
     }
 
     /// Verifies shards. Those that are not as their records said are read again one by one, and the result is recorded.
-    async fn verify(
-        &self,
-        batch: &[OrderedShard],
-        findings: &mut ScrubFindings,
-    ) -> Result<(), JobError> {
+    async fn verify(&self, batch: &[OrderedShard]) -> Result<ScrubFindings, JobError> {
+        let mut findings = ScrubFindings::default();
         let shards: Vec<_> = batch.iter().map(|ordered| ordered.shard).collect();
         let results = self.drive.sweep(&shards, &self.limiter).await?;
         let mut suspects = Vec::new();
@@ -215,7 +228,7 @@ impl DriveReader {
                     findings.shards += 1;
                     findings.bytes += ordered.shard.bytes();
                 }
-                Err(error) if !is_damage(&error) => self.skip(suspect, &error, findings),
+                Err(error) if !is_damage(&error) => self.skip(suspect, &error, &mut findings),
                 _ => {
                     suspects.push(suspect);
                     // Unless it is damaged, a shard that is gone was deleted or moved since the scan.
@@ -237,10 +250,10 @@ impl DriveReader {
                 }
                 // Without a quorum nothing can be recorded, so the scrub waits.
                 Err(error) if error.is::<raft::Error>() => return Err(error),
-                Err(error) => self.skip(suspect, &error, findings),
+                Err(error) => self.skip(suspect, &error, &mut findings),
             }
         }
-        Ok(())
+        Ok(findings)
     }
 
     /// Leaves a shard whose state is unknown to the verify job.
