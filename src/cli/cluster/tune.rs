@@ -59,6 +59,9 @@ pub struct Flags {
     /// Confirm that a single node's clock is correct after a jump, so that lifecycle rules resume
     #[arg(long)]
     trust_clock: bool,
+    /// Accept labels that tolerate fewer failures, or drive classes that take more space
+    #[arg(long)]
+    yes: bool,
     /// Name, number or id of the node whose labels to show or change
     #[arg(long, value_name = "NODE", help_heading = "Labels")]
     node: Option<String>,
@@ -77,9 +80,6 @@ pub struct Flags {
         help_heading = "Labels"
     )]
     capacity: Option<u64>,
-    /// Change the labels even if the cluster then tolerates fewer failures
-    #[arg(long, requires = "node", help_heading = "Labels")]
-    yes: bool,
 }
 
 /// Applies the given settings, and prints all settings.

@@ -71,17 +71,16 @@ fn with_class(layout: &Layout, id: DriveId, class: Option<DriveClass>) -> Layout
     Layout::new(drives, layout.policy())
 }
 
-/// Returns what the operator must agree to if large objects without a storage class would take more space.
-fn question_about_space(before: &Layout, after: &Layout) -> Option<String> {
+/// Returns a warning if large objects without a storage class would take more space.
+pub(super) fn space_warning(before: &Layout, after: &Layout) -> Option<String> {
     let old = before.for_blob(None, None).profile();
     let new = after.for_blob(None, None).profile();
     let old_overhead = storage_overhead(old);
     let new_overhead = storage_overhead(new);
     (new_overhead > old_overhead).then(|| {
         format!(
-            "Large objects will be re-encoded from {old} to {new}, and their storage overhead \
-             rises from {old_overhead:.2}x to {new_overhead:.2}x. To set several classes first, run \
-             `hamster tune --drive-classes off`. Change the class?"
+            "large objects will be re-encoded from {old} to {new}, and their storage overhead \
+             rises from {old_overhead:.2}x to {new_overhead:.2}x"
         )
     })
 }
@@ -96,12 +95,14 @@ pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<
     };
     let id = DriveId::new(admin.peers.number(), drive.number as u16);
     if !request.confirmed
-        && let Some(question) =
-            question_about_space(&before, &with_class(&before, id, drive.class()))
+        && let Some(warning) = space_warning(&before, &with_class(&before, id, drive.class()))
     {
         return Ok(DriveClassReport {
             number: drive.number,
-            question,
+            question: format!(
+                "With this class, {warning}. To set several classes first, run `hamster tune \
+                 --drive-classes off`. Change the class?"
+            ),
             ..DriveClassReport::default()
         });
     }

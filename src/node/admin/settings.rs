@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use engine::placement::Profile;
 use engine::placement::group::{BlobCount, Group};
+use engine::placement::layout::{Layout, Policy};
 use engine::placement::plan::reencode_reason;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::command::{
@@ -14,6 +15,7 @@ use raft::state::record::{ClockRecord, Member, ProfileRecord, SettingsRecord};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::drive_class::space_warning;
 use super::topology::{ToleranceChange, profile_change, refused};
 use super::{Admin, default_cors, needs_consent, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
@@ -65,7 +67,7 @@ pub struct TuneRequest {
     /// Ends a pause of lifecycle after a jump of the clock.
     #[prost(bool, tag = "11")]
     pub trust_clock: bool,
-    /// The operator has agreed to labels with which fewer failures are tolerated.
+    /// The operator has agreed to labels with which fewer failures are tolerated, or to drive classes that take more space.
     #[prost(bool, tag = "12")]
     pub confirmed: bool,
     /// The origins whose pages may use the buckets without CORS rules of their own, or only `off`.
@@ -259,6 +261,9 @@ pub(super) async fn tune(admin: &Admin, request: TuneRequest) -> RpcResult<Setti
     {
         check_labels(admin, member.number, zone.as_ref(), host.as_ref())?;
     }
+    if drive_classes == Some(true) && !confirmed {
+        check_drive_classes(admin)?;
+    }
     if trust_clock {
         resume_lifecycle(admin).await?;
     }
@@ -375,6 +380,19 @@ fn check_labels(
         )));
     }
     Ok(())
+}
+
+/// Asks for consent if objects would take more space once they are placed by class.
+fn check_drive_classes(admin: &Admin) -> RpcResult<()> {
+    let before = admin.peers.cluster.layout();
+    let policy = Policy {
+        uses_classes: true,
+        ..before.policy()
+    };
+    match space_warning(&before, &Layout::new(before.drives().to_vec(), policy)) {
+        Some(warning) => Err(needs_consent(&format!("with drive classes, {warning}"))),
+        None => Ok(()),
+    }
 }
 
 fn check(request: &TuneRequest) -> RpcResult<()> {

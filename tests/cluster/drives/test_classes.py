@@ -168,9 +168,10 @@ def test_classes_can_be_turned_off_and_on(lab):
     nodes = lab.cluster(3)
     node = nodes[0]
     node.does("tune", "--drive-classes", "off")
-    node.does("profile", "2+1", "--yes")
     for member in nodes:
         set_classes(member, "ssd", "hdd")
+    assert "from 4+2 to 1+2" in node.refuses("tune", "--drive-classes", "on")
+    node.does("profile", "2+1", "--yes")
     objects = node.fill("k", 20, LARGE)
     lab.healed()
     assert set.union(*(classes_of(node, key) for key in objects)) == {"ssd", "hdd"}
