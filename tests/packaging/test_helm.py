@@ -265,6 +265,6 @@ def test_a_hook_applies_the_file_with_secrets_from_a_secret(network, folder):
 
 @pytest.mark.parametrize(("strategy", "path"), [("OnDelete", "/health/ready"), ("RollingUpdate", "/health/opened")])
 def test_a_rolling_update_waits_for_the_drives_to_open(strategy, path):
-    stateful = render({**VALUES, "updateStrategy": strategy})["StatefulSet", "s3-hamster"]["spec"]
+    stateful = render({**REQUIRED, "updateStrategy": strategy})["StatefulSet", "s3-hamster"]["spec"]
     (container,) = stateful["template"]["spec"]["containers"]
     assert container["readinessProbe"]["httpGet"]["path"] == path

@@ -2,14 +2,13 @@
 
 use engine::placement::DriveId;
 use engine::placement::layout::{DriveClass, Layout};
-use raft::state::command::{ChangeDriveClasses, CommandKind, Outcome};
 use raft::state::record::{DriveRecord, StoredDriveClass};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::drives::{find_drive, own_drives};
-use super::topology::{class_profile_changes, refused, storage_overhead};
-use super::{Admin, unexpected};
+use super::Admin;
+use super::drives::{choose_class, find_drive, own_drives};
+use super::topology::{class_profile_changes, storage_overhead};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
@@ -106,19 +105,7 @@ pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<
             ..DriveClassReport::default()
         });
     }
-    let change = ChangeDriveClasses {
-        node: admin.peers.number().into(),
-        classes: [(drive.number, chosen.into())].into(),
-        is_detected: false,
-    };
-    match admin
-        .commit(CommandKind::ChangeDriveClasses(change))
-        .await?
-    {
-        Outcome::Done => {}
-        Outcome::TopologyRefused(refusal) => return Err(refused(refusal, &request.drive)),
-        other => return Err(unexpected(&other)),
-    }
+    choose_class(admin, drive.number, chosen).await?;
     let after = admin.current_topology().await?.layout;
     let mut facts = class_profile_changes(&before, &after);
     if after.uses_classes() {

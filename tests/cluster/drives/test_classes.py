@@ -180,3 +180,14 @@ def test_classes_can_be_turned_off_and_on(lab):
     until(lambda: all(classes_of(node, key) == {"hdd"} for key in objects), 120, "the objects to move")
     node.check(objects)
     assert outcome(node.s3().put_object, Bucket=BUCKET, Key="k", StorageClass="WARM") == "InvalidStorageClass"
+
+
+def test_a_replacement_of_unknown_class_gets_the_class_that_was_set(lab):
+    node = lab.add(drives=2)
+    if node.run_command("drive", "class", "1", "auto")[1].startswith("drive 1 is an"):
+        pytest.skip("the class of this disk can be detected")
+    set_classes(node, "ssd", "hdd")
+    new = node.drives[0].with_name("replacement")
+    new.mkdir()
+    node.does("drive", "replace", "1", new, "--yes")
+    node.shows(lambda _: node.drive(new)["class"] == "ssd")
