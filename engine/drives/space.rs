@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::health::DiskHealth;
 use crate::io::{FileSystemSize, Instant, Isolation, isolate, measure_file_system, now};
@@ -62,6 +62,8 @@ pub struct Disk {
     logs_replayed: AtomicU64,
     /// The [`Instant`] at which the opening of the stores is overdue; `u64::MAX` before it begins.
     opening_deadline: AtomicU64,
+    /// Whether an operator has said that the disk is a hard drive.
+    pub(super) is_declared_hard_drive: AtomicBool,
     pub(super) health: DiskHealth,
     _threads: Isolation,
 }
@@ -94,6 +96,7 @@ impl Disk {
             logs_found: AtomicU64::new(0),
             logs_replayed: AtomicU64::new(0),
             opening_deadline: AtomicU64::new(u64::MAX),
+            is_declared_hard_drive: AtomicBool::new(false),
             health: DiskHealth::default(),
         })
     }
@@ -238,6 +241,12 @@ impl Disk {
     /// For the disk of the data directory: whether it is too full for the metadata of new objects.
     pub fn lacks_metadata_space(&self) -> bool {
         self.bytes_above_metadata_reserve() == 0
+    }
+
+    /// Makes the disk count as a hard drive whatever the kernel says, or ends that.
+    pub fn declare_hard_drive(&self, is_hard_drive: bool) {
+        self.is_declared_hard_drive
+            .store(is_hard_drive, Ordering::Relaxed);
     }
 
     /// Records that a store has to replay this many log segments before it is open.

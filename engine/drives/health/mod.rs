@@ -313,8 +313,8 @@ impl Disk {
     /// Whether the disk is known to need no seeks. The order and the pace of a hard drive are safe for any other, such as a virtual
     /// disk.
     pub fn is_solid_state(&self) -> bool {
-        self.device()
-            .is_some_and(|device| device.class == Some(DriveClass::Ssd))
+        let detected = self.device().and_then(|device| device.class);
+        detected == Some(DriveClass::Ssd) && !self.is_declared_hard_drive.load(Relaxed)
     }
 
     /// Whether an operation was just abandoned after a long wait. It stays in the disk's queue while its client goes on, so the

@@ -211,7 +211,7 @@ impl DriveKeeper {
         self.report_classes().await
     }
 
-    /// Commits the detected classes that differ from the recorded ones.
+    /// Commits the detected classes that differ from the recorded ones, and tells the disks of the chosen ones.
     async fn report_classes(&self) -> Result<(), JobError> {
         let Context {
             metadata,
@@ -229,6 +229,10 @@ impl DriveKeeper {
         let mut classes = BTreeMap::new();
         for record in own_member.flat_map(|member| &member.record.drives) {
             let drive = shards.drive(DriveId::new(cluster.number(), record.number as u16));
+            if let Some(drive) = &drive {
+                let is_hard_drive = record.chosen_class() == StoredDriveClass::Hdd;
+                drive.disk().declare_hard_drive(is_hard_drive);
+            }
             let detected = drive.and_then(|drive| drive.disk().device()?.class);
             if record.state() != DriveState::Removed
                 && detected.is_some()
