@@ -44,8 +44,7 @@ pub(super) fn check(found: &mut Observations, status: &Status, member: &Member, 
         found.add(
             CheckKind::DriveOpening,
             format!("{name} is opening{progress}"),
-            "wait: its shards can be read once it has loaded its index, and need no repair. Do not \
-             stop another node",
+            "wait: its shards can be read once it has loaded its index, and need no repair",
         );
     } else if drive.corrupting {
         found.add(

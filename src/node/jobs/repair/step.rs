@@ -176,10 +176,12 @@ impl Repairer {
                 .drive(to)
                 .is_some_and(|local_drive| is_almost_full(&local_drive, size))
         {
-            return Err(format!(
-                "{to} is almost full. Lower its node's capacity with `hamster tune`"
-            )
-            .into());
+            let advice = if reason == Reason::Transition {
+                "Add drives of its class, or delete objects"
+            } else {
+                "Lower its node's capacity with `hamster tune`"
+            };
+            return Err(format!("{to} is almost full. {advice}").into());
         }
         if !self.has_room(to, size) {
             return Err(format!(
