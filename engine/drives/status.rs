@@ -131,10 +131,14 @@ impl DriveStatus {
             return DriveStatus::missing();
         };
         let has_flag = |bit: u8| flags & (1 << bit) != 0;
-        let room_bytes = values.next().map(decode_room);
-        let repair_room_bytes = values.next().map(decode_room);
+        let mut room_bytes = values.next().map(decode_room);
+        let mut repair_room_bytes = values.next().map(decode_room);
         let more_flags = values.next().unwrap_or(0);
         let is_opening = more_flags & OPENING != 0;
+        if is_opening {
+            room_bytes = None;
+            repair_room_bytes = None;
+        }
         DriveStatus {
             is_opening,
             is_full: has_flag(0) && !is_opening,
@@ -144,8 +148,8 @@ impl DriveStatus {
             has_repair_room: has_flag(5),
             is_unstable: has_flag(6),
             is_corrupting: has_flag(7),
-            room_bytes: room_bytes.filter(|_| !is_opening),
-            repair_room_bytes: repair_room_bytes.filter(|_| !is_opening),
+            room_bytes,
+            repair_room_bytes,
             seeks: more_flags & SEEKS != 0,
         }
     }

@@ -114,7 +114,10 @@ impl LastPage {
         let is_usable = (store, range.class, range.segment)
             == (self.store, segment::Class::Log, self.segment)
             && self.read_at.elapsed() < Self::LIFETIME;
-        let skipped = range.offset.checked_sub(self.offset).filter(|_| is_usable);
+        if !is_usable {
+            return &[];
+        }
+        let skipped = range.offset.checked_sub(self.offset);
         skipped
             .and_then(|skipped| self.bytes.get(skipped as usize..))
             .unwrap_or_default()
@@ -220,7 +223,8 @@ impl LocalDrive {
         let mut unknown = span.range;
         unknown.offset += known.len() as u64;
         unknown.length = len.saturating_sub(known.len()) as u32;
-        let (mut buf, mut start) = (Buf::empty(), 0);
+        let mut buf = Buf::empty();
+        let mut start = 0;
         if unknown.length > 0 {
             let mut located = LocatedShard::new(store, smallvec![unknown], None);
             located.slot = span.located.slot;

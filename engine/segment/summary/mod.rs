@@ -165,10 +165,10 @@ impl SharedStore {
                 generation,
                 length,
                 ..
-            }) => Some((generation, length)),
+            }) if !self.watch.has_vanished(id) => Some((generation, length)),
             _ => None,
         };
-        let Some((generation, length)) = sealed.filter(|_| !self.watch.has_vanished(id)) else {
+        let Some((generation, length)) = sealed else {
             self.state.borrow_mut().summaries.forget(id);
             return Ok(None);
         };

@@ -425,7 +425,11 @@ impl Repairer {
         } else if load.charged_bytes > 0 {
             self.limiter.acquire(load.charged_bytes).await;
         }
-        let admission = admission.filter(|_| !self.is_outdated(round));
+        let admission = if self.is_outdated(round) {
+            None
+        } else {
+            admission
+        };
         engine::reach!("repair-group-interrupted", admission.is_none());
         admission.map(Rc::new)
     }
