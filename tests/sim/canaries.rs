@@ -12,6 +12,7 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
     "hash-ignores-rows",
+    "blob-stays-outside-its-class",
     "refused-notification-skipped",
     "dropped-notifications-not-counted",
     "notification-overtakes-a-refused-one",

@@ -38,8 +38,9 @@ use crate::startup::{Launch, NodeContext, Plan, jobs};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a start waits for the drives. Most open sooner, and then no request finds one that is not open yet.
-const OPENING_WAIT: Duration = Duration::from_secs(5);
+/// How long a start waits for the drives. Most open sooner, and then no request finds one that is not open yet. Simulated
+/// drives open in milliseconds.
+const OPENING_WAIT: Duration = Duration::from_millis(if cfg!(sim) { 20 } else { 5000 });
 /// Interval between checks of whether the other cores are done.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay between attempts to commit the initial state.
