@@ -101,7 +101,7 @@ pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Longest wait for this node's disk. Writes fail sooner if the disk is detected as hung.
 pub const DISK_TIMEOUT: Duration = Duration::from_secs(60);
 /// A drive that takes longer than this for each of its files, on average, counts as hung while it opens.
-pub const OPENING_STEP_TIMEOUT: Duration = Duration::from_secs(2);
+pub const OPENING_STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum number of calls (one request, one reply) that each end of a link (a multiplexed connection between two
 /// nodes) may have open.

@@ -261,7 +261,11 @@ impl Disk {
 
     /// Records that a store begins to open, or has finished a step such as one file. Each step earns
     /// [`OPENING_STEP_TIMEOUT`], and at most [`DISK_TIMEOUT`] can be saved up. So a stall and a crawl are both noticed.
+    /// An opening that is overdue stays so.
     pub(crate) fn note_opening_step(&self) {
+        if self.is_past_opening_deadline() {
+            return;
+        }
         let latest = now() + DISK_TIMEOUT;
         let extend = |deadline| latest.min(Instant(deadline) + OPENING_STEP_TIMEOUT).0;
         self.opening_deadline

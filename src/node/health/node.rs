@@ -351,7 +351,7 @@ impl NodeHealth {
         self.0.lock().stage = stage;
     }
 
-    /// Whether each drive with which the node has started is open or missing.
+    /// Whether each drive with which the node has started is open, missing or hung.
     pub fn has_opened_drives(&self) -> bool {
         self.0.lock().has_opened_drives
     }

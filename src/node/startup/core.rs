@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use engine::drives::NodeDrive;
 use engine::io::{self, Listener, sleep, spawn, spawn_urgent, timeout};
 use engine::segment::Config;
 use engine::shard::{ClusterView, ShardStore, ShardStoreInit};
@@ -179,6 +180,7 @@ async fn open_shard_store(
         }
         let health = &shared.plan.telemetry.health;
         health.set_stage(Stage::OpeningMetadata);
+        spawn(report_drives_opened(shared.clone()));
     }
     spawn(report_when_open(shared.clone(), shards.clone()));
     shards
@@ -195,6 +197,14 @@ async fn report_when_open(shared: Arc<NodeContext>, shards: ShardStore) {
         index_entries += home.segments().stats().index_entries;
     }
     shared.core_opened(index_entries);
+}
+
+/// Tells the health checks when no drive is left to wait for. The cluster does not count on one that hangs.
+async fn report_drives_opened(shared: Arc<NodeContext>) {
+    let is_awaited = |drive: &NodeDrive| drive.is_opening() && drive.fault().is_none();
+    while shared.drives.all().any(is_awaited) {
+        sleep(REPORT_INTERVAL).await;
+    }
     shared.plan.telemetry.health.note_drives_opened();
 }
 

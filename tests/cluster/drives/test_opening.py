@@ -112,6 +112,7 @@ def test_a_drive_whose_opening_stalls_is_rebuilt_elsewhere_and_returns_when_it_h
         until(lambda: node.drive(stalled)["fault"] == "hung", 120, "the opening to be overdue")
         until(lambda: node.drive(stalled)["shards"] == 0, what="the shards to be rebuilt")
         assert node.drive(stalled)["opening"] and node.blobs(*UNHEALTHY) == 0
+        assert "opens too slowly" in node.checks()["drive_fault"] and node.admin("/health/opened")[0] == 200
         node.check(objects)
     until(lambda: node.drive(stalled)["state"] == "active", 120, "the drive to return")
     lab.healed()

@@ -117,6 +117,7 @@ fn report_fault(found: &mut Observations, drive: &Drive, name: &str) {
             "mount it, or fix the cause given above. If it has moved, pass its new path to \
              `hamster drive add` on its node",
         ),
+        DiskFault::Hung if drive.opening => ("hung, because it opens too slowly", "check dmesg"),
         DiskFault::Hung => ("hung", "check dmesg"),
         DiskFault::Failing => ("failing or read-only", "check dmesg"),
     };
