@@ -162,7 +162,6 @@ impl DriveKeeper {
             })
             .await?;
             let drive = keeper.open(found_drive).await?;
-            drive.wait_until_open().await;
             let number = drive.id().number();
             keeper.report().await.map_err(|error| {
                 format!(
@@ -170,14 +169,16 @@ impl DriveKeeper {
                      The node retries automatically"
                 )
             })?;
-            match drive.disk().missing_cause() {
-                Some(cause) => {
-                    Err(format!("drive {number} was added, but is missing: {cause}").into())
-                }
-                None => Ok(number),
-            }
+            Ok::<_, JobError>(drive)
         });
-        task.await.ok_or("the node is stopping")?
+        let drive = task.await.ok_or("the node is stopping")??;
+        // Other drives may be added or taken back meanwhile.
+        drive.wait_until_open().await;
+        let number = drive.id().number();
+        match drive.disk().missing_cause() {
+            Some(cause) => Err(format!("drive {number} was added, but is missing: {cause}").into()),
+            None => Ok(number),
+        }
     }
 
     /// Begins to open a drive on all cores. The caller holds `changing`.
