@@ -2,13 +2,14 @@
 
 use engine::placement::DriveId;
 use engine::placement::layout::{DriveClass, Layout};
+use raft::state::command::{ChangeDriveClasses, CommandKind, Outcome};
 use raft::state::record::{DriveRecord, StoredDriveClass};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::Admin;
-use super::drives::{choose_class, find_drive, own_drives};
-use super::topology::{class_profile_changes, storage_overhead};
+use super::drives::{find_drive, own_drives};
+use super::topology::{class_profile_changes, refused, storage_overhead};
+use super::{Admin, unexpected};
 use crate::cluster::{ErrorCode, RpcResult};
 use crate::text::quoted;
 
@@ -82,6 +83,23 @@ pub(super) fn space_warning(before: &Layout, after: &Layout) -> Option<String> {
              rises from {old_overhead:.2}x to {new_overhead:.2}x"
         )
     })
+}
+
+/// Records the class that an operator has chosen for a drive of this node.
+async fn choose_class(admin: &Admin, number: u32, class: StoredDriveClass) -> RpcResult<()> {
+    let change = ChangeDriveClasses {
+        node: admin.peers.number().into(),
+        classes: [(number, class.into())].into(),
+        is_detected: false,
+    };
+    match admin
+        .commit(CommandKind::ChangeDriveClasses(change))
+        .await?
+    {
+        Outcome::Done => Ok(()),
+        Outcome::TopologyRefused(refusal) => Err(refused(refusal, &number.to_string())),
+        other => Err(unexpected(&other)),
+    }
 }
 
 pub(super) async fn set(admin: &Admin, request: DriveClassRequest) -> RpcResult<DriveClassReport> {

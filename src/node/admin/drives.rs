@@ -7,13 +7,12 @@ use engine::placement::DriveId;
 use engine::placement::group::Group;
 use engine::shard::LocalDrive;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
-use raft::state::command::{ChangeDriveClasses, CommandKind, Outcome};
 use raft::state::record::{DriveRecord, DriveState, StoredDriveClass};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::topology::{refused, storage_overhead};
-use super::{Admin, unexpected};
+use super::Admin;
+use super::topology::storage_overhead;
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
 use crate::data_dir::drives::FileSystem;
 use crate::jobs::JobError;
@@ -79,27 +78,6 @@ fn find_drive_to_replace(drives: &[DriveRecord], text: &str) -> RpcResult<u16> {
         )));
     }
     Ok(drive.number as u16)
-}
-
-/// Records the class that an operator has chosen for a drive of this node.
-pub(super) async fn choose_class(
-    admin: &Admin,
-    number: u32,
-    class: StoredDriveClass,
-) -> RpcResult<()> {
-    let change = ChangeDriveClasses {
-        node: admin.peers.number().into(),
-        classes: [(number, class.into())].into(),
-        is_detected: false,
-    };
-    match admin
-        .commit(CommandKind::ChangeDriveClasses(change))
-        .await?
-    {
-        Outcome::Done => Ok(()),
-        Outcome::TopologyRefused(refusal) => Err(refused(refusal, &number.to_string())),
-        other => Err(unexpected(&other)),
-    }
 }
 
 /// Returns a warning if objects would take more space after `change` to this node's drives.
@@ -360,16 +338,6 @@ pub(super) async fn add(admin: &Admin, request: AddDriveRequest) -> RpcResult<Ad
         && (record.is_retired || drive.disk().is_corrupting())
     {
         return reinstate(admin, record, drive, request.confirmed).await;
-    }
-    let replaced = drives_before
-        .iter()
-        .find(|old| Some(old.number) == replaces.map(u32::from));
-    // The controller that hid the class of the old drive also hides that of the new one.
-    if let Some(replaced) = replaced
-        && replaced.chosen_class().class().is_some()
-        && record.class().is_none()
-    {
-        choose_class(admin, number, replaced.chosen_class()).await?;
     }
     let mut retired = Vec::new();
     for old in drives_before.iter().filter(|old| !old.is_retired) {

@@ -2,6 +2,7 @@
 
 import datetime
 import os
+import shutil
 import threading
 
 import pytest
@@ -182,12 +183,18 @@ def test_classes_can_be_turned_off_and_on(lab):
     assert outcome(node.s3().put_object, Bucket=BUCKET, Key="k", StorageClass="WARM") == "InvalidStorageClass"
 
 
-def test_a_replacement_of_unknown_class_gets_the_class_that_was_set(lab):
+def test_a_replacement_gets_the_class_that_was_set(lab):
     node = lab.add(drives=2)
-    if node.run_command("drive", "class", "1", "auto")[1].startswith("drive 1 is an"):
-        pytest.skip("the class of this disk can be detected")
     set_classes(node, "ssd", "hdd")
     new = node.drives[0].with_name("replacement")
     new.mkdir()
     node.does("drive", "replace", "1", new, "--yes")
     node.shows(lambda _: node.drive(new)["class"] == "ssd")
+
+    node.stop()
+    node.drives[0] = new
+    shutil.rmtree(new)
+    new.mkdir()
+    node.serve_args += ["--replaces-drive", "3"]
+    node.start()
+    node.shows(lambda _: [it["class"] for it in node.member(node)["drives"] if it["number"] == 4] == ["ssd"])

@@ -439,6 +439,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
     let missing_sharers: Vec<usize> = (0..recorded_drives.len())
         .filter(|index| is_missing_sharer(&recorded_drives[*index], &reported))
         .collect();
+    let inherited_class = class_of_replaced(recorded_drives, &reported);
     for reported_drive in reported {
         let index = drives
             .iter()
@@ -446,6 +447,7 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
             .unwrap_or_else(|| {
                 drives.push(DriveRecord {
                     number: reported_drive.number,
+                    chosen_class: inherited_class,
                     ..DriveRecord::default()
                 });
                 drives.len() - 1
@@ -484,6 +486,19 @@ fn merge_drives(recorded_drives: &[DriveRecord], reported: Vec<DriveRecord>) -> 
         }
     }
     drives
+}
+
+/// Returns the stored class that was chosen for the drive that a report retires, if it retires exactly one. The controller that hid
+/// the class of the old drive also hides that of the new one. The data directory does not count.
+fn class_of_replaced(recorded_drives: &[DriveRecord], reported: &[DriveRecord]) -> i32 {
+    let is_replaced = |old: &&DriveRecord| {
+        let is_retired_now = |new: &DriveRecord| new.number == old.number && new.is_retired;
+        old.number != 0 && !old.is_retired && reported.iter().any(is_retired_now)
+    };
+    match Vec::from_iter(recorded_drives.iter().filter(is_replaced))[..] {
+        [old] => old.chosen_class,
+        _ => 0,
+    }
 }
 
 /// Whether a drive on record shares its file system, and the node now reports it as missing or
