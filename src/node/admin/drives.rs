@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use engine::drives::DriveHistory;
 use engine::placement::DriveId;
 use engine::placement::group::Group;
+use engine::placement::layout::DriveClass;
 use engine::shard::LocalDrive;
 use raft::state::cluster::topology::{Consent, layout, settings_after};
 use raft::state::record::{DriveRecord, DriveState, StoredDriveClass};
@@ -93,8 +94,8 @@ fn overhead_warning(admin: &Admin, change: impl FnOnce(&mut Vec<DriveRecord>)) -
         &admin.metadata.settings(),
         Consent::NotAsked,
     );
-    let old_profile = before.profile();
-    let new_profile = layout(&members, &settings).profile();
+    let old_profile = before.for_blob(None, None).profile();
+    let new_profile = layout(&members, &settings).for_blob(None, None).profile();
     let old_overhead = storage_overhead(old_profile);
     let new_overhead = storage_overhead(new_profile);
     if new_overhead <= old_overhead {
@@ -115,7 +116,9 @@ fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
 
 /// Adds the record of a drive on a disk of its own, and drains the drive with the number
 /// `leaving`.
-fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
+fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>, class: Option<DriveClass>) {
+    let replaced = drives.iter().find(|drive| drive.number != 0 && Some(drive.number) == leaving.map(u32::from));
+    let chosen_class = replaced.map_or(0, |replaced| replaced.chosen_class);
     if let Some(old) = leaving {
         set_state(drives, old.into(), DriveState::Draining);
     }
@@ -126,6 +129,8 @@ fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>) {
         .unwrap_or(1);
     drives.push(DriveRecord {
         number,
+        chosen_class,
+        detected_class: StoredDriveClass::from(class).into(),
         ..DriveRecord::default()
     });
 }
@@ -155,6 +160,7 @@ async fn confirmation_question(
         sharer,
         space,
         holds_a_drive,
+        class,
     } = admin
         .drive_keeper
         .inspect(path.into())
@@ -174,7 +180,7 @@ async fn confirmation_question(
             )
         }
         None => {
-            overhead_warning(admin, |drives| add_record(drives, leaving_drive)).unwrap_or_default()
+            overhead_warning(admin, |drives| add_record(drives, leaving_drive, class)).unwrap_or_default()
         }
     };
     if leaves_data_dir {

@@ -293,6 +293,7 @@ impl DriveSource for HostDrives {
             sharer,
             space,
             holds_a_drive,
+            class: device::describe(&volume).class,
         })
     }
 

@@ -9,6 +9,7 @@ import pytest
 
 from support.clients.access import outcome
 from support.clients.admin import call
+from support.faults import disk
 from support.nodes.lab import BUCKET, KIB, MIB, until
 
 PAST = datetime.datetime(2020, 1, 1, tzinfo=datetime.timezone.utc)
@@ -198,3 +199,15 @@ def test_a_replacement_gets_the_class_that_was_set(lab):
     node.serve_args += ["--replaces-drive", "3"]
     node.start()
     node.shows(lambda _: [it["class"] for it in node.member(node)["drives"] if it["number"] == 4] == ["ssd"])
+
+
+@pytest.mark.root
+def test_drive_add_asks_before_the_first_hard_drives_double_the_space(lab):
+    nodes = lab.cluster(3, drives=2)
+    for node in nodes:
+        set_classes(node, "ssd", "ssd")
+    paths = [disk.mounted(256) for _ in nodes]
+    for node, path in zip(nodes[:2], paths):
+        node.does("drive", "add", path, "--yes")
+        node.does("drive", "class", path, "hdd", "--yes")
+    assert "from 4+2 to 1+2" in nodes[2].refuses("drive", "add", paths[2])

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use engine::drives::DriveConfig;
+use engine::placement::layout::DriveClass;
 use raft::state::record::DriveRecord;
 
 use super::IgnoredFlag;
@@ -26,6 +27,8 @@ pub struct FileSystem {
     pub space: Space,
     /// Whether the directory is marked as a drive, so that it cannot become a new one.
     pub holds_a_drive: bool,
+    /// The class of its disk, if that can be detected.
+    pub class: Option<DriveClass>,
 }
 
 /// The remarks on a node's drives that `status` shows.
