@@ -3,6 +3,7 @@
 use super::{BlobWriter, block_id};
 use crate::buf::StripedBuf;
 use crate::crypto::{Encryptor, Tag};
+use crate::error::Result;
 use crate::frame::{close_block, payload_of_block, tag_of};
 use crate::io;
 use crate::limits::BLOCK_BYTES;
@@ -14,9 +15,20 @@ impl BlobWriter {
         self.encryptor = Some(encryptor);
     }
 
-    /// Sets the tag of the next block if that block arrives already encrypted. Call it at the start of the block.
-    pub fn set_tag(&mut self, tag: Option<Tag>) {
+    /// Writes the next block, with its tag if it is encrypted already.
+    ///
+    /// # Errors
+    /// As for [`BlobWriter::space`] and [`BlobWriter::advance`].
+    pub async fn write_as_stored(&mut self, tag: Option<Tag>, mut block: &[u8]) -> Result<()> {
         self.tag = tag;
+        while !block.is_empty() {
+            let space = self.space().await?;
+            let count = space.len().min(block.len());
+            space[..count].copy_from_slice(&block[..count]);
+            self.advance(count).await?;
+            block = &block[count..];
+        }
+        Ok(())
     }
 
     /// Writes the trailers of the last blocks, the first `len` bytes of `buf`, for the shards of `profile`. Encrypts them first if

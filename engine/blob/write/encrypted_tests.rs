@@ -303,8 +303,7 @@ fn an_encrypted_blob_is_rebuilt_and_reencoded_without_its_key() {
             .expect("writer");
             let mut stored = reader(&stores[..blob.profile.shards()], blob).as_stored(None);
             while let Some((tag, block)) = stored.next_as_stored().await.expect("read") {
-                writer.set_tag(tag);
-                fill(&mut writer, block, usize::MAX).await.expect("written");
+                writer.write_as_stored(tag, block).await.expect("written");
             }
             let blob = keep(writer.finish().await.expect("finished").0).await;
             let found = read(reader(&stores[..blob.profile.shards()], blob).decrypt(key))

@@ -248,21 +248,14 @@ impl Repairer {
         )?;
         // See `charge_in_advance`.
         let mut prepaid_bytes = SMALL_BLOB_BYTES;
-        while let Some((tag, mut rest)) = reader.next_as_stored().await? {
-            writer.set_tag(tag);
-            progress.add_traffic(rest.len() as u64, 0);
-            let covered = prepaid_bytes.min(rest.len());
+        while let Some((tag, block)) = reader.next_as_stored().await? {
+            progress.add_traffic(block.len() as u64, 0);
+            let covered = prepaid_bytes.min(block.len());
             prepaid_bytes -= covered;
-            if blob.size > SMALL_BLOB_BYTES as u64 && covered < rest.len() {
-                self.limiter.acquire(rest.len() - covered).await;
+            if blob.size > SMALL_BLOB_BYTES as u64 && covered < block.len() {
+                self.limiter.acquire(block.len() - covered).await;
             }
-            while !rest.is_empty() {
-                let space = writer.space().await?;
-                let count = space.len().min(rest.len());
-                space[..count].copy_from_slice(&rest[..count]);
-                writer.advance(count).await?;
-                rest = &rest[count..];
-            }
+            writer.write_as_stored(tag, block).await?;
         }
         let durable = writer.finish().await?.0.store().await?;
         // The old shards may tolerate more failures than an incomplete set of new ones.
