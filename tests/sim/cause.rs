@@ -22,6 +22,7 @@ pub enum RetryCause {
     Stopping,
     DriveFailed,
     DriveMissing,
+    DriveOpening,
     /// Another node has refused, for example because its drive is missing.
     PeerBusy,
     SyncFailed,
@@ -42,6 +43,7 @@ impl RetryCause {
             STOPPING => RetryCause::Stopping,
             busy::DRIVE_FAILED => RetryCause::DriveFailed,
             busy::DRIVE_MISSING => RetryCause::DriveMissing,
+            busy::DRIVE_OPENING => RetryCause::DriveOpening,
             busy::PEER_BUSY => RetryCause::PeerBusy,
             busy::SYNC_FAILED => RetryCause::SyncFailed,
             busy::SPILL_LOST => RetryCause::SpillLost,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use engine::drives::{Disk, NodeDrives};
 use engine::io::sim::control::{self, DiskImage};
 use engine::io::sim::{NodeId, Random};
-use engine::io::{Executors, run_executors, sleep};
+use engine::io::{Executors, Instant, now, run_executors, sleep};
 use engine::placement::DriveId;
 use engine::segment::Sizes;
 use hamster_node::cluster::LocalNode;
@@ -170,6 +170,13 @@ thread_local! {
     static SERVING: RefCell<BTreeMap<SocketAddr, u64>> = const { RefCell::new(BTreeMap::new()) };
     /// The number of the last process.
     static PROCESSES: Cell<u64> = const { Cell::new(0) };
+    /// When the last process was started.
+    static LAST_START: Cell<Instant> = Cell::default();
+}
+
+/// Returns the time since the last process was started.
+pub fn time_since_start() -> Duration {
+    LAST_START.get().elapsed()
 }
 
 /// Returns the number of the process that serves at an address; `None` once its shutdown has begun.
@@ -498,6 +505,7 @@ impl Machine {
     pub fn start(&self) {
         self.note_known_blobs();
         PROCESSES.set(PROCESSES.get() + 1);
+        LAST_START.set(now());
         SERVING.with_borrow_mut(|serving| serving.insert(self.address(), PROCESSES.get()));
         let ready = Arc::new(AtomicBool::new(false));
         let is_ready = ready.clone();

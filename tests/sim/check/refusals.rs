@@ -8,13 +8,16 @@ use engine::io::sim::{Fault, NodeId, control};
 
 use crate::cause::RetryCause;
 use crate::client::{Request, Response};
-use crate::machine::Machine;
+use crate::machine::{Machine, time_since_start};
 
 /// How long after a disk error requests may still fail, because they wait for the same batch or file.
 const DISK_ERROR_WINDOW: Duration = Duration::from_secs(10);
 
 /// The longest that a pause, a slow disk or a restart holds up a single node.
 const DELAY_MAX: Duration = Duration::from_secs(40);
+
+/// The longest that a drive takes to open without such a delay.
+const OPENING_MAX: Duration = Duration::from_secs(3);
 
 /// The only machine.
 const NODE: NodeId = 0;
@@ -126,6 +129,7 @@ fn explains_503(cause: RetryCause, ago: Duration) -> bool {
         _ if cause.needs_no_fault() => true,
         // An operator may stop the node at any time.
         RetryCause::Stopping => true,
+        RetryCause::DriveOpening if time_since_start() <= ago + OPENING_MAX => true,
         RetryCause::SyncFailed => any(&[Fault::SyncError]),
         RetryCause::SpillLost => any(&[
             Fault::SyncError,
