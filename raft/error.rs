@@ -11,6 +11,9 @@ pub enum Error {
     /// A bucket name or object key can't be part of a row key: it is empty, too long, or contains a NUL.
     #[error("invalid name: {0}")]
     InvalidName(&'static str),
+    /// A view has left its bucket's window, or the window was removed.
+    #[error("the time is no longer in the bucket's window")]
+    NoView,
     /// A command is longer than [`MAX_COMMAND_BYTES`](crate::state::command::MAX_COMMAND_BYTES).
     #[error("command size {bytes} exceeds the limit of {limit} bytes: split the request")]
     TooLarge {

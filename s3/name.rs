@@ -1,6 +1,8 @@
 //! Bucket names and object keys as validated types. They are checked once, when parsed, and need no
 //! later check.
 
+use raft::state::catalog::history::view::split_name;
+
 use crate::error::{Code, S3Error};
 
 /// The longest key, in bytes.
@@ -13,7 +15,7 @@ pub struct BucketName(String);
 impl BucketName {
     /// Checks a name: 3 to 63 characters of `a-z0-9.-`, each label starting and ending with a
     /// letter or digit, not in the form of an IPv4 address, and without the prefixes and suffixes
-    /// that AWS reserves.
+    /// that AWS reserves. The time in the name of a view does not count towards its length.
     pub fn parse(name: &str) -> Result<BucketName, S3Error> {
         if Self::is_valid(name) {
             Ok(BucketName(name.to_owned()))
@@ -34,7 +36,9 @@ impl BucketName {
             .bytes()
             .all(|byte| byte.is_ascii_digit() || byte == b'.')
             && name.split('.').count() == 4;
-        (3..=63).contains(&name.len())
+        let has_valid_length = |name: &str| (3..=63).contains(&name.len());
+        (has_valid_length(name)
+            || split_name(name).is_some_and(|(bucket, _)| has_valid_length(bucket)))
             && name.bytes().all(Self::may_contain)
             && name
                 .as_bytes()

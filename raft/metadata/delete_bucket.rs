@@ -9,7 +9,8 @@ use super::{ListQuery, Metadata};
 use crate::Result;
 use crate::state::catalog::list::Listed;
 use crate::state::command::{
-    AbortUpload, Authority, ChangeBucket, CommandKind, DeleteBucket, Outcome, Setting,
+    AbortUpload, Authority, ChangeBucket, CommandKind, DeleteBucket, HistoryRefusal, Outcome,
+    Setting,
 };
 
 /// Maximum number of attempts when concurrent writes clear the fence.
@@ -46,6 +47,10 @@ impl Metadata {
         let Some(bucket) = self.bucket(name).await? else {
             return Ok(Outcome::NoSuchBucket);
         };
+        // Apply would refuse too, but only after some uploads were aborted.
+        if bucket.keeps_history() {
+            return Ok(Outcome::HistoryRefused(HistoryRefusal::HasHistory));
+        }
         let query = |max| ListQuery {
             bucket: name.to_owned(),
             max,

@@ -13,10 +13,14 @@ use crate::consensus::reader_pool::View;
 use crate::limits::JOB_BATCH;
 use crate::state::cluster::census::SharedCensus;
 use crate::state::cluster::index::{self, IndexEntry, ReferencedBlob};
-use crate::state::key::{self, RowKey, TAG_UPLOAD, TAG_VERSION, TAG_VERSION_PART};
+use crate::state::key::{
+    self, RowKey, TAG_RETAINED_BLOB, TAG_UPLOAD, TAG_VERSION, TAG_VERSION_PART,
+};
 use crate::state::kv::{Reader, ScanBudget, Snapshot};
 use crate::state::read;
-use crate::state::record::{BlobRecord, PartRecord, Record, ScrubRecord, VersionRecord};
+use crate::state::record::{
+    BlobRecord, PartRecord, Record, RetainedBlob, ScrubRecord, VersionRecord,
+};
 use crate::{Error, Result};
 
 /// An entry of the index with its blob's record, or with an [`Error::Corrupt`] if that record is
@@ -181,11 +185,11 @@ impl Metadata {
         Ok(scrubs)
     }
 
-    /// Reads some of the blobs that parts and versions reference, from the row `start` on, or from the beginning if that is
+    /// Reads some of the blobs that parts, versions and histories reference, from the row `start` on, or from the beginning if that is
     /// `None`. Also returns the next `start`, unless the scan has ended.
     ///
-    /// A blob that exists throughout a scan is visited, even if it moves from a part to a version or its version becomes the
-    /// newest. A blob created during the scan may be missed.
+    /// A blob that exists throughout a scan is visited, even if it moves from a part to a version or on to a history, or its
+    /// version becomes the newest. A blob created during the scan may be missed.
     ///
     /// # Errors
     /// The store can't be read.
@@ -194,6 +198,7 @@ impl Metadata {
         start: Option<Vec<u8>>,
     ) -> Result<(Vec<ReferencedBlob>, Option<Vec<u8>>)> {
         const _: () = assert!(TAG_UPLOAD < TAG_VERSION && TAG_VERSION < TAG_VERSION_PART);
+        const _: () = assert!(TAG_VERSION_PART < TAG_RETAINED_BLOB);
         self.0
             .readers
             .background(move |view| referenced_blobs(view, &start.unwrap_or(vec![TAG_UPLOAD])))
@@ -241,12 +246,13 @@ fn referenced_blobs(
     }
     let mut rows = 0;
     let mut next = None;
-    reader.scan_with_tombstones(start, &[TAG_VERSION_PART + 1], &mut |row, value| {
+    reader.scan_with_tombstones(start, &[TAG_RETAINED_BLOB + 1], &mut |row, value| {
         let row_blob = match key::decode(row)? {
             _ if value.is_empty() => None,
             RowKey::Part(..) => Some(PartRecord::from_row(value)?.blob),
             RowKey::Newest(_) | RowKey::Version(..) => VersionRecord::from_row(value)?.blobs.pop(),
             RowKey::VersionPart(..) => Some(BlobRecord::from_row(value)?),
+            RowKey::RetainedBlob(..) => Some(RetainedBlob::from_row(value)?.blob),
             _ => None,
         };
         if let Some(blob) = row_blob {

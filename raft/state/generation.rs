@@ -43,6 +43,8 @@ pub const SIGNATURE_V2_GENERATION: u32 = 9;
 pub const KEY_PREFIX_GENERATION: u32 = 9;
 /// The generation that added the classes of drives, the default storage class of a bucket, and lifecycle transitions.
 pub const DRIVE_CLASS_GENERATION: u32 = 9;
+/// The generation that added the history of a bucket, and reserved the names of its views.
+pub const HISTORY_GENERATION: u32 = 9;
 
 impl SettingsRecord {
     /// The cluster's generation, which all members support.

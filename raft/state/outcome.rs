@@ -120,6 +120,8 @@ pub enum Outcome {
     ReplicaRefused(ReplicaRefusal),
     /// Refused: the bucket would have replication rules without versioning enabled.
     ReplicationNeedsVersioning,
+    /// Refused: because of a bucket's history, or a change of it.
+    HistoryRefused(HistoryRefusal),
     /// Refused: the bucket name or the key can't be part of a row key.
     InvalidKey,
     /// Refused: the record in the command is inconsistent.
@@ -171,6 +173,15 @@ impl fmt::Display for Outcome {
             Outcome::ReplicationNeedsVersioning => "replication needs versioning",
             Outcome::InvalidKey => "the bucket name or the key is invalid",
             Outcome::InvalidRecord => "the command's record is inconsistent",
+            Outcome::HistoryRefused(refusal) => match refusal {
+                HistoryRefusal::Full => "the bucket's history has reached its limit",
+                HistoryRefusal::NoWindow => "the bucket keeps no history",
+                HistoryRefusal::NoView => "the time is not in the bucket's window",
+                HistoryRefusal::WouldShorten => "the window would become shorter",
+                HistoryRefusal::RewindRunning => "another rewind of the bucket is running",
+                HistoryRefusal::HasHistory => "the bucket has a history",
+                HistoryRefusal::NameOfView => "the name is reserved for a view",
+            },
             Outcome::TopologyRefused(refusal) => match refusal {
                 TopologyRefusal::NotFound => "the node or drive does not exist",
                 TopologyRefusal::LastDrive => "no drive would be left",
@@ -182,6 +193,25 @@ impl fmt::Display for Outcome {
             },
         })
     }
+}
+
+/// Why a command is refused because of a bucket's history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HistoryRefusal {
+    /// The command would add an object to a history that has reached its limit.
+    Full,
+    /// The bucket has no window.
+    NoWindow,
+    /// The second is not in the window.
+    NoView,
+    /// The window would become shorter, and the command does not allow that.
+    WouldShorten,
+    /// Another rewind of the bucket is running.
+    RewindRunning,
+    /// The bucket cannot be deleted, because it has a window or the rows of one.
+    HasHistory,
+    /// A new bucket would have the name of a view.
+    NameOfView,
 }
 
 /// Why a change of an access key is refused.

@@ -106,6 +106,11 @@ pub fn iso8601_string(unix_ms: u64) -> String {
     iso8601_ms(unix_ms).iter().map(|b| *b as char).collect()
 }
 
+/// Formats a second as `2013-05-24T00:00:00Z`.
+pub fn iso8601_seconds(unix_s: u64) -> String {
+    iso8601_string(unix_s.min(LAST_SECOND) * 1000).replace(".000Z", "Z")
+}
+
 /// Parses one to four decimal digits.
 fn number(text: &[u8]) -> Option<u32> {
     if text.len() > 4 {

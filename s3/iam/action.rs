@@ -99,6 +99,7 @@ const NAMES: &[&str] = &[
     "s3:PutObjectVersionAcl",
     "s3:PutObjectVersionTagging",
     "s3:PutReplicationConfiguration",
+    "s3:ReadBucketHistory",
     "s3:ReplicateDelete",
     "s3:ReplicateObject",
     "s3:ReplicateTags",
@@ -184,6 +185,7 @@ impl Action {
     pub const PUT_OBJECT_RETENTION: Action = Action::of("s3:PutObjectRetention");
     pub const PUT_OBJECT_TAGGING: Action = Action::of("s3:PutObjectTagging");
     pub const PUT_OBJECT_VERSION_ACL: Action = Action::of("s3:PutObjectVersionAcl");
+    pub const READ_BUCKET_HISTORY: Action = Action::of("s3:ReadBucketHistory");
     pub const REPLICATE_DELETE: Action = Action::of("s3:ReplicateDelete");
     pub const REPLICATE_OBJECT: Action = Action::of("s3:ReplicateObject");
     pub const TAG_RESOURCE: Action = Action::of("s3:TagResource");

@@ -17,6 +17,7 @@ use super::confirm::KnownVersions;
 use super::context::{Details, RequestContext};
 use super::copy_source::AuthorisedSource;
 use super::lookup::version_selector;
+use super::view::View;
 use super::{Exchange, no_such_bucket};
 use crate::accept::{Client, Group, Proof, fingerprint};
 use crate::auth::sigv4::{Signature, Verified};
@@ -46,6 +47,8 @@ pub(crate) struct Access {
     pub(crate) dialect: Dialect,
     /// The request's bucket, as of its authorisation.
     pub(crate) bucket: Option<LoadedBucket>,
+    /// The view of that bucket, if the request names one.
+    pub(crate) view: Option<Box<View>>,
     /// The request has passed a read barrier, which its first read need not repeat.
     pub(crate) is_fresh: Cell<bool>,
     /// Set while the caller is [unconfirmed](super::confirm).
@@ -87,6 +90,7 @@ impl Access {
             connection,
             dialect,
             bucket: None,
+            view: None,
             is_fresh: Cell::new(false),
             unconfirmed: None,
             depends_on_object: false,
@@ -343,6 +347,12 @@ impl Exchange<'_, '_> {
         loop {
             if let Some(name) = &self.route.bucket {
                 self.access.bucket = self.service.load_bucket(name.as_str()).await?;
+                // A bucket that version 0.3 has created may have such a name.
+                if self.access.bucket.is_none()
+                    && let Some(view) = View::parse(name)?
+                {
+                    return Box::pin(self.authorise_view(view)).await;
+                }
             }
             let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
             if decision.is_allowed && !decision.depends_on_object {

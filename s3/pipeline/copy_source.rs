@@ -8,6 +8,7 @@ use raft::state::record::VersionRecord;
 use super::authorise::Check;
 use super::context::Details;
 use super::lookup::parse_version_id;
+use super::view::{View, require_history};
 use super::{Exchange, no_such_bucket};
 use crate::error::{Code, S3Result};
 use crate::iam::access::Object;
@@ -24,6 +25,8 @@ use crate::service::audit;
 pub(crate) struct AuthorisedSource {
     name: CopySource,
     bucket: LoadedBucket,
+    /// The view of that bucket, if the request names one.
+    pub(crate) view: Option<View>,
     version: Arc<VersionRecord>,
 }
 
@@ -52,7 +55,7 @@ fn authorise_source(
     }
     let check = Check {
         action: read_action,
-        bucket_name: name.bucket.as_str(),
+        bucket_name: &bucket.record.name,
         bucket: Some(bucket),
         key: Some(name.key.as_str()),
         object: source_version.map_or(Object::Missing, Object::Found),
@@ -84,10 +87,13 @@ pub(crate) async fn authorise_source_again(ex: &mut Exchange<'_, '_>) -> S3Resul
         return Ok(());
     };
     // If the bucket was deleted after the read, its last settings decide.
-    if let Some(bucket) = ex.service.load_bucket(source.name.bucket.as_str()).await? {
+    if let Some(bucket) = ex.service.load_bucket(&source.bucket.record.name).await? {
         source.bucket = bucket;
     }
     if let Some(source) = &ex.access.source {
+        if source.view.is_some() {
+            require_history(ex, &source.bucket)?;
+        }
         authorise_source(ex, &source.name, &source.bucket, Some(&source.version))?;
     }
     Ok(())
@@ -106,9 +112,16 @@ pub(crate) async fn find_source(
         Some(id) => parse_version_id(id)?,
         None => Selector::Current(true),
     };
-    let resolved_version = ex.service.metadata.resolve(bucket, key, selector).await?;
-    let Some(source_bucket) = ex.service.load_bucket(bucket).await? else {
-        return Err(no_such_bucket(bucket));
+    let metadata = &ex.service.metadata;
+    let mut resolved_version = metadata.resolve(bucket, key, selector.clone()).await?;
+    let (source_bucket, view) = match ex.service.load_bucket(bucket).await? {
+        Some(source_bucket) => (source_bucket, None),
+        None => {
+            let view = View::parse(&name.bucket)?.ok_or_else(|| no_such_bucket(bucket))?;
+            let source_bucket = Box::pin(view.open(ex)).await?;
+            resolved_version = Box::pin(view.resolve(ex, key, &selector)).await?.version;
+            (source_bucket, Some(view))
+        }
     };
     let object = resolved_version
         .as_deref()
@@ -132,6 +145,7 @@ pub(crate) async fn find_source(
     ex.access.source = Some(Box::new(AuthorisedSource {
         name: name.clone(),
         bucket: source_bucket,
+        view,
         version: version.clone(),
     }));
     Ok(version)

@@ -52,7 +52,10 @@ pub(crate) fn write_abort_headers(
 fn lifecycle_and_key<'a>(ex: &'a Exchange<'_, '_>) -> Option<(&'a Lifecycle, &'a str)> {
     let lifecycle = ex.access.bucket.as_ref()?.record.lifecycle.as_ref()?;
     let key = ex.route.key.as_ref()?;
-    Some((lifecycle, key.as_str()))
+    ex.access
+        .view
+        .is_none()
+        .then_some((lifecycle, key.as_str()))
 }
 
 fn date(ms: u64) -> [u8; 29] {

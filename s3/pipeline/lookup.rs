@@ -7,6 +7,7 @@ use raft::metadata::Resolved;
 use raft::state::command::Selector;
 use raft::state::record::{Bytes16, VersionRecord};
 
+use super::view::View;
 use super::{Exchange, headers, no_such_bucket};
 use crate::error::{Code, S3Error, S3Result};
 use crate::http::time::http_date_string;
@@ -46,6 +47,9 @@ pub(crate) async fn find(
     let bucket = ex.bucket()?;
     let key = ex.key()?;
     let selector = version.clone().unwrap_or(Selector::Current(true));
+    if let Some(view) = &ex.access.view {
+        return Box::pin(find_in_view(ex, view, version)).await;
+    }
     let metadata = &ex.service.metadata;
     ex.read_barrier().await?;
     let resolved = match lookup {
@@ -56,6 +60,19 @@ pub(crate) async fn find(
         },
     };
     accept(ex, version, resolved).await
+}
+
+async fn find_in_view(
+    ex: &Exchange<'_, '_>,
+    view: &View,
+    version: &Option<Selector>,
+) -> S3Result<FoundObject> {
+    let selector = version.as_ref().unwrap_or(&Selector::Current(true));
+    let resolved = view.resolve(ex, ex.key()?, selector).await?;
+    Ok(FoundObject {
+        version_id: None,
+        ..accept(ex, version, resolved).await?
+    })
 }
 
 /// Authorises the request for the version that was resolved after a read barrier. Fails if that is not an object.

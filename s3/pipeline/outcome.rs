@@ -2,7 +2,7 @@
 //! errors.
 
 use raft::limits::{CONSUMERS_MAX, CONSUMERS_PER_BUCKET_MAX};
-use raft::state::command::{Outcome, ReplicaRefusal, TargetRefusal};
+use raft::state::command::{HistoryRefusal, Outcome, ReplicaRefusal, TargetRefusal};
 
 use crate::error::{Code, S3Error, S3Result, retry};
 use crate::request::object_lock;
@@ -57,6 +57,7 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         ),
         Outcome::TargetRefused(refusal) => target_refused(refusal),
         Outcome::ReplicaRefused(refusal) => replica_refused(refusal),
+        Outcome::HistoryRefused(refusal) => history_refused(refusal),
         // No S3 request produces these outcomes.
         Outcome::InvalidRecord
         | Outcome::Cancelled
@@ -70,6 +71,26 @@ pub fn to_result(outcome: Outcome) -> S3Result<Outcome> {
         | Outcome::TopologyRefused(_) => Code::InternalError.into(),
     };
     Err(refusal)
+}
+
+fn history_refused(refusal: HistoryRefusal) -> S3Error {
+    match refusal {
+        HistoryRefusal::Full => Code::QuotaExceeded.with(
+            "The bucket's history has reached its limit, so objects cannot be replaced, changed or \
+             deleted. Wait until some of it expires, or raise the limit with `hamster history`.",
+        ),
+        HistoryRefusal::HasHistory => Code::BucketNotEmpty.with(
+            "The bucket has a history. Run `hamster history BUCKET --window off` on a node, and \
+             wait until the history is gone.",
+        ),
+        HistoryRefusal::NameOfView => Code::InvalidBucketName.with(
+            "A name that ends like --at-20270102t140000z is reserved for the view of a bucket.",
+        ),
+        HistoryRefusal::NoWindow
+        | HistoryRefusal::NoView
+        | HistoryRefusal::WouldShorten
+        | HistoryRefusal::RewindRunning => Code::InternalError.into(),
+    }
 }
 
 fn target_refused(refusal: TargetRefusal) -> S3Error {
@@ -113,6 +134,9 @@ impl From<raft::Error> for S3Error {
         match error {
             raft::Error::TooLarge { .. } => Code::MaxMessageLengthExceeded.into(),
             raft::Error::InvalidName(_) => Code::InvalidURI.into(),
+            raft::Error::NoView => {
+                Code::InvalidArgument.with("The view has left its bucket's window.")
+            }
             raft::Error::Bytes(error) => error.into(),
             raft::Error::Unavailable(why) => Code::SlowDown.with(why),
             raft::Error::OutcomeUnknown | raft::Error::OutcomeLost => {

@@ -26,6 +26,7 @@ pub(crate) async fn add_status(
     let mut status = None;
     if let Some(bucket) = &ex.access.bucket
         && ex.access.peer.port != Port::Replication
+        && ex.access.view.is_none()
     {
         let metadata = &ex.service.metadata;
         status = metadata

@@ -451,7 +451,8 @@ async fn handle(
     if exchange.must_confirm_before(&result) {
         result = Box::pin(exchange.confirm()).await.and(result);
     }
-    record.bucket = exchange.route.bucket.map(BucketName::into_string);
+    let view = exchange.access.view.take().map(|view| view.name);
+    record.bucket = view.or(exchange.route.bucket).map(BucketName::into_string);
     record.key = exchange.route.key.map(ObjectKey::into_string);
     if result.is_ok()
         && let Err(error) = body.send_continue().await

@@ -10,7 +10,7 @@
 //! - A version has one `w/` row per blob if it has several blobs, and otherwise none.
 //! - Each non-empty blob that is referenced has one `p/` row, and the census counts these rows by group.
 //! - In a bucket that never had versioning, a key has at most one version: the null version, an object.
-//! - Each blob (the bytes of one PUT or part) is referenced by exactly one version or part, is queued for reclaim in a
+//! - Each blob (the bytes of one PUT or part) is referenced by exactly one version, part or `x/` row, is queued for reclaim in a
 //!   `g/` row, or has been deleted. The blobs of a refused command are queued for reclaim. The blobs of a stale
 //!   command stay with its proposer.
 //! - The version ids of a key increase in log order, whatever the clocks do, and no id is used twice. Only a replica brings its

@@ -473,6 +473,9 @@ impl<R: Reader> Transaction<'_, R> {
             engine::reach!("expiry-awaits-replication");
             return Ok(Outcome::NotExpired);
         }
+        if let Some(refusal) = self.refuse_full_history(&bucket) {
+            return Ok(refusal);
+        }
         if bucket.versioning() == Versioning::Unversioned {
             self.remove_unversioned(name, &bucket, &version, EventKind::Expire, changes)?;
         } else if command.was_current && !version.is_delete_marker() {

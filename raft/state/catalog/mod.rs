@@ -7,6 +7,7 @@ pub(crate) mod access_key;
 pub(crate) mod authority;
 pub(crate) mod bucket;
 pub(crate) mod encryption;
+pub mod history;
 pub(crate) mod lifecycle;
 pub mod list;
 pub(crate) mod lock;

@@ -9,7 +9,7 @@ use crate::state::command::Outcome;
 use crate::state::generation::is_legacy;
 use crate::state::key;
 use crate::state::kv::Reader;
-use crate::state::record::{Record, VersionRecord};
+use crate::state::record::{HistoryRecord, Record, VersionRecord};
 
 /// The contents of a bucket. Sums wrap around, so that a difference can be added.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
@@ -65,6 +65,9 @@ pub struct UsageRecord {
     /// The quota.
     #[prost(message, required, tag = "3")]
     pub quota: Quota,
+    /// The state of the bucket's history, which does not count towards the quota. Since generation 9.
+    #[prost(message, optional, tag = "4")]
+    pub history: Option<HistoryRecord>,
 }
 
 impl UsageRecord {
@@ -202,6 +205,17 @@ impl<R: Reader> Transaction<'_, R> {
         self.applier.usages.change(bucket, |record| {
             record.usage = record.usage.combine(usage, change)
         });
+    }
+
+    /// Returns the state of a bucket's history.
+    pub(crate) fn history(&self, bucket: &str) -> Option<HistoryRecord> {
+        debug_assert!(!self.lacks_usage(bucket), "the history would be ignored");
+        self.applier.usages.by_bucket.get(bucket)?.record.history
+    }
+
+    pub(crate) fn set_history(&mut self, bucket: &str, history: Option<HistoryRecord>) {
+        let usages = &mut self.applier.usages;
+        usages.change(bucket, |record| record.history = history);
     }
 
     /// Adds a part's size to a bucket's usage, or subtracts it.

@@ -15,7 +15,7 @@ use crate::state::command::Outcome;
 use crate::state::key;
 use crate::state::key::{Name, RowKey};
 use crate::state::kv::Reader;
-use crate::state::record::{Bytes16, PartRecord, Record, VersionRecord, WrappedKey};
+use crate::state::record::{Bytes16, PartRecord, Record, RetainedBlob, VersionRecord, WrappedKey};
 
 /// One blob of a version: the body of a PUT, or one part of a multipart upload.
 #[derive(Clone, PartialEq, Eq, Hash, prost::Message)]
@@ -225,7 +225,7 @@ pub struct ChangeBlob {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The key of the row that references the blob: a `v/`, `w/` or `u/` row.
+    /// The key of the row that references the blob: a `u/`, `v/`, `w/` or `x/` row.
     #[prost(bytes = "vec", tag = "3")]
     pub row: Vec<u8>,
     /// The expected blob record.
@@ -387,6 +387,9 @@ impl<R: Reader> Transaction<'_, R> {
             }
             RowKey::Part(row_name, ..) if row_name == name => self
                 .edit_row(row, |part: &mut PartRecord| edit(&mut part.blob))?
+                .map(|_| row.to_vec()),
+            RowKey::RetainedBlob(row_name, ..) if row_name == name => self
+                .edit_row(row, |retained: &mut RetainedBlob| edit(&mut retained.blob))?
                 .map(|_| row.to_vec()),
             _ => None,
         };

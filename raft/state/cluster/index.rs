@@ -1,6 +1,6 @@
 //! The placement index, which finds the blobs of a group, the record of a blob, and all shards of a node.
 //!
-//! Apply keeps one `p/` row for each non-empty blob that a version or a part references, in the same batch as that record.
+//! Apply keeps one `p/` row for each non-empty blob that a version, a part or a history references, in the same batch as that record.
 //! The rows are ordered by partition, then group, then data id. The `c/` rows count the blobs of each group.
 
 use std::ops::ControlFlow;
@@ -18,7 +18,7 @@ use crate::state::cluster::census::Census;
 use crate::state::cluster::topology::layout;
 use crate::state::key::RowKey;
 use crate::state::kv::{Reader, ScanBudget};
-use crate::state::record::{BlobRecord, Bytes16, PartRecord, Record, VersionRecord};
+use crate::state::record::{BlobRecord, Bytes16, PartRecord, Record, RetainedBlob, VersionRecord};
 use crate::state::{key, read};
 
 /// A `p/` row. Its key holds the blob's placement group and data id.
@@ -136,6 +136,8 @@ impl IndexEntry {
             RowKey::Part(..) => {
                 read::record::<PartRecord>(reader, owner)?.map(|part| (owner.clone(), part.blob))
             }
+            RowKey::RetainedBlob(..) => read::record::<RetainedBlob>(reader, owner)?
+                .map(|retained| (owner.clone(), retained.blob)),
             _ => None,
         };
         referenced_blob
@@ -353,14 +355,25 @@ impl<R: Reader> Transaction<'_, R> {
     /// Adds a blob that the row `owner` references; see [`IndexRecord::owner`].
     pub(crate) fn index_blob(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
         let Some(group) = blob.group() else { return };
+        self.put_index_row(&group, owner, blob);
+        self.count(group, |count| *count += BlobCount::one(blob.size));
+    }
+
+    /// Records that an indexed blob has moved to the row `owner`.
+    pub(crate) fn set_owner(&mut self, owner: Vec<u8>, blob: &BlobRecord) {
+        if let Some(group) = blob.group() {
+            self.put_index_row(&group, owner, blob);
+        }
+    }
+
+    fn put_index_row(&mut self, group: &Group, owner: Vec<u8>, blob: &BlobRecord) {
         let record = IndexRecord {
             owner,
             size: blob.size,
             stored_as: blob.stored_as.clone(),
         };
         self.rows
-            .put(key::index(&group, blob.data_id), record.to_row());
-        self.count(group, |count| *count += BlobCount::one(blob.size));
+            .put(key::index(group, blob.data_id), record.to_row());
     }
 
     /// Removes a blob that its row no longer references in this form.

@@ -13,7 +13,9 @@ use super::index::IndexEntry;
 use crate::state::cluster::group_counts::GroupCounts;
 use crate::state::key::{self, RowKey, TAG_CENSUS, TAG_INDEX};
 use crate::state::kv::{Batch, Reader};
-use crate::state::record::{BlobRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord};
+use crate::state::record::{
+    BlobRecord, IndexRecord, PartRecord, Record, RetainedBlob, Totals, VersionRecord,
+};
 use crate::{Error, Result};
 
 /// The state of one pass over all rows.
@@ -55,6 +57,7 @@ impl Recount {
             }
             RowKey::VersionPart(..) => blobs.push(BlobRecord::from_row(value)?),
             RowKey::Part(..) => blobs.push(PartRecord::from_row(value)?.blob),
+            RowKey::RetainedBlob(..) => blobs.push(RetainedBlob::from_row(value)?.blob),
             _ => {}
         }
         for blob in &blobs {

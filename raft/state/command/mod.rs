@@ -19,6 +19,9 @@ pub use super::catalog::access_key::{ChangeKey, RecordKeyUse};
 pub use super::catalog::authority::{AccessVersion, Authority};
 pub use super::catalog::bucket::command::{ChangeBucket, CreateBucket, DeleteBucket, Setting};
 pub use super::catalog::encryption::ChangeEncryption;
+pub use super::catalog::history::command::{
+    ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory,
+};
 pub use super::catalog::lifecycle::{Expire, SaveLifecycle, Transition};
 pub use super::catalog::minio::ChangeMinioPolicy;
 pub use super::catalog::multipart::command::{
@@ -43,7 +46,8 @@ pub use super::cluster::reclaim::Reclaimed;
 pub use super::cluster::settings::{ChangeSettings, SaveScrub};
 pub use super::cluster::topology::{ChangeLabels, ChangeTopology, StatedProfile, TopologyChange};
 pub use super::outcome::{
-    JoinRefusal, KeyRefusal, Outcome, ReplicaRefusal, TargetRefusal, TopologyRefusal,
+    HistoryRefusal, JoinRefusal, KeyRefusal, Outcome, ReplicaRefusal, TargetRefusal,
+    TopologyRefusal,
 };
 use super::record::{Bytes16, DigestRecord};
 

@@ -21,7 +21,9 @@
 use super::*;
 use crate::Result;
 use crate::state::apply::{Change, Transaction};
-use crate::state::generation::{CHECK_GENERATION, DRIVE_CLASS_GENERATION, MINIO_GENERATION};
+use crate::state::generation::{
+    CHECK_GENERATION, DRIVE_CLASS_GENERATION, HISTORY_GENERATION, MINIO_GENERATION,
+};
 use crate::state::kv::Reader;
 use crate::state::record::{BlobRecord, Bytes16};
 
@@ -295,6 +297,21 @@ commands! {
     /// Records the classes of a member's drives: [`Outcome::Done`].
     ChangeDriveClasses(ChangeDriveClasses) = 55, since DRIVE_CLASS_GENERATION, Cluster, Internal, checked, no_blob, described
         => transaction.change_drive_classes(&command, changes);
+    /// Changes the window or the limit of a bucket's history: [`Outcome::Done`].
+    ChangeHistory(ChangeHistory) = 56, since HISTORY_GENERATION, Bucket(command.bucket), Internal, known, no_blob, described
+        => transaction.change_history(&command, changes);
+    /// Seals the seconds of a bucket's history up to now: [`Outcome::Done`].
+    SealHistory(SealHistory) = 57, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => transaction.seal_history(&command);
+    /// Deletes history that has left its window: [`Outcome::Done`].
+    ExpireHistory(ExpireHistory) = 58, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, undescribed
+        => transaction.expire_history(&command, changes);
+    /// Erases history for an operator: [`Outcome::Done`].
+    PurgeHistory(PurgeHistory) = 59, since HISTORY_GENERATION, Cluster, Internal, known, no_blob, described
+        => transaction.purge_history(&command, changes);
+    /// Starts a rewind, or saves its progress: [`Outcome::Done`].
+    SaveRewind(Box<SaveRewind>) = 60, since HISTORY_GENERATION, Cluster, Internal, checked, no_blob, described
+        => transaction.save_rewind(*command);
 }
 
 // A PUT moves its command about thirty times, so box the large variants.

@@ -12,6 +12,8 @@
 //! | alias of a version | `n` bucket NUL key NUL alias (16) |
 //! | upload | `u` bucket NUL key NUL upload id (16) |
 //! | part | `u` bucket NUL key NUL upload id (16) number (2, big-endian) |
+//! | snapshot in a key's history | `h` bucket NUL key NUL second (8, big-endian) |
+//! | blob that a history retains | `x` bucket NUL key NUL id, arrival (8, big-endian), position (2, big-endian) |
 //! | placement index | `p` placement group, data id (16) |
 //! | census | `c` number (4, big-endian) |
 //! | access key or role | `k` name |
@@ -29,7 +31,7 @@ use std::ffi::CStr;
 use engine::placement::Partition;
 use engine::placement::group::Group;
 
-use super::record::{Bytes16, DeferredRecord, DeferredState};
+use super::record::{Bytes16, DeferredRecord, DeferredState, VersionIdentity};
 use crate::{Error, Result};
 
 /// The maximum length of an object key, in bytes of UTF-8.
@@ -63,6 +65,10 @@ pub const TAG_RECLAIM: u8 = b'g';
 pub const TAG_EVENT: u8 = b'l';
 /// Tag of the rows of versions that replication has set aside.
 pub const TAG_DEFERRED: u8 = b'r';
+/// Tag of the snapshots in a bucket's history.
+pub const TAG_SNAPSHOT: u8 = b'h';
+/// Tag of the rows that hold a blob of a bucket's history.
+pub const TAG_RETAINED_BLOB: u8 = b'x';
 
 /// The row of the state machine's applied state, which has its own encoding.
 pub const APPLIED: &[u8] = b"sapplied";
@@ -177,6 +183,38 @@ impl<'a> Name<'a> {
         row
     }
 
+    /// The prefix of the key's `h/` rows.
+    pub fn snapshots(self) -> Vec<u8> {
+        self.prefix(TAG_SNAPSHOT, 8)
+    }
+
+    /// The `h/` row of a second.
+    pub fn snapshot(self, second: u64) -> Vec<u8> {
+        let mut row = self.snapshots();
+        row.extend_from_slice(&second.to_be_bytes());
+        row
+    }
+
+    /// The prefix of the key's `x/` rows.
+    pub fn all_retained_blobs(self) -> Vec<u8> {
+        self.prefix(TAG_RETAINED_BLOB, 26)
+    }
+
+    /// The prefix of a version's `x/` rows.
+    pub fn retained_blobs(self, version: VersionIdentity) -> Vec<u8> {
+        let mut row = self.all_retained_blobs();
+        row.extend_from_slice(&version.id.to_bytes());
+        row.extend_from_slice(&version.arrived_ms.to_be_bytes());
+        row
+    }
+
+    /// The `x/` row of the blob at this position in a version, from 0.
+    pub fn retained_blob(self, version: VersionIdentity, position: u16) -> Vec<u8> {
+        let mut row = self.retained_blobs(version);
+        row.extend_from_slice(&position.to_be_bytes());
+        row
+    }
+
     fn prefix(self, tag: u8, spare: usize) -> Vec<u8> {
         let mut row = Vec::with_capacity(3 + self.bucket.len() + self.key.len() + spare);
         row.push(tag);
@@ -269,6 +307,14 @@ pub fn key_use(name: &str) -> Vec<u8> {
 /// The row of the lifecycle job's progress in a bucket.
 pub fn lifecycle(bucket: &str) -> Vec<u8> {
     [b"slifecycle", bucket.as_bytes()].concat()
+}
+
+/// The prefix of the rows of the buckets' rewinds.
+pub const REWINDS: &[u8] = b"srewind";
+
+/// The row of a bucket's latest rewind.
+pub fn rewind(bucket: &str) -> Vec<u8> {
+    [REWINDS, bucket.as_bytes()].concat()
 }
 
 /// The row of the counters that all change logs share.
@@ -431,6 +477,10 @@ pub enum RowKey<'a> {
     Event(&'a str, u64),
     /// `r/`: a version that a consumer has set aside, with its key and its id.
     Deferred(u64, DeferredState, &'a str, Bytes16),
+    /// `h/`: the state of a key at the start of a second.
+    Snapshot(Name<'a>, u64),
+    /// `x/`: the blob at a position in a version that has ended.
+    RetainedBlob(Name<'a>, VersionIdentity, u16),
 }
 
 /// Returns the bucket and key of the object that a row with a blob belongs to.
@@ -439,6 +489,7 @@ pub fn object_name(row: &[u8]) -> Option<Name<'_>> {
         RowKey::Newest(name)
         | RowKey::Version(name, _)
         | RowKey::VersionPart(name, ..)
+        | RowKey::RetainedBlob(name, ..)
         | RowKey::Part(name, ..) => Some(name),
         _ => None,
     }
@@ -483,7 +534,8 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
             let (bucket, tail) = component(rest)?;
             (tail.is_empty() && check_bucket(bucket).is_ok()).then_some(RowKey::Bucket(bucket))
         }
-        TAG_NULL | TAG_VERSION | TAG_VERSION_PART | TAG_UPLOAD => {
+        TAG_NULL | TAG_VERSION | TAG_VERSION_PART | TAG_UPLOAD | TAG_SNAPSHOT
+        | TAG_RETAINED_BLOB => {
             let (bucket, tail) = component(rest)?;
             let (key, tail) = component(tail)?;
             let name = Name::new(bucket, key).ok()?;
@@ -503,6 +555,18 @@ fn parse(row: &[u8]) -> Option<RowKey<'_>> {
                     name,
                     Bytes16::from_slice(tail)?.complement(),
                 )),
+                (TAG_SNAPSHOT, 8) => Some(RowKey::Snapshot(
+                    name,
+                    u64::from_be_bytes(tail.try_into().ok()?),
+                )),
+                (TAG_RETAINED_BLOB, 26) => {
+                    let version = VersionIdentity {
+                        id: Bytes16::from_slice(&tail[..16])?,
+                        arrived_ms: u64::from_be_bytes(tail[16..24].try_into().ok()?),
+                    };
+                    let position = u16::from_be_bytes([tail[24], tail[25]]);
+                    Some(RowKey::RetainedBlob(name, version, position))
+                }
                 (TAG_UPLOAD, 16) => Some(RowKey::Upload(name, Bytes16::from_slice(tail)?)),
                 (TAG_UPLOAD, 18) => {
                     let number = u16::from_be_bytes([tail[16], tail[17]]);

@@ -20,6 +20,7 @@ pub use super::catalog::bucket::record::{BucketRecord, Versioning};
 pub use super::catalog::bucket::sharing::{Cors, CorsRule, Ownership, PublicAccessBlock};
 pub use super::catalog::bucket::website::{Redirect, RoutingRule, Website};
 pub use super::catalog::encryption::{EncryptionRecord, WrappedKey};
+pub use super::catalog::history::record::{HistoryRecord, RetainedBlob, RewindRecord, RewindState};
 pub use super::catalog::lifecycle::{
     ClockRecord, ClockSpan, Lifecycle, LifecycleProgress, LifecycleRule, Position, TransitionAction,
 };
@@ -32,7 +33,8 @@ pub use super::catalog::object::tag::{Tag, Tags};
 pub use super::catalog::storage_class::StorageClass;
 pub use super::catalog::usage::{Quota, Usage, UsageRecord};
 pub use super::catalog::version::record::{
-    ListedFields, VersionKind, VersionPointer, VersionRecord, public_id, write_etag,
+    ListedFields, VersionIdentity, VersionKind, VersionPointer, VersionRecord, public_id,
+    write_etag,
 };
 pub use super::changes::consumer::{
     ConsumerProgress, ConsumerRecord, DeferredRecord, DeferredState, Owner, ReplicaLoss, Scan,

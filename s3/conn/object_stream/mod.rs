@@ -70,6 +70,7 @@ struct Origin {
     metadata: Metadata,
     bucket: String,
     key: String,
+    view_s: Option<u64>,
 }
 
 /// The version whose shards the previous attempt to open did not find, if any.
@@ -157,14 +158,22 @@ impl ObjectStream {
         }
     }
 
-    /// Lets the stream resolve its version again if a shard is moved during the rest of the read.
-    pub(crate) fn follow_moves(&mut self, metadata: &Metadata, bucket: &str, key: &str) {
+    /// Lets the stream resolve its version again if a shard is moved during the rest of the read. `view_s` is
+    /// the second of the bucket's view, if the version was found in one.
+    pub(crate) fn follow_moves(
+        &mut self,
+        metadata: &Metadata,
+        bucket: &str,
+        key: &str,
+        view_s: Option<u64>,
+    ) {
         // A small object is read at once, and stays pinned if its buffer is released.
         if self.version.size > SMALL_BLOB_BYTES as u64 || self.version.blobs.len() > 1 {
             self.source = Some(Box::new(Origin {
                 metadata: metadata.clone(),
                 bucket: bucket.to_owned(),
                 key: key.to_owned(),
+                view_s,
             }));
         }
     }
@@ -176,6 +185,7 @@ impl ObjectStream {
             metadata,
             bucket,
             key,
+            view_s,
         }) = self.source.as_deref()
         else {
             return Ok(false);
@@ -184,9 +194,12 @@ impl ObjectStream {
         let selector = if self.version.null_version {
             Selector::Null(true)
         } else {
-            Selector::Id(id)
+            Selector::Id(self.version.known_id())
         };
-        let current_record = metadata.resolve(bucket, key, selector).await?;
+        let current_record = match *view_s {
+            Some(second) => metadata.resolve_in_view(bucket, key, second).await?,
+            None => metadata.resolve(bucket, key, selector).await?,
+        };
         let Some(version) = current_record.filter(|current_record| {
             current_record.version_id == id && current_record.blobs != self.version.blobs
         }) else {

@@ -262,7 +262,7 @@ async fn read_while_relocated(
         range.start as u64..range.end as u64,
     )
     .await;
-    stream.follow_moves(&service.metadata, "bucket", "long");
+    stream.follow_moves(&service.metadata, "bucket", "long", None);
     let mut found = Vec::new();
     for (round, step) in steps.iter().chain(&[usize::MAX]).enumerate() {
         stream.release().await;
@@ -322,7 +322,7 @@ fn a_download_does_not_continue_in_the_object_that_has_replaced_its_own() {
     on_a_node(async |service, _| {
         let version = commit(&service, &*object(&service, WINDOW + 1).await).await;
         let mut stream = open(&service, &version, 0..version.size).await;
-        stream.follow_moves(&service.metadata, "bucket", "long");
+        stream.follow_moves(&service.metadata, "bucket", "long", None);
         commit(&service, &*object(&service, WINDOW + 1).await).await;
         reclaim(&service, &version.blobs).await;
         assert_eq!(

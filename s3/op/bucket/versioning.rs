@@ -13,7 +13,10 @@ use crate::xml::write::Xml;
 
 /// Handles GetBucketVersioning.
 pub(crate) async fn get(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
-    let state = ex.bucket_record().await?.versioning();
+    let state = match ex.access.view {
+        Some(_) => Versioning::Unversioned,
+        None => ex.bucket_record().await?.versioning(),
+    };
     Ok(Reply::xml(|out| write(state, out)))
 }
 

@@ -16,15 +16,14 @@ pub(crate) async fn v1(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     let request = ListRequest::parse(&query, "max-keys")?;
     let marker = query.get("marker")?.unwrap_or_default();
     let bucket = ex.existing_bucket().await?;
-    let metadata = &ex.service.metadata;
     let _permit = ex.admit_scan().await?;
-    let page = metadata
-        .list_objects(request.query(bucket, &marker))
+    let page = ex
+        .list_objects(request.query(bucket, &marker), false)
         .await?;
     request.check_next_marker(page.next.as_deref())?;
     let echo = list::ListEcho {
         has_restore_status: asks_for_restore_status(ex.head),
-        ..request.echo(bucket)
+        ..request.echo(ex.requested_bucket()?)
     };
     let mut body = Vec::new();
     list::objects_v1(echo, &marker, &page, OWNER, &mut body).await;
@@ -44,16 +43,12 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
         None => start_after.clone().unwrap_or_default(),
     };
     let bucket = ex.existing_bucket().await?;
-    let metadata = &ex.service.metadata;
     let _permit = ex.admit_scan().await?;
     let list_query = request.query(bucket, &marker);
-    let page = if has_metadata {
-        let mut page = metadata.list_objects_with_records(list_query).await?;
+    let mut page = ex.list_objects(list_query, has_metadata).await?;
+    if has_metadata {
         Box::pin(prepare_objects(ex, &mut page)).await;
-        page
-    } else {
-        metadata.list_objects(list_query).await?
-    };
+    }
     let next_token = page.next.as_deref().map(write_token);
     let continuation = list::Continuation {
         start_after: start_after.as_deref(),
@@ -62,7 +57,7 @@ pub(crate) async fn v2(ex: &mut Exchange<'_, '_>) -> S3Result<Reply> {
     };
     let echo = list::ListEcho {
         has_restore_status: asks_for_restore_status(ex.head),
-        ..request.echo(bucket)
+        ..request.echo(ex.requested_bucket()?)
     };
     let mut body = Vec::new();
     list::objects_v2(echo, continuation, &page.entries, owner, &mut body).await;

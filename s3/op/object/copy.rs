@@ -474,10 +474,16 @@ impl Source {
                 range,
             );
             if let Some(mut stream) = opened.await? {
+                let view = ex
+                    .access
+                    .source
+                    .as_ref()
+                    .and_then(|source| source.view.as_ref());
                 stream.follow_moves(
                     &ex.service.metadata,
-                    name.bucket.as_str(),
+                    view.map_or(&name.bucket, |view| &view.bucket).as_str(),
                     name.key.as_str(),
+                    view.map(|view| view.second),
                 );
                 // The record of a multipart object, or of one with a client's key, holds another hash.
                 let has_md5 = size == version.size && version.part_count == 0 && key.is_none();

@@ -82,7 +82,7 @@ pub(crate) async fn page(ex: &Exchange<'_, '_>) -> S3Result<Page> {
 
 /// Whether the request has yet to pass a read barrier that asks other nodes.
 fn needs_round_trip(ex: &Exchange<'_, '_>) -> bool {
-    !ex.access.is_fresh.get() && !ex.service.metadata.is_alone()
+    !ex.access.is_fresh.get() && !ex.service.metadata.is_alone() && ex.access.view.is_none()
 }
 
 /// Passes the read barrier, and meanwhile reads the version that this node knows, if few bytes are asked for. They are used
@@ -175,7 +175,8 @@ async fn open_body(
     let Some(mut stream) = opened.await? else {
         return Ok(None);
     };
-    stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?);
+    let view_s = ex.access.view.as_ref().map(|view| view.second);
+    stream.follow_moves(&ex.service.metadata, ex.bucket()?, ex.key()?, view_s);
     Ok(Some(ReplyBody::Object(selection.length, stream)))
 }
 

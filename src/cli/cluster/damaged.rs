@@ -65,7 +65,8 @@ pub fn run(Flags { remote, limit }: Flags, out: Out<'_>) -> Result<()> {
 fn line(object: &DamagedObject) -> String {
     let id = match (&object.version, &object.upload_id) {
         (Some(version), _) => format!("version {version}"),
-        (None, upload) => format!("upload {}", upload.as_deref().unwrap_or_default()),
+        (None, Some(upload)) => format!("upload {upload}"),
+        (None, None) => "in the history only: `hamster history --purge` erases it".to_owned(),
     };
     format!(
         "{:<11}  {}  {}  {id}",

@@ -24,6 +24,10 @@ pub use super::differences::Differences;
 pub use super::drive_class::{DETECTED_CLASS, DriveClassReport, DriveClassRequest};
 pub use super::drives::{AddDriveRequest, AddedDrive};
 pub use super::failure::{FailureReport, FailureRequest};
+pub use super::history::{
+    AffectedKey, HistoryReport, HistoryRequest, PurgeReport, PurgeRequest, RewindPreview,
+    RewindReport, RewindRequest,
+};
 pub use super::keys::reconcile::DeclaredKey;
 pub use super::keys::{
     CheckReport, CheckRequest, KeyName, KeyPage, KeyReport, KeyRequest, Pair, Permissions,
@@ -50,8 +54,9 @@ pub use super::token::{TokenReport, TokenRequest};
 pub use super::topology::{ChangeReport, ChangeRequest, Target};
 pub use super::trace::{TracePage, TraceRequest};
 use super::{
-    Admin, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure, keys,
-    locate, minio, progress, quota, recovery, settings, status, targets, token, topology, trace,
+    Admin, backup, buckets, ca, can_stop, damaged, drive_class, drives, encryption, failure,
+    history, keys, locate, minio, progress, quota, recovery, settings, status, targets, token,
+    topology, trace,
 };
 pub use crate::changes::targets::{
     KafkaSettings, S3Settings, Sasl, TargetList, TargetName, TargetReport, TargetRequest,
@@ -367,6 +372,20 @@ operations! {
         minio::attach, Operate;
     /// Sets the class of a drive of the node that is asked.
     SetDriveClass = 117: DriveClassRequest => DriveClassReport, TIMEOUT, drive_class::set, Operate;
+    /// Changes the given settings of a bucket's history, and reports it.
+    ChangeHistory = 119: HistoryRequest => HistoryReport, TIMEOUT, history::change,
+        Observe,
+        Operate if HistoryRequest::is_change => "it changes a setting",
+        Local if HistoryRequest::is_confirmed => "it confirms a shorter window";
+    /// Erases the next records of a key's history.
+    PurgeHistory = 121: PurgeRequest => PurgeReport, TIMEOUT, history::purge, Local;
+    /// Lists one page of the keys that a rewind would change. Changes no object.
+    PreviewRewind = 123: RewindRequest => RewindPreview, TIMEOUT, history::preview, Operate;
+    /// Starts to restore a bucket or a prefix to an earlier second.
+    // The history keeps what a rewind replaces.
+    StartRewind = 125: RewindRequest => HistoryReport, TIMEOUT, history::start, Operate;
+    /// Stops the running rewind of a bucket.
+    CancelRewind = 127: BucketRequest => HistoryReport, TIMEOUT, history::cancel, Operate;
 }
 
 async fn metrics(admin: &Admin, _: Empty) -> RpcResult<Metrics> {
@@ -387,6 +406,12 @@ fn is_poll(admin: &Admin, kind: u16, body: &[u8]) -> bool {
         | GetRemovalProgress::KIND => true,
         Optimize::KIND | Scrub::KIND | RotateCa::KIND => {
             JobRequest::decode(body).is_ok_and(|request| request.action() == JobAction::Show)
+        }
+        ChangeHistory::KIND => {
+            HistoryRequest::decode(body).is_ok_and(|request| !request.is_change())
+        }
+        PreviewRewind::KIND => {
+            RewindRequest::decode(body).is_ok_and(|request| !request.after.is_empty())
         }
         ReadBackup::KIND => BackupRequest::decode(body).is_ok_and(|request| request.id != 0),
         ReadChanges::KIND => {
@@ -412,6 +437,7 @@ async fn timed_out<O: Operation>(admin: &Admin, level: Level) -> RpcError {
         AddTarget::KIND | UpdateTarget::KIND | RemoveTarget::KIND => "target list",
         CreateBucket::KIND | DeleteBucket::KIND => "bucket list",
         ChangeBucket::KIND | ReconcileKey::KIND | ReconcileTarget::KIND => "apply --dry-run",
+        ChangeHistory::KIND..=CancelRewind::KIND => "history BUCKET",
         _ => "status",
     };
     ErrorCode::Unavailable.with(format!(

@@ -49,10 +49,11 @@ pub struct DamagedObject {
     pub bucket: String,
     #[prost(string, tag = "2")]
     pub key: String,
-    /// The version id that clients see, which may be `null`; absent for an upload.
+    /// The version id that clients see, which may be `null`; absent for an upload, and for an object that only the bucket's
+    /// history keeps.
     #[prost(string, optional, tag = "3")]
     pub version: Option<String>,
-    /// The upload id; absent for a version.
+    /// The upload id, if the blob is a part of an upload in progress.
     #[prost(string, optional, tag = "4")]
     pub upload_id: Option<String>,
     /// The state of the object's worst blob.
@@ -229,6 +230,7 @@ async fn describe(metadata: Metadata, owner: Vec<u8>, damage: Damage) -> RpcResu
             let public_id = version.map_or_else(|| id.to_hex(), |version| version.public_id());
             (name, Some(public_id), None)
         }
+        RowKey::RetainedBlob(name, ..) => (name, None, None),
         _ => {
             return Err(ErrorCode::Internal.with(
                 "cannot list damaged objects: a placement index entry does not refer to an object",

@@ -117,7 +117,9 @@ fn set_state(drives: &mut [DriveRecord], number: u32, state: DriveState) {
 /// Adds the record of a drive on a disk of its own, and drains the drive with the number
 /// `leaving`.
 fn add_record(drives: &mut Vec<DriveRecord>, leaving: Option<u16>, class: Option<DriveClass>) {
-    let replaced = drives.iter().find(|drive| drive.number != 0 && Some(drive.number) == leaving.map(u32::from));
+    let replaced = drives
+        .iter()
+        .find(|drive| drive.number != 0 && Some(drive.number) == leaving.map(u32::from));
     let chosen_class = replaced.map_or(0, |replaced| replaced.chosen_class);
     if let Some(old) = leaving {
         set_state(drives, old.into(), DriveState::Draining);
@@ -179,9 +181,8 @@ async fn confirmation_question(
                  disk failure would destroy both. "
             )
         }
-        None => {
-            overhead_warning(admin, |drives| add_record(drives, leaving_drive, class)).unwrap_or_default()
-        }
+        None => overhead_warning(admin, |drives| add_record(drives, leaving_drive, class))
+            .unwrap_or_default(),
     };
     if leaves_data_dir {
         facts += "All shards in the data directory will move to the new drive, unless that \

@@ -17,6 +17,7 @@ mod drives;
 mod encryption;
 mod failure;
 mod forecast;
+mod history;
 mod join;
 mod keys;
 mod level;

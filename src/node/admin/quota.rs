@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::state::command::{ChangeUsage, CommandKind, Outcome};
 use raft::state::key;
-use raft::state::record::{Quota, UsageRecord};
+use raft::state::record::{BucketRecord, Quota, UsageRecord};
 use s3::name::BucketName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,15 @@ pub struct UsageReport {
     /// No bucket has this name now. The next bucket with this name gets the quota.
     #[prost(bool, tag = "7")]
     pub is_absent: bool,
+    /// The length of the bucket's window, seconds; absent if it keeps no history.
+    #[prost(uint64, optional, tag = "8")]
+    pub history_window_s: Option<u64>,
+    /// The size of its history, which does not count towards the quota, bytes.
+    #[prost(uint64, optional, tag = "9")]
+    pub history_bytes: Option<u64>,
+    /// The limit of that size, bytes.
+    #[prost(uint64, optional, tag = "10")]
+    pub history_limit_bytes: Option<u64>,
 }
 
 /// The request of [`super::api::ListUsage`]. Field numbers are frozen.
@@ -88,11 +97,16 @@ pub struct UsagePage {
     pub buckets: Vec<UsageReport>,
 }
 
+fn window_of(bucket: &BucketRecord) -> Option<u64> {
+    bucket.keeps_history().then_some(bucket.history_window_s)
+}
+
 fn report(bucket: String, record: UsageRecord) -> UsageReport {
     let UsageRecord {
         usage,
         is_counted,
         quota,
+        history,
     } = record;
     UsageReport {
         bucket,
@@ -102,6 +116,11 @@ fn report(bucket: String, record: UsageRecord) -> UsageReport {
         quota_bytes: Some(quota.bytes).filter(|limit| *limit > 0),
         quota_objects: Some(quota.objects).filter(|limit| *limit > 0),
         is_absent: false,
+        history_window_s: None,
+        history_bytes: history.map(|history| history.bytes),
+        history_limit_bytes: history
+            .map(|history| history.limit_bytes)
+            .filter(|limit| *limit > 0),
     }
 }
 
@@ -112,7 +131,8 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
         objects,
     } = request;
     admin.wait_for_start().await?;
-    let exists = admin.metadata.bucket(&bucket).await?.is_some();
+    let record = admin.metadata.bucket(&bucket).await?;
+    let exists = record.is_some();
     let is_change = bytes.is_some() || objects.is_some();
     if is_change {
         if !exists && BucketName::parse(&bucket).is_err() {
@@ -147,6 +167,7 @@ pub(super) async fn change(admin: &Admin, request: QuotaRequest) -> RpcResult<Us
     }
     Ok(UsageReport {
         is_absent: !exists,
+        history_window_s: record.as_deref().and_then(window_of),
         ..report(bucket, usage)
     })
 }
@@ -167,13 +188,17 @@ pub(super) async fn list(
         .metadata
         .uncounted_quotas(&after, last, ABSENT_PER_PAGE)
         .await?;
-    let buckets = buckets
-        .into_iter()
-        .map(|bucket| (bucket.record.name, bucket.usage))
-        .collect();
-    Ok(UsagePage {
-        buckets: merge(buckets, quotas, ABSENT_PER_PAGE),
-    })
+    let mut windows = BTreeMap::new();
+    let mut usages = Vec::new();
+    for bucket in buckets {
+        windows.insert(bucket.record.name.clone(), window_of(&bucket.record));
+        usages.push((bucket.record.name, bucket.usage));
+    }
+    let mut buckets = merge(usages, quotas, ABSENT_PER_PAGE);
+    for report in &mut buckets {
+        report.history_window_s = windows.remove(&report.bucket).flatten();
+    }
+    Ok(UsagePage { buckets })
 }
 
 /// Merges a page of buckets with the first `quotas` of the same range of names, of which at most

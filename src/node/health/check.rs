@@ -93,6 +93,10 @@ pub enum CheckKind {
     DriveAlmostFull,
     /// Blobs stay on the other class of drives, because drives are full or down.
     ClassSpilled,
+    /// A bucket's history has reached its limit.
+    HistoryFull,
+    /// A bucket's history is dated far ahead of the clock.
+    HistoryMisdated,
     /// A background job failed recently.
     JobFailing,
     /// The operator has not confirmed a recovery.
@@ -195,6 +199,8 @@ impl CheckKind {
             | Self::DriveFull
             | Self::DriveAlmostFull
             | Self::ClassSpilled
+            | Self::HistoryFull
+            | Self::HistoryMisdated
             | Self::JobFailing
             | Self::RecoveryUnconfirmed
             | Self::TargetFailing

@@ -8,6 +8,7 @@
 pub(crate) mod access_keys;
 mod disk_order;
 pub(crate) mod drives;
+pub(crate) mod history;
 pub(crate) mod identity;
 pub(crate) mod inventory;
 pub(crate) mod key_rotation;

@@ -1,4 +1,4 @@
-//! Publishes the usage of the fullest buckets for the metrics, and counts the contents of the buckets that version 0.2 has created.
+//! Publishes the usage of the fullest buckets and the state of all histories, and counts the contents of the buckets that version 0.2 has created.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use raft::state::command::{ChangeUsage, CommandKind};
 use raft::state::record::UsageRecord;
 
 use super::{Context, Job, JobError, Next};
-use crate::telemetry::metrics::JobProgress;
+use crate::telemetry::metrics::{HistoryStats, JobProgress};
 
 /// The number of buckets that have metrics.
 const SHOWN_BUCKETS: usize = 100;
@@ -42,7 +42,12 @@ fn rank(record: &UsageRecord) -> Reverse<(u128, u64)> {
     let by_bytes = percent_if_half_full(record.usage.bytes(), record.quota.bytes);
     let by_objects = percent_if_half_full(record.usage.objects, record.quota.objects);
     let fullest = by_bytes.max(by_objects);
-    Reverse((fullest.unwrap_or(0), record.usage.bytes()))
+    let history = record.history.unwrap_or_default();
+    let fullest = fullest.max(percent_if_half_full(history.bytes, history.limit_bytes));
+    Reverse((
+        fullest.unwrap_or(0),
+        record.usage.bytes().saturating_add(history.bytes),
+    ))
 }
 
 /// Returns the used percentage of a quota; `None` if it is below 50, or there is no quota.
@@ -64,12 +69,20 @@ impl Job for BucketUsage {
         }
         let mut shown = Vec::new();
         let mut uncounted = Vec::new();
+        let mut histories = Vec::new();
         let mut after = String::new();
         loop {
             let page = metadata.bucket_states(&after).await?;
             let Some(last) = page.last() else { break };
             after.clone_from(&last.record.name);
             for bucket in page {
+                if let Some(record) = bucket.usage.history {
+                    histories.push(HistoryStats {
+                        bucket: bucket.record.name.clone(),
+                        window_s: bucket.record.history_window_s,
+                        record,
+                    });
+                }
                 if bucket.usage.is_counted {
                     shown.push((bucket.record.name, bucket.usage))
                 } else {
@@ -80,6 +93,7 @@ impl Job for BucketUsage {
             shown.truncate(SHOWN_BUCKETS);
         }
         registry.publish_buckets(shown);
+        registry.publish_histories(histories);
         self.due = now() + INTERVAL.max(began.elapsed() * PAUSE_FACTOR);
         for bucket in uncounted {
             if !self.group.is_leader() {

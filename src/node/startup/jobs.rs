@@ -17,6 +17,8 @@ use crate::cluster::dialler::Dialler;
 use crate::cluster::tls::ClusterKeys;
 use crate::jobs::access_keys::{FetchIssuerKeys, IssuerKeys, KeySecrets, KeyUse, Roots};
 use crate::jobs::drives::DriveKeeper;
+use crate::jobs::history::expiry::HistoryExpiry;
+use crate::jobs::history::rewind::Rewind;
 use crate::jobs::identity::IdentityUpdater;
 use crate::jobs::inventory::Inventory;
 use crate::jobs::key_rotation::KeyRotation;
@@ -98,10 +100,22 @@ pub(crate) fn start_on_raft_core(context: &Context, core: RaftCore) {
     // On the leader: rewraps data keys.
     start(
         registry,
-        KeyRotation::new(context.clone(), group.clone(), core.master_keys),
+        KeyRotation::new(context.clone(), group.clone(), core.master_keys.clone()),
     );
     // On the leader: expires versions and aborts uploads.
-    start(registry, Lifecycle::new(metadata.clone(), group.clone()));
+    let lifecycle = Lifecycle::new(metadata.clone(), group.clone());
+    let trusted_ms = lifecycle.trusted_ms();
+    start(registry, lifecycle);
+    // On the leader: deletes the history that has left its window.
+    start(
+        registry,
+        HistoryExpiry::new(context.clone(), group.clone(), trusted_ms),
+    );
+    // On the leader: carries out rewinds.
+    start(
+        registry,
+        Rewind::new(context.clone(), group.clone(), core.master_keys),
+    );
     // Publishes the usage of buckets. The leader counts the buckets of version 0.2.
     start(registry, BucketUsage::new(context.clone(), group.clone()));
     // Encrypts the secrets of access keys for a new root credential.

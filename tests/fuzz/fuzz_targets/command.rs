@@ -18,7 +18,8 @@ use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
     BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, PartRecord,
-    ReclaimRecord, Record, Totals, UploadRecord, VersionPointer, VersionRecord, Versioning,
+    ReclaimRecord, Record, RetainedBlob, Totals, UploadRecord, VersionPointer, VersionRecord,
+    Versioning,
 };
 
 /// A store with a bucket of each kind.
@@ -140,6 +141,11 @@ fn squeeze(command: &mut Command) {
             squeeze_id(&mut c.id);
         }
         Some(CommandKind::ChangeDriveClasses(c)) => c.node %= 4,
+        Some(CommandKind::ChangeHistory(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::SealHistory(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::ExpireHistory(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::PurgeHistory(c)) => squeeze_name(&mut c.bucket),
+        Some(CommandKind::SaveRewind(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::ChangeTarget(c)) => squeeze_target(c),
         Some(CommandKind::WatchBucket(c)) => squeeze_name(&mut c.bucket),
         Some(CommandKind::TrimLog(c)) => squeeze_name(&mut c.bucket),
@@ -303,6 +309,9 @@ fn records(rows: &Rows) -> (Vec<index::ReferencedBlob>, Totals) {
             }
             RowKey::VersionPart(..) => vec![BlobRecord::from_row(value).expect("a blob")],
             RowKey::Part(..) => vec![PartRecord::from_row(value).expect("a part").blob],
+            RowKey::RetainedBlob(..) => {
+                vec![RetainedBlob::from_row(value).expect("a retained blob").blob]
+            }
             other => {
                 totals.buckets += u64::from(matches!(other, RowKey::Bucket(_)));
                 Vec::new()
@@ -408,6 +417,12 @@ fn check(rows: &Rows) {
             }
             RowKey::Event(..) => {
                 EventRecord::from_row(value).expect("an event");
+            }
+            RowKey::Snapshot(..) => {
+                VersionRecord::from_row(value).expect("a snapshot");
+            }
+            RowKey::RetainedBlob(..) => {
+                RetainedBlob::from_row(value).expect("a retained blob");
             }
             RowKey::Deferred(..) => {
                 DeferredRecord::from_row(value).expect("a deferred version");

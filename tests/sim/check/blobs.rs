@@ -9,7 +9,7 @@ use engine::placement::{DriveId, Profile};
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
 use raft::state::record::{
-    BlobRecord, PartRecord, ReclaimRecord, Record, ReleasedBlob, VersionRecord,
+    BlobRecord, PartRecord, ReclaimRecord, Record, ReleasedBlob, RetainedBlob, VersionRecord,
 };
 
 use super::each_row;
@@ -60,7 +60,7 @@ fn shard_bytes(blob: &BlobRecord, index: usize) -> u64 {
     .shard_payload(index as u8)
 }
 
-/// Calls `with` for each blob that a version or a part refers to.
+/// Calls `with` for each blob that a version, a part or a history refers to.
 pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(), String> {
     each_row(kv, |key, value| {
         match decode(key)? {
@@ -70,6 +70,7 @@ pub fn each_blob(kv: &MemoryKv, mut with: impl FnMut(&BlobRecord)) -> Result<(),
                 }
             }
             RowKey::VersionPart(..) => with(&BlobRecord::from_row(value)?),
+            RowKey::RetainedBlob(..) => with(&RetainedBlob::from_row(value)?.blob),
             RowKey::Part(..) => with(&PartRecord::from_row(value)?.blob),
             _ => {}
         }

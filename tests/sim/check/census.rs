@@ -7,7 +7,7 @@ use engine::limits::SMALL_BLOB_BYTES;
 use raft::state::key::{RowKey, decode};
 use raft::state::kv::MemoryKv;
 use raft::state::record::{
-    BlobRecord, CensusRecord, IndexRecord, PartRecord, Record, Totals, VersionRecord,
+    BlobRecord, CensusRecord, IndexRecord, PartRecord, Record, RetainedBlob, Totals, VersionRecord,
 };
 
 use super::each_row;
@@ -109,6 +109,9 @@ pub fn check(kv: &MemoryKv) -> Result<Summary, String> {
                 scanned.add_blob(row.to_vec(), &BlobRecord::from_row(value)?)
             }
             RowKey::Part(..) => scanned.add_blob(row.to_vec(), &PartRecord::from_row(value)?.blob),
+            RowKey::RetainedBlob(..) => {
+                scanned.add_blob(row.to_vec(), &RetainedBlob::from_row(value)?.blob)
+            }
             RowKey::Index => {
                 let record = IndexRecord::from_row(value)?;
                 stored.index.insert(row[1..].to_vec(), record);

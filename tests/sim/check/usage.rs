@@ -47,6 +47,7 @@ pub fn check(kv: &MemoryKv) -> Result<(), String> {
             usage,
             is_counted,
             quota,
+            ..
         } = record;
         // A quota outlives its bucket.
         if !scanned.contains_key(&bucket) && usage == Usage::default() && quota != Quota::default()

@@ -6,7 +6,7 @@ use super::*;
 use crate::state::kv::{Slice, Visit};
 
 /// Counts the rows and tombstones that are read.
-struct Counting<R>(R, Cell<usize>);
+pub(super) struct Counting<R>(pub R, pub Cell<usize>);
 
 impl<R: Reader> Reader for Counting<R> {
     fn get(&self, key: &[u8]) -> Result<Option<Slice>> {

@@ -21,6 +21,7 @@ mod scan;
 mod storage_class;
 mod tenancy;
 mod topology;
+mod views;
 
 use std::ops::ControlFlow;
 
@@ -36,8 +37,8 @@ use crate::state::key::{Name, RowKey};
 use crate::state::kv::{Kv, MemoryKv};
 use crate::state::record::tests::blob;
 use crate::state::record::{
-    DriveRecord, MemberRecord, ObjectHeaders, PartRecord, ReclaimRecord, UploadRecord, VersionKind,
-    VersionPointer, Versioning,
+    DriveRecord, MemberRecord, ObjectHeaders, PartRecord, ReclaimRecord, RetainedBlob,
+    UploadRecord, VersionKind, VersionPointer, Versioning,
 };
 
 fn id(number: u64) -> Bytes16 {

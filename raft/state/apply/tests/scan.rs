@@ -31,6 +31,7 @@ fn scan(reader: &impl Reader) -> (Vec<ReferencedBlob>, Totals) {
             }
             RowKey::VersionPart(..) => vec![BlobRecord::from_row(&value).unwrap()],
             RowKey::Part(..) => vec![PartRecord::from_row(&value).unwrap().blob],
+            RowKey::RetainedBlob(..) => vec![RetainedBlob::from_row(&value).unwrap().blob],
             other => {
                 totals.buckets += u64::from(matches!(other, RowKey::Bucket(_)));
                 Vec::new()

@@ -5,8 +5,11 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use crate::state::apply::{Change, Transaction};
-use crate::state::command::{ChangeBucket, CreateBucket, DeleteBucket, Outcome, Setting};
-use crate::state::generation::is_legacy;
+use crate::state::catalog::history::view::split_name;
+use crate::state::command::{
+    ChangeBucket, CreateBucket, DeleteBucket, HistoryRefusal, Outcome, Setting,
+};
+use crate::state::generation::{HISTORY_GENERATION, is_legacy};
 use crate::state::key::{self, Name, RowKey};
 use crate::state::kv::Reader;
 use crate::state::read;
@@ -29,6 +32,9 @@ impl<R: Reader> Transaction<'_, R> {
             return Ok(Outcome::BucketAlreadyExists {
                 same_owner: existing.owner == command.owner,
             });
+        }
+        if self.has_generation(HISTORY_GENERATION) && split_name(&command.name).is_some() {
+            return Ok(Outcome::HistoryRefused(HistoryRefusal::NameOfView));
         }
         let CreateBucket {
             name,
@@ -231,6 +237,9 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(bucket) = self.bucket(name)? else {
             return Ok(Outcome::NoSuchBucket);
         };
+        if self.history(name).is_some() {
+            return Ok(Outcome::HistoryRefused(HistoryRefusal::HasHistory));
+        }
         let uploads: BTreeSet<Vec<u8>> = match command.fence {
             Some(_) if command.fence != bucket.delete_fence => return Ok(Outcome::FenceCleared),
             Some(_) => {

@@ -79,9 +79,17 @@ pub struct BucketRecord {
     /// Whether its change log has a [`Watch`](crate::state::record::Watch).
     #[prost(bool, tag = "19")]
     pub is_watched: bool,
+    /// How long the bucket's history is kept, seconds; 0 if it keeps none. Since generation 9.
+    #[prost(uint64, tag = "20")]
+    pub history_window_s: u64,
 }
 
 impl BucketRecord {
+    /// Whether the bucket has a window of history.
+    pub fn keeps_history(&self) -> bool {
+        self.history_window_s > 0
+    }
+
     /// Whether ACLs apply to the bucket and its objects.
     pub fn has_acls(&self) -> bool {
         self.ownership() != Ownership::BucketOwnerEnforced

@@ -118,6 +118,9 @@ impl<R: Reader> Transaction<'_, R> {
         if self.is_protected(&version, governance) {
             return Ok(Outcome::ObjectLocked);
         }
+        if let Some(refusal) = self.refuse_full_history(&record) {
+            return Ok(refusal);
+        }
         self.remove_version(name, &record, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
@@ -140,6 +143,9 @@ impl<R: Reader> Transaction<'_, R> {
         let Some(version) = version else {
             return Ok(nothing_deleted());
         };
+        if let Some(refusal) = self.refuse_full_history(bucket) {
+            return Ok(refusal);
+        }
         self.remove_unversioned(name, bucket, &version, EventKind::Delete, changes)?;
         Ok(deleted(&version, true))
     }
@@ -213,6 +219,11 @@ impl<R: Reader> Transaction<'_, R> {
             *changed_ms = as_of_ms.unwrap_or(self.now_ms.max(changed_ms.saturating_add(1)));
         }
         let kind = event_kind(&change);
+        if kind.changes_views()
+            && let Some(refusal) = self.refuse_full_history(&bucket)
+        {
+            return Ok(refusal);
+        }
         let mut new_storage_class = None;
         match change {
             VersionChange::Grants(1..) if !bucket.has_acls() => return Ok(Outcome::AclsDisabled),

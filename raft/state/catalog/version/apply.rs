@@ -81,8 +81,23 @@ impl<R: Reader> Transaction<'_, R> {
         })
     }
 
-    /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold.
+    /// Reads the state of a key for a client's new version. Also returns the refusal if the precondition does not hold, or the
+    /// bucket's history has no room for what the version replaces.
     pub(crate) fn state_for_write(
+        &self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        precondition: Option<&Precondition>,
+    ) -> Result<(KeyState, Option<Outcome>)> {
+        let (state, mut refused) = self.check_precondition(name, bucket, precondition)?;
+        if refused.is_none() && (state.target().is_some() || state.older_null.is_some()) {
+            refused = self.refuse_full_history(bucket);
+        }
+        Ok((state, refused))
+    }
+
+    #[inline]
+    fn check_precondition(
         &self,
         name: Name<'_>,
         bucket: &BucketRecord,
@@ -168,6 +183,7 @@ impl<R: Reader> Transaction<'_, R> {
         }
         self.clear_delete_fence(bucket, changes)?;
         version.sequence = 0;
+        version.snapshot_s = 0;
         version.arrived_ms = None;
         if let Some(replica) = state.replica.take() {
             version.version_id = replica.id;
@@ -185,18 +201,20 @@ impl<R: Reader> Transaction<'_, R> {
         }
         version.older = (versioning != Versioning::Unversioned).then(Bytes16::default);
         version.newer = None;
+        let snapshot_s = self.take_snapshot(name, bucket, state.newest.as_deref())?;
         if let Some(newest) = state.newest.as_deref() {
             if versioning != Versioning::Unversioned {
                 version.version_id = version.version_id.or_after(newest.version_id);
             }
             if newest.null_version && version.null_version {
-                self.release_blobs(name, newest, changes)?;
+                self.release_blobs(name, newest, snapshot_s, changes)?;
                 version.older = newest.older;
                 self.link_older(name, newest, version.version_id)?;
             } else {
                 version.older = Some(newest.version_id);
                 let superseded_version = VersionRecord {
                     newer: Some(version.version_id),
+                    snapshot_s,
                     ..newest.clone()
                 };
                 self.rows
@@ -244,7 +262,11 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<Outcome> {
         let newest = read::newest_row(&self.rows, name)?;
-        let is_newest = newest.is_some_and(|newest| newest.version_id == version.version_id);
+        let newest = newest.filter(|newest| newest.version_id == version.version_id);
+        let is_newest = newest.is_some();
+        if is_newest && kind.changes_views() {
+            version.snapshot_s = self.take_snapshot(name, bucket, newest.as_ref())?;
+        }
         let (row, standing) = if is_newest {
             (name.newest(), Standing::Current)
         } else {
@@ -323,7 +345,8 @@ impl<R: Reader> Transaction<'_, R> {
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.log_event(bucket, name, kind, version, Standing::Current)?;
-        self.release_blobs(name, version, changes)?;
+        let snapshot_s = self.take_snapshot(name, bucket, Some(version))?;
+        self.release_blobs(name, version, snapshot_s, changes)?;
         self.rows.delete(name.newest());
         announce(name, None, changes);
         Ok(())
@@ -343,7 +366,8 @@ impl<R: Reader> Transaction<'_, R> {
             .as_ref()
             .is_some_and(|newest| newest.version_id == version.version_id)
         {
-            self.release_blobs(name, version, changes)?;
+            let snapshot_s = self.take_snapshot(name, bucket, Some(version))?;
+            self.release_blobs(name, version, snapshot_s, changes)?;
             newest = self.promote_older(name, version)?;
             let standing = newest
                 .as_ref()
@@ -389,7 +413,7 @@ impl<R: Reader> Transaction<'_, R> {
         version: &VersionRecord,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
-        self.release_blobs(name, version, changes)?;
+        self.release_blobs(name, version, version.snapshot_s, changes)?;
         self.rows.delete(name.version(version.version_id));
         if version.null_version {
             self.rows.delete(name.null());
@@ -454,11 +478,13 @@ impl<R: Reader> Transaction<'_, R> {
         Ok(())
     }
 
-    /// Releases a version's blobs and its alias. `version` must be the record as stored in its row.
+    /// Releases a version's alias, and its blobs unless the history needs them for a snapshot of the second `snapshot_s`.
+    /// `version` must be the record as stored in its row.
     fn release_blobs(
         &mut self,
         name: Name<'_>,
         version: &VersionRecord,
+        snapshot_s: u64,
         changes: &mut Vec<Change>,
     ) -> Result<()> {
         self.count_object(name, version, u64::wrapping_sub);
@@ -476,10 +502,20 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             &version.blobs
         };
+        if snapshot_s != 0 && self.retain_blobs(name, version, snapshot_s, blobs) {
+            return Ok(());
+        }
         for blob in blobs {
             self.release(blob, changes);
         }
         Ok(())
+    }
+}
+
+impl EventKind {
+    /// Whether a change in place alters what a view shows of a version. A view shows no lock and no ACL.
+    pub(crate) fn changes_views(self) -> bool {
+        !matches!(self, Self::PutRetention | Self::PutLegalHold | Self::PutAcl)
     }
 }
 

@@ -102,9 +102,29 @@ pub struct VersionRecord {
     /// The same for its legal hold.
     #[prost(uint64, tag = "27")]
     pub hold_changed_ms: u64,
+    /// The second of its last snapshot in its bucket's history; 0 if it has had none. Set by apply.
+    #[prost(uint64, tag = "28")]
+    pub snapshot_s: u64,
+}
+
+/// Tells a version from all others that its key has ever had. The id alone does not: a deleted replica can arrive again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VersionIdentity {
+    /// See [`VersionRecord::version_id`].
+    pub id: Bytes16,
+    /// See [`VersionRecord::arrived_ms`]; 0 unless the version is a replica.
+    pub arrived_ms: u64,
 }
 
 impl VersionRecord {
+    /// Returns what identifies the version in its key's history.
+    pub fn identity(&self) -> VersionIdentity {
+        VersionIdentity {
+            id: self.version_id,
+            arrived_ms: self.arrived_ms.unwrap_or(0),
+        }
+    }
+
     /// The ETag's text, without quotes: the MD5 in hexadecimal, followed by `-N` for a multipart object.
     pub fn etag(&self) -> String {
         etag(self.md5, self.part_count)

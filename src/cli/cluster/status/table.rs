@@ -302,6 +302,10 @@ fn write_data(page: &mut Page, status: &Status) {
         "data",
         &format!("{buckets}, {objects}, {}", bytes(data.object_bytes)),
     );
+    if let Some(history) = &data.history {
+        let buckets = counted(history.buckets, "bucket");
+        page.paragraph("history", &format!("{} in {buckets}", bytes(history.bytes)));
+    }
 }
 
 fn write_cluster(page: &mut Page, status: &Status) {

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use engine::io::random_u64;
-use raft::state::command::{self, Authority, CommandKind, Outcome, Setting};
+use raft::state::catalog::history::view::split_name;
+use raft::state::command::{self, Authority, CommandKind, HistoryRefusal, Outcome, Setting};
 use raft::state::record::BucketRecord;
 use s3::http::time::iso8601_string;
 use s3::iam::policy::{Holder, Policy};
@@ -106,7 +107,7 @@ fn not_found(name: &str) -> RpcError {
     ))
 }
 
-async fn find(admin: &Admin, name: &str) -> RpcResult<Arc<BucketRecord>> {
+pub(super) async fn find(admin: &Admin, name: &str) -> RpcResult<Arc<BucketRecord>> {
     if raft::state::key::check_bucket(name).is_err() {
         return Err(not_found(name));
     }
@@ -117,7 +118,11 @@ async fn find(admin: &Admin, name: &str) -> RpcResult<Arc<BucketRecord>> {
 
 /// Fails if the caller is a key to which the bucket's policy denies an action. Returns the authority for the command,
 /// which apply refuses if the caller's key or the bucket's policy has changed since.
-async fn authorise(admin: &Admin, record: &BucketRecord, action: &str) -> RpcResult<Authority> {
+pub(super) async fn authorise(
+    admin: &Admin,
+    record: &BucketRecord,
+    action: &str,
+) -> RpcResult<Authority> {
     let mut authority = match &admin.authorise {
         Some(authorise) => authorise().ok_or_else(lost_authority)?,
         None => Authority::default(),
@@ -169,6 +174,9 @@ pub(super) async fn create(admin: &Admin, request: NewBucket) -> RpcResult<Empty
         )));
     }
     admin.wait_for_start().await?;
+    if split_name(&name).is_some() && admin.metadata.bucket(&name).await?.is_none() {
+        return conclude(&name, Outcome::HistoryRefused(HistoryRefusal::NameOfView));
+    }
     // Apply would take the caller's authority for outdated, because it does not name this bucket's version.
     if admin.metadata.bucket(&name).await?.is_some() {
         return conclude(&name, Outcome::BucketAlreadyExists { same_owner: true });

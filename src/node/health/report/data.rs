@@ -254,6 +254,26 @@ pub struct Data {
     #[serde(serialize_with = "by_name::<ClassUse, _, _>")]
     #[schemars(with = "Option<ClassUse>")]
     pub class_use: i32,
+    /// The histories of all buckets; absent if no bucket has one.
+    #[prost(message, optional, tag = "28")]
+    pub history: Option<History>,
+}
+
+/// The histories of all buckets, a few seconds ago at most. Field numbers are frozen.
+#[derive(Clone, PartialEq, Eq, prost::Message, Serialize, JsonSchema)]
+pub struct History {
+    /// The buckets that have one.
+    #[prost(uint64, tag = "1")]
+    pub buckets: u64,
+    /// Their size without redundancy, bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The first buckets whose history has reached its limit.
+    #[prost(string, repeated, tag = "3")]
+    pub full: Vec<String>,
+    /// The first buckets whose history is dated far ahead of the clock.
+    #[prost(string, repeated, tag = "4")]
+    pub misdated: Vec<String>,
 }
 
 /// Whether a cluster places objects by the class of its drives. Numbers are frozen.

@@ -9,7 +9,7 @@ mod targets;
 
 pub(crate) use data::eta_seconds;
 pub use data::{
-    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, Job, Pending, Tolerates,
+    Class, ClassUse, Count, Data, Drive, DriveCounts, DriveState, History, Job, Pending, Tolerates,
     WritePath,
 };
 pub use metadata::MetadataStatus;

@@ -14,6 +14,7 @@ mod classes;
 mod cluster;
 mod drives;
 mod grouping;
+mod history;
 mod metadata;
 mod nodes;
 mod targets;
@@ -41,6 +42,7 @@ pub fn verdict(status: &Status) -> Health {
     cluster::check_size(&mut found, status);
     cluster::check_profile(&mut found, status);
     classes::check(&mut found, status);
+    history::check(&mut found, status);
     nodes::check_links(&mut found, status);
     for member in &status.members {
         found.subject = Subject::Node(member);

@@ -7,7 +7,9 @@
 pub mod clock;
 mod pass;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,9 +41,11 @@ pub struct Lifecycle {
     /// The version of the buckets and the day for which `passes` is complete.
     planned: Option<(u64, u64)>,
     plan_after: Instant,
-    has_rules: bool,
+    /// Whether any bucket has rules or a history.
+    has_expiry: bool,
     /// The last reading of the clock, and when it was taken.
     last_reading: Option<(u64, Instant)>,
+    trusted_ms: Rc<Cell<u64>>,
 }
 
 impl Lifecycle {
@@ -54,9 +58,15 @@ impl Lifecycle {
             passes: VecDeque::new(),
             planned: None,
             plan_after: now(),
-            has_rules: false,
+            has_expiry: false,
             last_reading: None,
+            trusted_ms: Rc::default(),
         }
+    }
+
+    /// Returns where the job keeps the last time at which it had no doubt about the clock, milliseconds since 1970.
+    pub fn trusted_ms(&self) -> Rc<Cell<u64>> {
+        self.trusted_ms.clone()
     }
 
     /// Finds the buckets whose pass of this day has not ended.
@@ -68,12 +78,13 @@ impl Lifecycle {
             .collect();
         let mut passes = VecDeque::new();
         let mut after = String::new();
-        let mut has_rules = false;
+        let mut has_expiry = false;
         loop {
             let page = self.metadata.bucket_states(&after).await?;
             let Some(last) = page.last() else { break };
             after.clone_from(&last.record.name);
             for bucket in page {
+                has_expiry |= bucket.record.keeps_history();
                 let name = bucket.record.name;
                 let saved = bucket.progress;
                 let Some(rules) = bucket
@@ -85,7 +96,7 @@ impl Lifecycle {
                 };
                 let revision = rules.revision;
                 let after_key = Some(String::new());
-                has_rules = true;
+                has_expiry = true;
                 if let Some(entry) = running
                     .remove(&name)
                     .filter(|(_, pass, _)| pass.progress.revision == revision)
@@ -107,7 +118,7 @@ impl Lifecycle {
             }
         }
         self.passes = passes;
-        self.has_rules = has_rules;
+        self.has_expiry = has_expiry;
         Ok(())
     }
 
@@ -144,7 +155,11 @@ impl Lifecycle {
             .await?;
         }
         self.last_reading = Some((now_ms, read_at));
-        if now_ms >= clock.paused_until_ms || !self.has_rules {
+        let is_trusted = now_ms >= clock.paused_until_ms;
+        if is_trusted {
+            self.trusted_ms.set(now_ms);
+        }
+        if is_trusted || !self.has_expiry {
             return Ok(clock);
         }
         engine::reach!("lifecycle-paused");

@@ -96,6 +96,11 @@ pub(super) fn gather(out: &mut Families, registry: &StatsRegistry) {
     blobs(out, registry, !class_stats.is_empty());
     classes(out, class_stats);
     buckets(out, &registry.buckets.lock().clone());
+    let histories = registry.histories();
+    let history_bytes: u64 = histories.iter().map(|history| history.record.bytes).sum();
+    let help = "Size of the histories of all buckets, without redundancy";
+    out.gauge("hamster_history_bytes", help, &[])
+        .sample(&[], history_bytes as f64);
     drives(out, cluster.as_ref().map_or(&[], |cluster| &cluster.drives));
     jobs(out, &registry.jobs());
     let help = "When this node last completed a scrub pass, in seconds since 1970";
@@ -250,6 +255,16 @@ fn buckets(out: &mut Families, buckets: &[(String, UsageRecord)]) {
         "hamster_bucket_quota_bytes",
         "The bucket's limit in bytes",
         |record| Some(record.quota.bytes).filter(|limit| *limit > 0),
+    );
+    gauge(
+        "hamster_bucket_history_bytes",
+        "Size of the bucket's history, without redundancy",
+        |record| Some(record.history?.bytes),
+    );
+    gauge(
+        "hamster_bucket_history_limit_bytes",
+        "The limit of that size",
+        |record| Some(record.history?.limit_bytes).filter(|limit| *limit > 0),
     );
 }
 

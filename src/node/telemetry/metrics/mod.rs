@@ -33,7 +33,7 @@ use engine::placement::redundancy::Redundancy;
 pub use jobs::{JobProgress, JobStats};
 pub use prometheus::{Readiness, render};
 use raft::metadata::ConsumerState;
-use raft::state::record::{EncryptionRecord, UsageRecord};
+use raft::state::record::{EncryptionRecord, HistoryRecord, UsageRecord};
 
 /// The name of the job that repairs and moves shards.
 pub const REPAIR_JOB: &str = "planner";
@@ -62,6 +62,17 @@ pub struct KeyStats {
     pub pending_blobs: u64,
 }
 
+/// The history of one bucket.
+#[derive(Clone, Debug)]
+pub struct HistoryStats {
+    /// The bucket.
+    pub bucket: String,
+    /// The length of its window, seconds; 0 while the rest of its history is being deleted.
+    pub window_s: u64,
+    /// The state of the history.
+    pub record: HistoryRecord,
+}
+
 /// Holds a node's latest statistics. Cores and jobs publish to it; the metrics and `status` read
 /// it.
 pub struct StatsRegistry {
@@ -74,6 +85,7 @@ pub struct StatsRegistry {
     redundancy: Mutex<Arc<Redundancy>>,
     cluster: Mutex<Option<ClusterStats>>,
     buckets: Mutex<Vec<(String, UsageRecord)>>,
+    histories: Mutex<Arc<Vec<HistoryStats>>>,
     consumers: Mutex<Arc<Vec<ConsumerState>>>,
     started: Instant,
     access_log_dropped: AtomicU64,
@@ -91,6 +103,7 @@ impl StatsRegistry {
             redundancy: Mutex::default(),
             cluster: Mutex::default(),
             buckets: Mutex::default(),
+            histories: Mutex::default(),
             consumers: Mutex::default(),
             started: engine::io::now(),
             access_log_dropped: AtomicU64::new(0),
@@ -125,6 +138,16 @@ impl StatsRegistry {
     /// Publishes the usage of the buckets that have metrics.
     pub fn publish_buckets(&self, buckets: Vec<(String, UsageRecord)>) {
         *self.buckets.lock() = buckets;
+    }
+
+    /// Publishes the histories of all buckets that have one.
+    pub fn publish_histories(&self, histories: Vec<HistoryStats>) {
+        *self.histories.lock() = Arc::new(histories);
+    }
+
+    /// The histories of all buckets that have one, a few seconds ago at most.
+    pub fn histories(&self) -> Arc<Vec<HistoryStats>> {
+        self.histories.lock().clone()
     }
 
     /// Publishes the consumers of all change logs.

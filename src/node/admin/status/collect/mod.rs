@@ -22,11 +22,12 @@ use crate::admin::{Admin, Monitoring};
 use crate::cluster::RpcResult;
 use crate::config::master_keys::format_fingerprint;
 use crate::health::report::{
-    ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, IoBackend, Job,
+    ClassUse, Data, DiskFault, Drive, DriveCounts, DriveState, Encryption, History, IoBackend, Job,
     LinkFault, Member, MemberRole, MemberState, MetadataStatus, Pending, Raft, Rule, Status,
     TargetLoad, Tolerates, WritePath, eta_seconds,
 };
 use crate::health::verdict;
+use crate::telemetry::metrics::HistoryStats;
 use crate::telemetry::metrics::JobStats;
 
 /// How long `status` waits for a quorum before it reports counts that may be stale.
@@ -542,8 +543,28 @@ fn data(admin: &Admin, topology: &Topology, redundancy: &Redundancy, members: &[
         },
         classes: classes::of(topology, redundancy, members),
         class_use: class_use(&topology.layout).into(),
+        history: history(&admin.monitoring.stats.histories()),
         out_delay_ms: settings.out_delay().as_millis() as u64,
     }
+}
+
+fn history(histories: &[HistoryStats]) -> Option<History> {
+    const NAMES_MAX: usize = 10;
+    let now_s = engine::io::unix_ms() / 1000;
+    let names = |applies: &dyn Fn(&HistoryStats) -> bool| {
+        let affected = histories.iter().filter(|history| applies(history));
+        Vec::from_iter(
+            affected
+                .take(NAMES_MAX)
+                .map(|history| history.bucket.clone()),
+        )
+    };
+    (!histories.is_empty()).then(|| History {
+        buckets: histories.len() as u64,
+        bytes: histories.iter().map(|history| history.record.bytes).sum(),
+        full: names(&|history| history.record.is_full()),
+        misdated: names(&|history| history.record.is_ahead_of(now_s)),
+    })
 }
 
 fn class_use(layout: &Layout) -> ClassUse {

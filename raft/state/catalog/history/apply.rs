@@ -1,0 +1,299 @@
+//! Writes a bucket's history as its keys change, and applies the commands that configure and trim it.
+
+use super::command::{ChangeHistory, ExpireHistory, PurgeHistory, SaveRewind, SealHistory};
+use crate::Result;
+use crate::state::apply::{Change, Transaction};
+use crate::state::command::{HistoryRefusal, Outcome};
+use crate::state::key::{self, Name, RowKey};
+use crate::state::kv::Reader;
+use crate::state::record::{
+    BlobRecord, BucketRecord, HistoryRecord, Record, RetainedBlob, RewindRecord, VersionKind,
+    VersionRecord,
+};
+
+/// Returns the value of the snapshot of a key with this newest version.
+fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
+    let snapshot = match newest {
+        Some(object) if !object.is_delete_marker() => VersionRecord {
+            blobs: Vec::new(),
+            has_blob_list: true,
+            older: None,
+            newer: None,
+            ..object.clone()
+        },
+        _ => VersionRecord {
+            kind: VersionKind::DeleteMarker.into(),
+            ..VersionRecord::default()
+        },
+    };
+    snapshot.to_row()
+}
+
+/// Returns what a snapshot counts towards [`HistoryRecord::bytes`].
+fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
+    (row.len() + value.len()) as u64
+}
+
+const fn refused(why: HistoryRefusal) -> Result<Outcome> {
+    Ok(Outcome::HistoryRefused(why))
+}
+
+impl<R: Reader> Transaction<'_, R> {
+    /// Returns the refusal for a command that would add an object to a full history.
+    pub(crate) fn refuse_full_history(&self, bucket: &BucketRecord) -> Option<Outcome> {
+        if !bucket.keeps_history() || !self.history(&bucket.name)?.is_full() {
+            return None;
+        }
+        Some(Outcome::HistoryRefused(HistoryRefusal::Full))
+    }
+
+    /// Call this before a key's newest version is replaced, removed or changed. Returns that version's new
+    /// [`VersionRecord::snapshot_s`].
+    #[inline]
+    pub(crate) fn take_snapshot(
+        &mut self,
+        name: Name<'_>,
+        bucket: &BucketRecord,
+        newest: Option<&VersionRecord>,
+    ) -> Result<u64> {
+        if bucket.keeps_history()
+            && let Some(second) = self.write_snapshot(name, newest)?
+        {
+            return Ok(second);
+        }
+        Ok(newest.map_or(0, |version| version.snapshot_s))
+    }
+
+    /// Writes a snapshot unless the key has one for this second. Returns the second if it has written one.
+    fn write_snapshot(
+        &mut self,
+        name: Name<'_>,
+        newest: Option<&VersionRecord>,
+    ) -> Result<Option<u64>> {
+        let Some(mut history) = self.history(name.bucket()) else {
+            return Ok(None);
+        };
+        history.advance(self.now_ms / 1000);
+        let row = name.snapshot(history.clock_s);
+        let is_first_change = self.rows.get(&row)?.is_none();
+        if is_first_change {
+            let value = snapshot_of(newest);
+            history.count(snapshot_bytes(&row, &value), u64::wrapping_add);
+            self.rows.put(row, value);
+        }
+        self.set_history(name.bucket(), Some(history));
+        Ok(is_first_change.then_some(history.clock_s))
+    }
+
+    /// Keeps the blobs of a version that ends, if a view shows it. Returns whether it has kept them.
+    pub(crate) fn retain_blobs(
+        &mut self,
+        name: Name<'_>,
+        version: &VersionRecord,
+        snapshot_s: u64,
+        blobs: &[BlobRecord],
+    ) -> bool {
+        let history = self.history(name.bucket());
+        let Some(mut history) = history.filter(|history| history.has_view(snapshot_s)) else {
+            return false;
+        };
+        engine::reach!("version-retained");
+        for (position, blob) in (0..).zip(blobs) {
+            let row = name.retained_blob(version.identity(), position);
+            let retained = RetainedBlob {
+                blob: blob.clone(),
+                until_s: snapshot_s,
+            };
+            self.set_owner(row.clone(), blob);
+            self.rows.put(row, retained.to_row());
+            history.count(blob.size, u64::wrapping_add);
+        }
+        self.set_history(name.bucket(), Some(history));
+        true
+    }
+
+    pub(crate) fn change_history(
+        &mut self,
+        command: &ChangeHistory,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(old) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let window_s = command.window_s.unwrap_or(old.history_window_s);
+        if window_s < old.history_window_s && !command.may_shorten {
+            return refused(HistoryRefusal::WouldShorten);
+        }
+        if window_s == 0 && command.limit_bytes.is_some_and(|limit| limit > 0) {
+            return refused(HistoryRefusal::NoWindow);
+        }
+        if window_s == 0 && !old.keeps_history() {
+            return Ok(Outcome::Done);
+        }
+        let mut history = self.history(&command.bucket).unwrap_or_default();
+        history.limit_bytes = command.limit_bytes.unwrap_or(history.limit_bytes);
+        if window_s == 0 {
+            // The rows of this second must not serve a window that is set again at once.
+            history.clock_s += 1;
+            history.oldest_s = history.clock_s;
+            history.limit_bytes = 0;
+            self.rows.delete(key::rewind(&command.bucket));
+        } else if !old.keeps_history() {
+            history.advance(self.now_ms / 1000);
+            history.oldest_s = history.clock_s;
+        }
+        let new = BucketRecord {
+            history_window_s: window_s,
+            ..BucketRecord::clone(&old)
+        };
+        self.save_or_end_history(&new, history);
+        self.replace_bucket(&old, new, changes)
+    }
+
+    fn save_or_end_history(&mut self, bucket: &BucketRecord, history: HistoryRecord) {
+        let is_needed = bucket.keeps_history() || history.rows > 0;
+        self.set_history(&bucket.name, is_needed.then_some(history));
+    }
+
+    pub(crate) fn seal_history(&mut self, command: &SealHistory) -> Result<Outcome> {
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let Some(mut history) = self.history(&bucket.name) else {
+            return refused(HistoryRefusal::NoWindow);
+        };
+        if bucket.keeps_history() {
+            history.advance(self.now_ms / 1000);
+            self.set_history(&bucket.name, Some(history));
+        }
+        Ok(Outcome::Done)
+    }
+
+    pub(crate) fn expire_history(
+        &mut self,
+        command: &ExpireHistory,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let Some(mut history) = self.history(&bucket.name) else {
+            return refused(HistoryRefusal::NoWindow);
+        };
+        if bucket.keeps_history() {
+            let passed_s = command.seen_ms.min(self.passed_ms) / 1000;
+            let mut start_s = passed_s.saturating_sub(bucket.history_window_s);
+            if let Some(rewind) = self.running_rewind(&bucket.name)? {
+                start_s = start_s.min(rewind.to_s);
+            }
+            history.oldest_s = history.oldest_s.max(start_s);
+            history.clock_s = history.clock_s.max(history.oldest_s);
+        }
+        for row in &command.rows {
+            match key::decode(row) {
+                Ok(RowKey::Snapshot(name, second))
+                    if name.bucket() == bucket.name && second < history.oldest_s =>
+                {
+                    if let Some(value) = self.rows.get(row)? {
+                        history.count(snapshot_bytes(row, &value), u64::wrapping_sub);
+                        self.rows.delete(row.clone());
+                    }
+                }
+                Ok(RowKey::RetainedBlob(name, ..)) if name.bucket() == bucket.name => {
+                    if let Some(retained) = self.record::<RetainedBlob>(row)?
+                        && retained.until_s < history.oldest_s
+                    {
+                        engine::reach!("history-expired");
+                        self.release_retained(row, &retained, &mut history, changes);
+                    }
+                }
+                _ => {}
+            }
+        }
+        self.save_or_end_history(&bucket, history);
+        Ok(Outcome::Done)
+    }
+
+    /// A purged snapshot says that its key had no object. If it were deleted, the views before it would show a later object.
+    pub(crate) fn purge_history(
+        &mut self,
+        command: &PurgeHistory,
+        changes: &mut Vec<Change>,
+    ) -> Result<Outcome> {
+        let Some(bucket) = self.bucket(&command.bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let Some(mut history) = self.history(&bucket.name) else {
+            return refused(HistoryRefusal::NoWindow);
+        };
+        let blank = snapshot_of(None);
+        for row in &command.rows {
+            match key::decode(row) {
+                Ok(RowKey::Snapshot(name, _)) if name.bucket() == bucket.name => {
+                    if let Some(value) = self.rows.get(row)? {
+                        history.count(snapshot_bytes(row, &value), u64::wrapping_sub);
+                        history.count(snapshot_bytes(row, &blank), u64::wrapping_add);
+                        self.rows.put(row.clone(), blank.clone());
+                    }
+                }
+                Ok(RowKey::RetainedBlob(name, ..)) if name.bucket() == bucket.name => {
+                    let Some(retained) = self.record::<RetainedBlob>(row)? else {
+                        continue;
+                    };
+                    // The version may have ended after the key's snapshots were purged.
+                    let snapshot = self.rows.get(&name.snapshot(retained.until_s))?;
+                    if snapshot.is_none_or(|snapshot| *snapshot == *blank) {
+                        self.release_retained(row, &retained, &mut history, changes);
+                    }
+                }
+                _ => {}
+            }
+        }
+        self.save_or_end_history(&bucket, history);
+        Ok(Outcome::Done)
+    }
+
+    fn release_retained(
+        &mut self,
+        row: &[u8],
+        retained: &RetainedBlob,
+        history: &mut HistoryRecord,
+        changes: &mut Vec<Change>,
+    ) {
+        history.count(retained.blob.size, u64::wrapping_sub);
+        self.rows.delete(row.to_vec());
+        self.release(&retained.blob, changes);
+    }
+
+    fn running_rewind(&self, bucket: &str) -> Result<Option<RewindRecord>> {
+        let rewind = self.record(&key::rewind(bucket))?;
+        Ok(rewind.filter(RewindRecord::is_running))
+    }
+
+    pub(crate) fn save_rewind(&mut self, command: SaveRewind) -> Result<Outcome> {
+        let SaveRewind { bucket, mut rewind } = command;
+        let Some(record) = self.bucket(&bucket)? else {
+            return Ok(Outcome::NoSuchBucket);
+        };
+        let mut history = match self.history(&bucket) {
+            Some(history) if record.keeps_history() => history,
+            _ => return refused(HistoryRefusal::NoWindow),
+        };
+        let running = self.running_rewind(&bucket)?;
+        if rewind.started_s == 0 {
+            if running.is_some() {
+                return refused(HistoryRefusal::RewindRunning);
+            }
+            if !history.has_view(rewind.to_s) {
+                return refused(HistoryRefusal::NoView);
+            }
+            history.advance(self.now_ms / 1000);
+            self.set_history(&bucket, Some(history));
+            rewind.started_s = history.clock_s + 1;
+        } else if running.is_none_or(|running| running.id != rewind.id) {
+            return Ok(Outcome::RecordChanged);
+        }
+        self.rows.put(key::rewind(&bucket), rewind.to_row());
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,292 @@
+//! Reads a bucket as it was at the start of a second, and compares that with its present state.
+
+use std::ops::ControlFlow;
+
+use crate::error::corrupt;
+use crate::limits::{JOB_BATCH, STEPS_BEFORE_SEEK};
+use crate::state::catalog::version::apply::target_of;
+use crate::state::command::Precondition;
+use crate::state::key::{self, Name, RowKey};
+use crate::state::kv::{Reader, Slice, Visit, scan_with_changes};
+use crate::state::read;
+use crate::state::record::{
+    Bytes16, HistoryRecord, Record, RetainedBlob, UsageRecord, VersionRecord,
+};
+use crate::{Error, Result};
+
+/// Precedes the time in the name of a view, as in `photos--at-20270102t140000z`.
+pub const NAME_INFIX: &str = "--at-";
+
+/// A listing reads the history of this many keys at first, and then of ever more. It may skip them at any moment.
+const FIRST_CHUNK_KEYS: usize = 2;
+
+/// Splits the name of a view into its bucket and its time, which has the form `20270102t140000z`.
+pub fn split_name(name: &str) -> Option<(&str, &str)> {
+    let (bucket, time) = name.rsplit_once(NAME_INFIX)?;
+    let (date, rest) = time.split_once('t')?;
+    let time_of_day = rest.strip_suffix('z')?;
+    let is_number =
+        |text: &str, digits| text.len() == digits && text.bytes().all(|b| b.is_ascii_digit());
+    (is_number(date, 8) && is_number(time_of_day, 6)).then_some((bucket, time))
+}
+
+/// Reads the state of a bucket's history; `None` if it has none.
+pub(crate) fn history(reader: &impl Reader, bucket: &str) -> Result<Option<HistoryRecord>> {
+    let usage: Option<UsageRecord> = read::record(reader, &key::usage(bucket))?;
+    Ok(usage.and_then(|usage| usage.history))
+}
+
+/// The rows of a bucket at the start of a second. As a [`Reader`], it serves only listings of that bucket's current objects.
+pub(crate) struct BucketView<'a, R> {
+    rows: &'a R,
+    bucket: &'a str,
+    second: u64,
+}
+
+/// A key that has rows in the history, and the snapshot that a view shows; `None` if it shows the present state.
+struct KeyHistory {
+    key: String,
+    snapshot: Option<Slice>,
+}
+
+impl<'a, R: Reader> BucketView<'a, R> {
+    /// Opens the view of a second, counted since 1970.
+    ///
+    /// # Errors
+    /// [`Error::NoView`] if these rows do not have it.
+    pub(crate) fn open(rows: &'a R, bucket: &'a str, second: u64) -> Result<Self> {
+        let has_window = read::bucket(rows, bucket)?.is_some_and(|it| it.keeps_history());
+        if !has_window || !history(rows, bucket)?.is_some_and(|it| it.has_view(second)) {
+            return Err(Error::NoView);
+        }
+        Ok(BucketView {
+            rows,
+            bucket,
+            second,
+        })
+    }
+
+    /// Returns a key's object, with its blobs.
+    pub(crate) fn object(&self, key: &str) -> Result<Option<VersionRecord>> {
+        let name = Name::new(self.bucket, key)?;
+        let Some(mut object) = first_snapshot(self.rows, name, self.second)? else {
+            return read::current(self.rows, name);
+        };
+        if object.is_delete_marker() {
+            return Ok(None);
+        }
+        object.has_blob_list = false;
+        if let Some(version) = self.existing_version(name, &object)? {
+            engine::reach!("view-of-an-existing-version");
+            object.blobs = read::with_blobs(self.rows, name, version)?.blobs;
+        } else {
+            let prefix = name.retained_blobs(object.identity());
+            let end = key::prefix_end(&prefix);
+            self.rows.scan(&prefix, &end, &mut |_, value| {
+                object.blobs.push(RetainedBlob::from_row(value)?.blob);
+                Ok(ControlFlow::Continue(()))
+            })?;
+        }
+        object.check().map_err(|why| corrupt("snapshot", why))?;
+        Ok(Some(object))
+    }
+
+    /// Returns the version of which a snapshot was taken, unless it has ended.
+    fn existing_version(
+        &self,
+        name: Name<'_>,
+        snapshot: &VersionRecord,
+    ) -> Result<Option<VersionRecord>> {
+        for row in [name.newest(), name.version(snapshot.version_id)] {
+            if let Some(version) = read::record::<VersionRecord>(self.rows, &row)?
+                && version.identity() == snapshot.identity()
+            {
+                return Ok(Some(version));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the first `max` keys that have `h/` rows or their tombstones in a range. Each costs at most two seeks.
+    fn key_histories(&self, start: &[u8], end: &[u8], max: usize) -> Result<Vec<KeyHistory>> {
+        let mut keys: Vec<KeyHistory> = Vec::new();
+        let mut next = Some(start.to_vec());
+        while let Some(start) = next.take().filter(|start| &start[..] < end) {
+            let mut steps = 0;
+            self.rows
+                .scan_with_tombstones(&start, end, &mut |row, value| {
+                    let RowKey::Snapshot(name, second) = key::decode(row)? else {
+                        return Err(corrupt("row key", "not the key of a snapshot"));
+                    };
+                    if keys.last().is_none_or(|last| last.key != name.key()) {
+                        if keys.len() == max {
+                            return Ok(ControlFlow::Break(()));
+                        }
+                        keys.push(KeyHistory {
+                            key: name.key().to_owned(),
+                            snapshot: None,
+                        });
+                        steps = 0;
+                    }
+                    let last = keys.len() - 1;
+                    let snapshot = &mut keys[last].snapshot;
+                    if snapshot.is_none() && second >= self.second && !value.is_empty() {
+                        *snapshot = Some(value.into());
+                    }
+                    steps += 1;
+                    if steps <= STEPS_BEFORE_SEEK {
+                        return Ok(ControlFlow::Continue(()));
+                    }
+                    engine::reach!("view-seeks-in-a-key");
+                    next = Some(match snapshot {
+                        Some(_) => key::prefix_end(&name.snapshots()),
+                        None => name.snapshot(self.second.max(second + 1)),
+                    });
+                    Ok(ControlFlow::Break(()))
+                })?;
+        }
+        Ok(keys)
+    }
+
+    /// Compares the next keys with a prefix, after the key `after`. Only keys that have a history are read. Also returns the next
+    /// `after`, unless no key is left.
+    ///
+    /// [`Difference::is_recent`] is set for the keys that have changed from the second `recent_s` on.
+    pub(crate) fn differences(
+        &self,
+        prefix: &str,
+        after: &str,
+        recent_s: u64,
+    ) -> Result<(Vec<Difference>, Option<String>)> {
+        let mut start = key::in_bucket(key::TAG_SNAPSHOT, self.bucket);
+        start.extend_from_slice(prefix.as_bytes());
+        let end = key::prefix_end(&start);
+        if let Ok(name) = Name::new(self.bucket, after) {
+            start = start.max(key::prefix_end(&name.snapshots()));
+        }
+        let keys = self.key_histories(&start, &end, JOB_BATCH)?;
+        let next = keys.get(JOB_BATCH - 1).map(|last| last.key.clone());
+        let mut differences = Vec::new();
+        for KeyHistory { key, snapshot } in keys {
+            let Some(snapshot) = snapshot else { continue };
+            let name = Name::new(self.bucket, &key)?;
+            let snapshot = VersionRecord::from_row(&snapshot)?;
+            let newest = read::newest_row(self.rows, name)?;
+            let current = newest.as_ref().and_then(target_of);
+            let (kind, size) = match (target_of(&snapshot), current) {
+                (Some(old), Some(new)) if !is_same_object(old, new) => {
+                    (DifferenceKind::Changed, old.size)
+                }
+                (Some(old), None) => (DifferenceKind::Deleted, old.size),
+                (None, Some(new)) => (DifferenceKind::Created, new.size),
+                (Some(_), Some(_)) | (None, None) => continue,
+            };
+            differences.push(Difference {
+                kind,
+                size,
+                base_version: Precondition::base_version_of(current),
+                is_recent: first_snapshot(self.rows, name, recent_s)?.is_some(),
+                key,
+            });
+        }
+        Ok((differences, next))
+    }
+}
+
+/// Returns a key's first snapshot from a second on; `None` if the key has not changed since the start of that second.
+fn first_snapshot(
+    rows: &impl Reader,
+    name: Name<'_>,
+    second: u64,
+) -> Result<Option<VersionRecord>> {
+    let mut snapshot = None;
+    let end = key::prefix_end(&name.snapshots());
+    rows.scan(&name.snapshot(second), &end, &mut |_, value| {
+        snapshot = Some(VersionRecord::from_row(value)?);
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(snapshot)
+}
+
+/// Whether two versions have the same bytes, headers and tags. The storage class does not count, or a rewind would copy all that
+/// a lifecycle rule has moved.
+fn is_same_object(old: &VersionRecord, new: &VersionRecord) -> bool {
+    old.size == new.size
+        && old.md5 == new.md5
+        && old.part_count == new.part_count
+        && old.headers == new.headers
+        && old.tags == new.tags
+}
+
+/// Returns the key in another table that has the same components.
+fn with_tag(tag: u8, row: &[u8]) -> Vec<u8> {
+    [&[tag], &row[1..]].concat()
+}
+
+impl<R: Reader> Reader for BucketView<'_, R> {
+    fn get(&self, _: &[u8]) -> Result<Option<Slice>> {
+        Err(Error::InvalidName("a view can only be scanned"))
+    }
+
+    /// Scans `v/` rows, with each key's snapshot in the place of its newest version.
+    fn scan_with_tombstones(&self, start: &[u8], end: &[u8], visit: &mut Visit<'_>) -> Result<()> {
+        let history_end = with_tag(key::TAG_SNAPSHOT, end);
+        let mut start = start.to_vec();
+        let mut max_keys = FIRST_CHUNK_KEYS;
+        let mut flow = ControlFlow::Continue(());
+        while flow.is_continue() && &start[..] < end {
+            let history_start = with_tag(key::TAG_SNAPSHOT, &start);
+            let keys = self.key_histories(&history_start, &history_end, max_keys)?;
+            let chunk_end = match keys.get(max_keys - 1) {
+                Some(last) => key::prefix_end(&Name::new(self.bucket, &last.key)?.newest()),
+                None => end.to_vec(),
+            };
+            let mut changes: Vec<(Slice, Option<Slice>)> = Vec::new();
+            for KeyHistory { key, snapshot } in keys {
+                let mut row = Name::new(self.bucket, &key)?.newest();
+                if snapshot.is_none() {
+                    // A tombstone where no row can be, so that the key counts against the budget of the scan.
+                    row.push(0);
+                }
+                // A scan may continue in the middle of a key.
+                if row >= start {
+                    changes.push((row.into(), snapshot));
+                }
+            }
+            let changes = changes.iter().map(|(row, value)| (row, value));
+            scan_with_changes(self.rows, changes, &start, &chunk_end, &mut |row, value| {
+                flow = visit(row, value)?;
+                Ok(flow)
+            })?;
+            start = chunk_end;
+            max_keys = JOB_BATCH.min(2 * max_keys);
+        }
+        Ok(())
+    }
+}
+
+/// What has happened to a key since a view.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DifferenceKind {
+    /// Its object was deleted.
+    Deleted,
+    /// Its object has other bytes, headers or tags.
+    Changed,
+    /// It had no object then.
+    Created,
+}
+
+/// A key whose present state differs from a view.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The key.
+    pub key: String,
+    /// How it differs.
+    pub kind: DifferenceKind,
+    /// The size of its object in the view, or else of its present one, bytes.
+    pub size: u64,
+    /// The [`Precondition::base_version`] of its present state.
+    pub base_version: Bytes16,
+    /// Whether it has changed from the second on that the caller has given.
+    pub is_recent: bool,
+}

@@ -1,0 +1,194 @@
+//! Serves the views of a bucket: read-only buckets such as `photos--at-20270102t140000z`, which show it at the start of a second.
+//!
+//! A request for a view is authorised as one for its bucket, so that every Deny applies. It also needs `s3:ReadBucketHistory`,
+//! which an anonymous caller never has: a deleted object must not stay public.
+
+use std::sync::Arc;
+
+use raft::metadata::{ListQuery, Resolved, ViewRefusal};
+use raft::state::catalog::history::view::{NAME_INFIX, split_name};
+use raft::state::catalog::list::{ListedObject, Page};
+use raft::state::command::Selector;
+use raft::state::record::VersionRecord;
+
+use super::authorise::Check;
+use super::{Exchange, no_such_bucket};
+use crate::error::{Code, S3Result};
+use crate::http::time::{amz_date, iso8601_seconds, parse_amz_date};
+use crate::iam::access::{self, Object, Reason};
+use crate::iam::action::Action;
+use crate::iam::principal::Principal;
+use crate::name::BucketName;
+use crate::operation::Operation;
+use crate::service::access::LoadedBucket;
+
+/// Returns the name of a bucket's view of a second, counted since 1970.
+pub fn view_name(bucket: &str, second: u64) -> String {
+    let time = String::from_utf8_lossy(&amz_date(second)).to_ascii_lowercase();
+    [bucket, NAME_INFIX, &time].concat()
+}
+
+/// A view that a request names.
+#[derive(Clone)]
+pub(crate) struct View {
+    pub(crate) name: BucketName,
+    pub(crate) bucket: BucketName,
+    /// Seconds since 1970.
+    pub(crate) second: u64,
+}
+
+impl View {
+    /// Returns `None` if the name does not have the form of a view.
+    pub(crate) fn parse(name: &BucketName) -> S3Result<Option<View>> {
+        let Some((bucket, time)) = split_name(name.as_str()) else {
+            return Ok(None);
+        };
+        let Some(second) = parse_amz_date(time.to_ascii_uppercase().as_bytes()) else {
+            return Err(Code::InvalidBucketName
+                .with(format!(
+                    "{time} is not a valid time. Give the date and the time in UTC, as in \
+                     20270102t140000z."
+                ))
+                .field("BucketName", name.as_str()));
+        };
+        Ok(Some(View {
+            name: name.clone(),
+            bucket: BucketName::parse(bucket)?,
+            second,
+        }))
+    }
+
+    /// Authorises the caller to read the bucket's history, and checks that it has this view. Returns the bucket. The request has
+    /// passed the read barrier.
+    pub(crate) async fn open(&self, ex: &Exchange<'_, '_>) -> S3Result<LoadedBucket> {
+        let name = self.bucket.as_str();
+        let Some(bucket) = ex.service.load_bucket(name).await? else {
+            return Err(no_such_bucket(name));
+        };
+        require_history(ex, &bucket)?;
+        let why = match ex.service.metadata.open_view(name, self.second).await? {
+            Ok(()) => return Ok(bucket),
+            Err(ViewRefusal::NoWindow) => format!(
+                "The bucket {name} keeps no history. An administrator can give it a window with \
+                 `hamster history`."
+            ),
+            Err(ViewRefusal::Outside(window)) => format!(
+                "The bucket {name} has no view of {}. Its window is from {} to {}.",
+                iso8601_seconds(self.second),
+                iso8601_seconds(window.from_s),
+                iso8601_seconds(window.to_s)
+            ),
+        };
+        // With a 404, a backup whose view has just expired could take its objects for deleted.
+        Err(Code::InvalidArgument
+            .with(why)
+            .field("BucketName", self.name.as_str()))
+    }
+
+    /// Returns the selected object of a key. A view has no versions, and shows nothing that changes without a snapshot.
+    pub(crate) async fn resolve(
+        &self,
+        ex: &Exchange<'_, '_>,
+        key: &str,
+        selector: &Selector,
+    ) -> S3Result<Resolved> {
+        if let Selector::Id(_) = selector {
+            return Ok(Resolved::default());
+        }
+        let metadata = &ex.service.metadata;
+        let object = metadata
+            .resolve_in_view(self.bucket.as_str(), key, self.second)
+            .await?;
+        let version = object.map(|object| {
+            Arc::new(VersionRecord {
+                null_version: true,
+                lock: None,
+                grants: 0,
+                arrived_ms: None,
+                ..Arc::unwrap_or_clone(object)
+            })
+        });
+        Ok(Resolved {
+            version,
+            located: None,
+        })
+    }
+}
+
+/// Fails unless the caller may read the history of a bucket.
+pub(crate) fn require_history(ex: &Exchange<'_, '_>, bucket: &LoadedBucket) -> S3Result<()> {
+    let bucket_name = bucket.record.name.as_str();
+    if ex.access.principal == Principal::Anonymous {
+        let resource = access::arn(bucket_name, None);
+        return Err(ex.deny(Action::READ_BUCKET_HISTORY, &resource, &Reason::NoAllow));
+    }
+    ex.require(&Check {
+        bucket_name,
+        bucket: Some(bucket),
+        key: None,
+        ..ex.check(Action::READ_BUCKET_HISTORY)
+    })
+}
+
+fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
+    match operation {
+        Operation::GetObject
+        | Operation::HeadObject
+        | Operation::GetObjectAttributes
+        | Operation::GetObjectTagging
+        | Operation::ListObjects
+        | Operation::ListObjectsV2
+        | Operation::HeadBucket
+        | Operation::GetBucketLocation
+        | Operation::GetBucketVersioning => Ok(()),
+        _ => Err(Code::AccessDenied.with(format!(
+            "{} is the name of a read-only view of the bucket {}, and does not allow {}.",
+            view.name,
+            view.bucket,
+            operation.name()
+        ))),
+    }
+}
+
+impl Exchange<'_, '_> {
+    /// Authorises a request for a view. From then on its route names the view's bucket.
+    pub(super) async fn authorise_view(&mut self, view: View) -> S3Result<()> {
+        self.read_barrier().await?;
+        self.confirm_identity()?;
+        check_operation(self.route.operation, &view)?;
+        self.access.bucket = Some(view.open(self).await?);
+        self.route.bucket = Some(view.bucket.clone());
+        self.access.view = Some(Box::new(view));
+        // The read of the view passes another barrier.
+        self.access.is_fresh.set(true);
+        let decision = self.with_own_check(Object::Unknown, |check| self.decide(&check));
+        // The handler checks the object that it finds.
+        self.access.depends_on_object = decision.depends_on_object;
+        if decision.is_allowed || (decision.depends_on_object && self.route.key.is_some()) {
+            return Ok(());
+        }
+        self.with_own_check(Object::Missing, |check| self.require(&check))
+    }
+
+    /// Returns the name of the bucket or the view that the request has given.
+    pub(crate) fn requested_bucket(&self) -> S3Result<&str> {
+        match &self.access.view {
+            Some(view) => Ok(view.name.as_str()),
+            None => self.bucket(),
+        }
+    }
+
+    /// Lists the objects of the request's bucket or view.
+    pub(crate) async fn list_objects(
+        &self,
+        query: ListQuery,
+        has_records: bool,
+    ) -> raft::Result<Page<ListedObject, String>> {
+        let metadata = &self.service.metadata;
+        match &self.access.view {
+            Some(view) => metadata.list_view(query, view.second, has_records).await,
+            None if has_records => metadata.list_objects_with_records(query).await,
+            None => metadata.list_objects(query).await,
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! Checks the histories of buckets.
+
+use super::Observations;
+use crate::health::CheckKind;
+use crate::health::report::Status;
+
+pub(super) fn check(found: &mut Observations, status: &Status) {
+    let Some(history) = &status.data.history else {
+        return;
+    };
+    for bucket in &history.full {
+        found.add(
+            CheckKind::HistoryFull,
+            format!(
+                "the history of the bucket {bucket} has reached its limit, so its objects cannot \
+                 be replaced or deleted"
+            ),
+            format!(
+                "find out who changes so much, and then wait or run `hamster history {bucket} \
+                 --limit`"
+            ),
+        );
+    }
+    for bucket in &history.misdated {
+        found.add(
+            CheckKind::HistoryMisdated,
+            format!(
+                "the bucket {bucket} was changed while the clock was ahead, so its history dates \
+                 all later changes too late"
+            ),
+            format!(
+                "check the clock. If it is right, restore what you need, run `hamster history \
+                 {bucket} --window off`, and set the window again once the history is empty"
+            ),
+        );
+    }
+}

@@ -1,0 +1,5 @@
+//! The leader's jobs for the histories of buckets: one deletes what has left its window, and one carries out rewinds.
+
+pub(crate) mod expiry;
+mod restore;
+pub(crate) mod rewind;
