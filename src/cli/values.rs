@@ -21,6 +21,27 @@ pub fn parse_period_ms(text: &str) -> Result<u64, &'static str> {
     u64::try_from(period.as_millis()).map_err(|_| "the duration is too long")
 }
 
+/// Parses the window of a bucket's history into seconds; 0 for `off`.
+pub fn parse_window(text: &str) -> Result<u64, &'static str> {
+    if text == "off" {
+        return Ok(0);
+    }
+    Ok(parse_period_ms(text)? / 1000)
+}
+
+/// Parses a time into seconds since 1970: RFC 3339, the time in the name of a view, or a duration and `ago`.
+pub fn parse_time(text: &str) -> Result<u64, &'static str> {
+    if let Some(age) = text.strip_suffix(" ago") {
+        let now_s = engine::io::unix_ms() / 1000;
+        return Ok(now_s.saturating_sub(parse_duration(age)?.as_secs()));
+    }
+    let time = text.parse::<jiff::Timestamp>().ok();
+    time.and_then(|time| u64::try_from(time.as_second()).ok()).ok_or(
+        "expected a time with its zone, such as 2027-01-02T14:00:00Z or '2027-01-02 15:00+01:00', \
+         or a duration such as '90m ago'",
+    )
+}
+
 /// Returns a parser of a positive size, or of `keyword`, which the admin API takes as 0.
 pub fn size_or(keyword: &'static str) -> impl Fn(&str) -> Result<u64, String> + Clone {
     move |text| {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use futures_lite::future::block_on;
 use hamster_node::admin::api::{
-    BucketReport, BucketSetting, ENCRYPTION_AES256, NewBucket, QuotaRequest, SettingRequest,
-    VERSIONING_ENABLED, VERSIONING_SUSPENDED,
+    BucketReport, BucketSetting, ENCRYPTION_AES256, HistoryRequest, NewBucket, QuotaRequest,
+    SettingRequest, VERSIONING_ENABLED, VERSIONING_SUSPENDED,
 };
 use hamster_node::error::Result;
 use hamster_node::text::quoted;
@@ -20,7 +20,7 @@ use super::elements::{from_xml, to_xml};
 use super::file::{Bucket, Place};
 use super::state::State;
 use super::steps::{Action, Plan};
-use crate::cli::values::parse_bucket;
+use crate::cli::values::{parse_bucket, parse_window};
 
 /// The flag of a public access block that refuses public policies.
 const BLOCK_POLICY: &str = "BlockPublicPolicy";
@@ -53,6 +53,8 @@ pub fn plan_settings(
             Action::CreateBucket(request),
         )?;
     }
+    // The history comes first, because lifecycle rules begin to delete at once.
+    plan_history(plan, place, name, bucket, state)?;
     let mut planner = Planner::new(plan, place, name, state);
     let keeps_versions = bucket
         .versioning
@@ -117,6 +119,51 @@ fn tags_document(tags: &BTreeMap<String, String>) -> String {
     let mut out = Vec::new();
     s3::xml::tags::write(&list, &mut out);
     String::from_utf8_lossy(&out).into_owned()
+}
+
+/// A file never shortens a window: an old one would destroy history.
+fn plan_history(
+    plan: &mut Plan,
+    place: &Place<'_>,
+    name: &str,
+    bucket: &Bucket,
+    state: &State,
+) -> Result<()> {
+    let usage = state.usage.get(name).cloned().unwrap_or_default();
+    let old_window_s = usage.history_window_s.unwrap_or(0);
+    let mut request = HistoryRequest {
+        bucket: name.to_owned(),
+        ..HistoryRequest::default()
+    };
+    let mut differences = Vec::new();
+    if let Some(text) = &bucket.history {
+        let place = place.at("history");
+        let window_s = parse_window(text).map_err(|why| place.error(why))?;
+        if window_s < old_window_s {
+            plan.warnings.push(format!(
+                "{place}: the bucket keeps its longer window; to destroy history, run `hamster \
+                 history {name} --window {text}` on a node"
+            ));
+        } else if window_s > old_window_s {
+            request.window_s = Some(window_s);
+            differences.push(format!("history {text}"));
+        }
+    }
+    let limit = place.size("history-limit", bucket.history_limit.as_ref())?;
+    request.limit_bytes = limit.filter(|limit| *limit != usage.history_limit_bytes.unwrap_or(0));
+    if let Some(limit) = request.limit_bytes {
+        if request.window_s.unwrap_or(old_window_s) == 0 {
+            return Err(place
+                .at("history-limit")
+                .error("it needs a window: set history too"));
+        }
+        differences.push(format!("history-limit {limit}"));
+    }
+    if differences.is_empty() {
+        return Ok(());
+    }
+    let summary = format!("change the bucket {name}: {}", differences.join(", "));
+    plan.add(place, summary, Action::History(request))
 }
 
 fn plan_quota(

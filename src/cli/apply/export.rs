@@ -81,6 +81,8 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
         storage_class: document(BucketSetting::StorageClass).map(str::to_owned),
         quota_bytes: usage.quota_bytes.map(Size::of),
         quota_objects: usage.quota_objects,
+        history: usage.history_window_s.map(exact_duration),
+        history_limit: usage.history_limit_bytes.map(Size::of),
         public: is_public.then_some(true),
         policy: policy
             .filter(|_| !is_public)
@@ -93,6 +95,16 @@ fn bucket(report: &BucketReport, usage: &UsageReport) -> Result<Bucket> {
         notification: table(BucketSetting::Notification)?,
         replication: table(BucketSetting::Replication)?,
     })
+}
+
+/// Returns the shortest exact form of a number of seconds.
+fn exact_duration(seconds: u64) -> String {
+    for (unit, length) in [('d', 86_400), ('h', 3600), ('m', 60)] {
+        if seconds.is_multiple_of(length) {
+            return format!("{}{unit}", seconds / length);
+        }
+    }
+    format!("{seconds}s")
 }
 
 fn tags(document: &str) -> Result<BTreeMap<String, String>> {

@@ -42,6 +42,8 @@ pub struct Bucket {
     pub storage_class: Option<String>,
     pub quota_bytes: Option<Size>,
     pub quota_objects: Option<u64>,
+    pub history: Option<String>,
+    pub history_limit: Option<Size>,
     pub public: Option<bool>,
     pub policy: Option<Text>,
     pub public_access_block: Option<Table>,

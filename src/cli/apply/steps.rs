@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use hamster_node::admin::api::{
-    ChangeBucket, ChangeEncryption, ChangeQuota, CreateBucket, DeclaredKey, DeclaredTarget,
-    EncryptionRequest, KeyName, KeyRequest, NewBucket, Pair, QuotaRequest, ReconcileKey,
-    ReconcileTarget, RevokeKey, SettingRequest, TargetRequest,
+    ChangeBucket, ChangeEncryption, ChangeHistory, ChangeQuota, CreateBucket, DeclaredKey,
+    DeclaredTarget, EncryptionRequest, HistoryRequest, KeyName, KeyRequest, NewBucket, Pair,
+    QuotaRequest, ReconcileKey, ReconcileTarget, RevokeKey, SettingRequest, TargetRequest,
 };
 use hamster_node::cluster::CALL_BYTES_MAX;
 use hamster_node::error::{Error, Result};
@@ -26,6 +26,7 @@ pub enum Action {
     CreateBucket(NewBucket),
     Setting(SettingRequest),
     Quota(QuotaRequest),
+    History(HistoryRequest),
     Key(KeyRequest),
     Revoke(String),
 }
@@ -62,7 +63,11 @@ impl Plan {
             Action::Target(request) => request.encoded_len(),
             Action::Setting(request) => request.encoded_len(),
             Action::Key(request) => request.encoded_len(),
-            Action::Encrypt | Action::CreateBucket(_) | Action::Quota(_) | Action::Revoke(_) => 0,
+            Action::Encrypt
+            | Action::CreateBucket(_)
+            | Action::Quota(_)
+            | Action::History(_)
+            | Action::Revoke(_) => 0,
         };
         if bytes > REQUEST_BYTES_MAX {
             return Err(place.error(format!(
@@ -152,6 +157,7 @@ impl Step {
             Action::CreateBucket(request) => remote.call::<CreateBucket>(request).map(drop),
             Action::Setting(request) => remote.call::<ChangeBucket>(request).map(drop),
             Action::Quota(request) => remote.call::<ChangeQuota>(request).map(drop),
+            Action::History(request) => remote.call::<ChangeHistory>(request).map(drop),
             Action::Key(key) => remote
                 .call::<ReconcileKey>(&DeclaredKey {
                     key: key.clone(),

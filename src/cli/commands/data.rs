@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::{Command, flags};
-use crate::cli::data::{bucket, import, replication, target, watch};
+use crate::cli::data::{bucket, history, import, replication, rewind, target, watch};
 use crate::cli::node::{backup, recover};
 
 /// The commands that move data.
@@ -21,6 +21,39 @@ It needs no S3 client, and with --data-dir no credentials. To change a bucket's 
         ],
         flags: bucket::Flags::augment_args,
         run: |matches, out| bucket::run(flags(matches)?, out),
+    },
+    Command {
+        name: "history",
+        summary: "Keep a bucket readable as it was at any second of a window",
+        description: "\
+With a window, a bucket keeps what is replaced or deleted, with or without versioning. Any S3
+client can read it at a time in that window, under a name such as photos--at-20270102t140000z (UTC).
+
+No S3 credential can destroy history: --purge and a shorter --window work only on a node, with
+--data-dir. A bucket cannot be deleted while it has a history.",
+        examples: &[
+            "hamster history photos --window 7d --limit 500GiB",
+            "hamster history photos",
+            "hamster history photos --purge leaked/passwords.txt",
+        ],
+        flags: history::Flags::augment_args,
+        run: |matches, out| history::run(flags(matches)?, out),
+    },
+    Command {
+        name: "rewind",
+        summary: "Restore a bucket or a prefix to an earlier time",
+        description: "\
+It shows what would return, change and be deleted, and asks. Then the cluster copies or deletes the
+objects that differ, also after Ctrl-C or a restart. It leaves keys alone that clients change
+meanwhile, and removes no version of a versioned bucket. Another rewind undoes it.
+
+The bucket needs a window from `hamster history`. It exits with 1 if an object could not be restored.",
+        examples: &[
+            "hamster rewind photos --to 2027-01-02T14:00:00Z",
+            "hamster rewind photos --to '90m ago' --prefix 2026/ --dry-run",
+        ],
+        flags: rewind::Flags::augment_args,
+        run: |matches, out| rewind::run(flags(matches)?, out),
     },
     Command {
         name: "import",

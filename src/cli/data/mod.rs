@@ -1,7 +1,9 @@
 //! The commands that manage buckets, copy objects, or follow their changes.
 
 pub(super) mod bucket;
+pub(super) mod history;
 pub(super) mod import;
 pub(super) mod replication;
+pub(super) mod rewind;
 pub(super) mod target;
 pub(super) mod watch;

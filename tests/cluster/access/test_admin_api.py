@@ -121,6 +121,9 @@ OPERATE = [
             "change-minio-policy",
             "attach-minio-policies",
             "set-drive-class",
+            "preview-rewind",
+            "start-rewind",
+            "cancel-rewind",
         )
     ),
     ("tune", {"change_log_limit": 2000}),
@@ -138,6 +141,7 @@ OPERATE = [
     ("rotate-access-key", {}),
     ("revoke-key", {}),
     ("change-quota", {"bucket": BUCKET, "bytes": 0}),
+    ("change-history", {"bucket": BUCKET, "limit_bytes": 0}),
 ]
 LOCAL = [
     ("remove", {}),
@@ -155,6 +159,8 @@ LOCAL = [
     ("preview-confirmation", {}),
     ("confirm-recovery", {}),
     ("change-encryption", {}),
+    ("purge-history", {}),
+    ("change-history", {"bucket": BUCKET, "window_s": 0, "confirmed": True}),
     ("tune", {"node": "node3", "zone": "a"}),
     ("tune", {"node": "node3", "host": "a"}),
     ("tune", {"backup_interval_ms": 1000}),

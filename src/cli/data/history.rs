@@ -1,0 +1,153 @@
+//! `hamster history`: shows and sets the window of a bucket, and purges the history of a key.
+
+use std::time::Duration;
+
+use hamster_node::admin::api::{
+    ChangeHistory, HistoryReport, HistoryRequest, PurgeHistory, PurgeRequest, UsageReport,
+};
+use hamster_node::error::Result;
+use hamster_node::text::{bytes, duration, quoted};
+use s3::http::time::iso8601_seconds;
+
+use crate::cli::Out;
+use crate::cli::access::quota;
+use crate::cli::cluster::status::page::Page;
+use crate::cli::remote::Remote;
+use crate::cli::values::{parse_window, size_or};
+
+/// The flags of `history`.
+#[derive(clap::Args)]
+pub struct Flags {
+    #[command(flatten)]
+    remote: Remote,
+    /// Bucket to show or to change [default: list those with a history]
+    bucket: Option<String>,
+    /// How long to keep the history, such as 7d, or off
+    #[arg(long, value_name = "DURATION", requires = "bucket", value_parser = parse_window)]
+    window: Option<u64>,
+    /// Size of the history from which objects cannot be replaced or deleted, such as 500GiB, or none
+    #[arg(long, value_name = "SIZE", requires = "bucket", value_parser = size_or("none"))]
+    limit: Option<u64>,
+    /// Erase the earlier objects of this key from all views
+    #[arg(long, value_name = "KEY", requires = "bucket", conflicts_with_all = ["window", "limit"])]
+    purge: Option<String>,
+    /// Do not ask before destroying history
+    #[arg(long)]
+    yes: bool,
+}
+
+/// Applies the given settings, and prints the history.
+pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
+    let remote = &flags.remote;
+    let Some(bucket) = flags.bucket else {
+        let mut listing = quota::all_usage(remote)?;
+        listing
+            .buckets
+            .retain(|usage| usage.history_bytes.is_some());
+        return remote.print(out, &listing, &table(&listing.buckets));
+    };
+    let mut request = HistoryRequest {
+        bucket: bucket.clone(),
+        ..HistoryRequest::default()
+    };
+    let mut report = remote.call::<ChangeHistory>(&request)?;
+    if let Some(key) = flags.purge {
+        let question = format!(
+            "Erase the earlier objects of {} in the bucket {bucket} for good?",
+            quoted(&key)
+        );
+        remote.confirm(out, &report, &question, flags.yes)?;
+        return purge(remote, bucket, key, out);
+    }
+    if let Some(window_s) = flags.window
+        && window_s < report.window_s
+    {
+        let lost = match window_s {
+            0 => "all history".to_owned(),
+            _ => format!("the history older than {}", window_text(window_s)),
+        };
+        let question = format!("Destroy {lost} of the bucket {bucket}?");
+        remote.confirm(out, &report, &question, flags.yes)?;
+        request.confirmed = true;
+    }
+    if flags.window.is_some() || flags.limit.is_some() {
+        request.window_s = flags.window;
+        request.limit_bytes = flags.limit;
+        report = remote.call::<ChangeHistory>(&request)?;
+    }
+    remote.print(out, &report, &describe(&report))
+}
+
+fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<()> {
+    let mut request = PurgeRequest {
+        bucket,
+        key,
+        cursor: Vec::new(),
+    };
+    let mut erased = 0;
+    loop {
+        let report = remote.call::<PurgeHistory>(&request)?;
+        erased += report.erased;
+        request.cursor = report.cursor;
+        if request.cursor.is_empty() {
+            break;
+        }
+    }
+    let key = quoted(&request.key);
+    let text = match erased {
+        0 => format!("the history has no earlier object of {key}"),
+        _ => {
+            format!("erased the history of {key}; its present object and versions, if any, remain")
+        }
+    };
+    remote.print(out, &serde_json::json!({ "erased": erased }), &text)
+}
+
+fn window_text(window_s: u64) -> String {
+    match window_s {
+        0 => "off".to_owned(),
+        _ => duration(Duration::from_secs(window_s)),
+    }
+}
+
+fn describe(report: &HistoryReport) -> String {
+    let mut page = Page::default();
+    page.paragraph("window", &window_text(report.window_s));
+    if let (Some(from_s), Some(to_s)) = (report.from_s, report.to_s) {
+        let span = format!("{} to {}", iso8601_seconds(from_s), iso8601_seconds(to_s));
+        page.paragraph("covers", &span);
+        page.paragraph("newest", &s3::view_name(&report.bucket, to_s));
+    }
+    let size = bytes(report.bytes);
+    let size = match report.limit_bytes {
+        Some(limit) => format!("{size} of at most {}", bytes(limit)),
+        None if report.window_s == 0 && report.bytes > 0 => format!("{size}, being deleted"),
+        None => size,
+    };
+    page.paragraph("size", &size);
+    if let Some(rewind) = &report.rewind {
+        page.paragraph("rewind", &super::rewind::summary(rewind));
+    }
+    page.text
+}
+
+fn table(reports: &[UsageReport]) -> String {
+    if reports.is_empty() {
+        return "no bucket keeps a history: to begin, run `hamster history BUCKET --window 7d`"
+            .to_owned();
+    }
+    let row = |usage: &UsageReport| {
+        [
+            usage.bucket.clone(),
+            window_text(usage.history_window_s.unwrap_or(0)),
+            bytes(usage.history_bytes.unwrap_or(0)),
+            usage.history_limit_bytes.map_or("none".to_owned(), bytes),
+        ]
+    };
+    let mut page = Page::default();
+    page.table(
+        ["bucket", "window", "size", "limit"],
+        reports.iter().map(row),
+    );
+    page.text.trim_start().to_owned()
+}
