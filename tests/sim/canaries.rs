@@ -12,6 +12,14 @@ use crate::runner::{CHUNK, Flags, Timer, chunk, print_line};
 /// Those that no seed with one node can find.
 const OF_CLUSTERS: &[&str] = &[
     "hash-ignores-rows",
+    "new-key-appears-in-earlier-views",
+    "history-expires-early",
+    "retained-blob-never-expires",
+    "view-seeks-past-its-snapshot",
+    "deleted-older-version-leaves-its-views",
+    "tags-change-in-earlier-views",
+    "rotation-skips-the-history",
+    "rewind-drops-tags",
     "blob-stays-outside-its-class",
     "refused-notification-skipped",
     "dropped-notifications-not-counted",

@@ -12,8 +12,16 @@ const FEW_SEEDS: u64 = 200;
 
 /// The states that a run of [`MANY_SEEDS`] seeds must reach.
 pub const REACHED: &[&str] = &[
+    "version-retained",
+    "history-expired",
+    "history-sealed",
+    "view-of-an-existing-version",
+    "view-seeks-in-a-key",
+    "rewind-finished",
+    "rewind-uploads-parts",
     "version-transitioned",
     "moved-to-its-class",
+    "started-before-a-drive-is-open",
     "change-log-overflows",
     "change-log-removed",
     "consumer-taken-over",
@@ -269,7 +277,6 @@ pub const RARE: &[&str] = &[
     "client-of-a-deferred-reply-left",
     "a-core-is-behind",
     "first-bucket-tried-again",
-    "started-before-a-drive-is-open",
     // A disk fault has to hit one small file.
     "summary-unusable",
     // A member has to propose while it is so far behind that it receives a snapshot.
@@ -288,6 +295,8 @@ pub const RARE: &[&str] = &[
 
 /// The states of [`REACHED`] that fewer than one seed in 20 reaches.
 const INFREQUENT: &[&str] = &[
+    "view-of-an-existing-version",
+    "rewind-uploads-parts",
     "asked-to-end",
     "batch-lost-before-a-later-one",
     "blobs-not-reclaimed",

@@ -9,6 +9,7 @@ pub mod corruption;
 pub mod data_ids;
 pub mod durability;
 pub mod encryption;
+pub mod history;
 pub mod index;
 pub mod limits;
 pub mod linearizability;
@@ -88,6 +89,7 @@ pub async fn stopped_node(
     encryption::check(&kv)?;
     census::check(&kv)?;
     usage::check(&kv)?;
+    history::check(&kv)?;
     let drives = machine.drives();
     let mut stored = index::Stored::default();
     for drive in &drives {

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use engine::io::sim::control::{self, Attachment};
 use engine::io::sim::{Fault, Random};
-use engine::io::{now, sleep, timeout};
+use engine::io::{Instant, now, sleep, timeout};
 use engine::placement::DriveId;
 use hamster_node::admin::api::{CanStop, CanStopRequest, GetStatus, StatusRequest};
 use hamster_node::health::report::Status;
-use hamster_node::health::{Check, Severity};
+use hamster_node::health::{Check, CheckKind, Severity};
 use raft::state::record::BlobRecord;
 
 use super::faults::up_to;
@@ -312,9 +312,12 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
     let totals = census::check(&rows)?.totals;
     let is_whole = cluster.lost.get().is_none();
     // Every node has the master keys, though only some runs encrypt.
-    let encryption_off = hamster_node::health::CheckKind::EncryptionOff.name();
+    let mut expected = vec![CheckKind::EncryptionOff.name()];
+    if cluster.availability.wrong_clock_until.get() != Instant::default() {
+        expected.push(CheckKind::HistoryMisdated.name());
+    }
     let is_problem =
-        |check: &&Check| check.status() != Severity::Ok && check.name != encryption_off;
+        |check: &&Check| check.status() != Severity::Ok && !expected.contains(&check.name.as_str());
     let problem = status.health.checks.iter().find(is_problem);
     if is_whole != problem.is_none()
         || problem.is_some_and(|check| check.status() > status.health.status())

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::io::sim::{Fault, Random, control};
-use engine::io::{now, sleep};
+use engine::io::{now, sleep, unix_ms};
 use engine::placement::DriveId;
 use hamster_node::admin::api::{
     ChangeProfile, JobAction, Optimize, ProfileRequest, ProgressState, Scrub, ScrubReport,
@@ -152,6 +152,8 @@ async fn apply_load(cluster: &Cluster, random: &mut Random) -> Result<(), String
 /// Lets the cluster settle. Checks that no background work is left, and that all nodes have applied
 /// the log.
 async fn check_final_state(cluster: &Cluster, machines: &[Rc<Machine>]) -> Result<(), String> {
+    let has_expired = || check::history::check_expired(&cluster.rows(), unix_ms() / 1000);
+    cluster.eventually(has_expired).await?;
     sleep(SETTLE_TIME).await;
     cluster.eventually(|| check_drives_used(cluster)).await?;
     wait_for_redundancy(cluster).await?;

@@ -8,6 +8,7 @@ mod conditions;
 mod copies;
 mod deletes;
 mod expiry;
+mod history;
 mod lists;
 mod mix;
 mod multipart;

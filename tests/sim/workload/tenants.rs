@@ -81,6 +81,7 @@ impl Tenants {
         let tenants = Rc::new(self);
         let tasks = [
             spawn(tenants.clone().follow_changes()),
+            spawn(tenants.clone().read_views()),
             spawn(tenants.clone().revoke_keys()),
             spawn(tenants.clone().watch_expiry()),
             spawn(tenants.clone().watch_versions_expire()),
