@@ -21,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use s3::Forwarded;
 use s3::accept::is_forwarding_header;
 use s3::auth::sigv4::EXPIRES_SECONDS_MAX;
+use s3::name::BucketName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
@@ -95,15 +96,15 @@ pub(crate) struct Link {
 impl ObjectName {
     /// Returns the path and the query of a request for the object.
     pub(crate) fn target(&self) -> ApiResult<String> {
-        let has_valid_lengths = (1..=63).contains(&self.bucket.len())
+        let is_valid = BucketName::parse(&self.bucket).is_ok()
             && (1..=1024).contains(&self.key.len())
             && self
                 .version_id
                 .as_ref()
                 .is_none_or(|id| (1..=32).contains(&id.len()));
-        if !has_valid_lengths {
+        if !is_valid {
             return Err(ApiError::invalid(
-                "the bucket, the key or the version id is empty or too long",
+                "the bucket, the key or the version id is invalid or too long",
             ));
         }
         let query = Vec::from_iter(self.version_id.as_deref().map(|id| ("versionId", id)));

@@ -9,6 +9,7 @@ use axum::response::Response;
 use engine::io::{timeout, unix_ms, yield_if_needed};
 use hamster_node::cluster::RpcError;
 use hamster_node::text::quoted;
+use raft::state::record::BucketRecord;
 use s3::http::time::iso8601_string;
 use s3::iam::access::Bucket;
 use s3::iam::action::Action;
@@ -61,6 +62,8 @@ pub(crate) struct PlaceRights {
     actions: Vec<&'static str>,
     /// Whether the bucket's policy or ACL lets anyone in.
     is_public: bool,
+    /// The first second of the bucket's history, since 1970. Absent without a window, or if none of the actions may succeed.
+    history_from_s: Option<u64>,
     /// For the first place, if it cannot be listed: the prefixes of its bucket that the session may list or upload to.
     entrances: Vec<String>,
 }
@@ -148,6 +151,7 @@ async fn answer(
             policy: policy.as_ref(),
         });
         let rights = Rights::new(principal, name, bucket, known);
+        let history_from_s = history_start(backend, record.as_deref()).await?;
         for (
             position,
             PlaceName {
@@ -163,6 +167,7 @@ async fn answer(
             let mut answer = PlaceRights {
                 actions: Vec::new(),
                 is_public: bucket.is_some_and(Bucket::is_public),
+                history_from_s: None,
                 entrances: Vec::new(),
             };
             for action in actions {
@@ -170,6 +175,9 @@ async fn answer(
                     answer.actions.push(action.name());
                 }
                 yield_if_needed().await;
+            }
+            if !answer.actions.is_empty() {
+                answer.history_from_s = history_from_s;
             }
             if *position == 0 && !rights.allows(Action::LIST_BUCKET, place) {
                 answer.entrances = entrances(&rights).await;
@@ -179,6 +187,16 @@ async fn answer(
         }
     }
     Ok(answers.into_values().collect())
+}
+
+/// Returns the first second that a view of the bucket can show.
+async fn history_start(backend: &Backend, bucket: Option<&BucketRecord>) -> ApiResult<Option<u64>> {
+    let Some(bucket) = bucket.filter(|bucket| bucket.history_window_s > 0) else {
+        return Ok(None);
+    };
+    let history = backend.admin.metadata.local_history(&bucket.name).await;
+    let window = history.map_err(RpcError::from)?.window();
+    Ok(window.map(|window| window.from_s))
 }
 
 /// Returns the prefixes that work, without those inside another.

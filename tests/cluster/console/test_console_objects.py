@@ -17,6 +17,7 @@ from playwright.sync_api import expect
 from support.clients.access import fetch, new_key, outcome, policy, statement
 from support.clients.admin import url
 from support.clients.console import chromium, tab, three_nodes
+from support.clients.history import moment, view_of
 from support.nodes.lab import MIB, until
 
 pytestmark = pytest.mark.browser
@@ -586,3 +587,67 @@ def test_a_key_is_led_to_its_folders(fresh, bucket):
         bucket.get("inbox/taken") == b"inbox/taken"
         and outcome(bucket.s3.head_object, Bucket=bucket.name, Key="inbox/new") == "ok"
     )
+
+
+def test_deleted_files_and_folders_are_restored_from_their_versions(console, bucket):
+    bucket.keep_versions()
+    bucket.put("a", "logs/1", "logs/kept", body=b"old")
+    bucket.put("a", "logs/deep/2", "logs/kept", "other")
+    for key in ("a", "a", "logs/1", "logs/deep/2", "other"):
+        bucket.s3.delete_object(Bucket=bucket.name, Key=key)
+    console.go(f"objects?bucket={bucket.name}&deleted=1")
+    console.submit("Restore", "Restore", within=select(console, "a", "logs/"))
+    console.sees("Restored 3 of 3 objects.")
+    expected = {"a": b"a", "logs/1": b"old", "logs/deep/2": b"logs/deep/2", "logs/kept": b"logs/kept"}
+    assert {key: bucket.get(key) for key in bucket.keys()} == expected
+
+
+def test_an_earlier_time_is_browsed_and_restored(fresh, cluster, bucket):
+    node = cluster.asked
+    console = fresh.sign_in(node)
+    console.go(f"bucket?bucket={bucket.name}")
+    console.submit("Set window", "Save", {"Window in days": "7"}, console.card("History"))
+    console.sees("Window7 d", console.card("History"))
+    console.look("history")
+    console.submit("Set window", "Save", {"Window in days": "1"}, console.card("History"), closes=False)
+    console.sees("A shorter one destroys history", console.dialog)
+    console.close_dialog()
+    bucket.put("a", "logs/replaced", "logs/same", "logs/deep/deleted", "other", Metadata={"m": "1"})
+    second = moment()
+    bucket.put("logs/replaced", "logs/later", body=b"new")
+    for key in ("a", "logs/deep/deleted", "other"):
+        bucket.s3.delete_object(Bucket=bucket.name, Key=key)
+    if cluster.name == "restricted":
+        console.button("Sign out").click()
+        console.sign_in(new_key(node, "--read", "*", "--write", "*", statement("ReadBucketHistory", "objects-*")))
+
+    console.go(f"objects?bucket={bucket.name}")
+    console.button("Delete", select(console, "logs/")).click()
+    console.sees("The bucket keeps a history", console.dialog)
+    console.close_dialog()
+    # A browser drops the seconds from a value if they are zero.
+    picked = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(second)).removesuffix(":00")
+    console.page.get_by_label("As it was at").fill(picked)
+    console.button("Show").click()
+    console.sees(view_of(second, bucket.name))
+    expect(names(console)).to_have_text(["logs/", "a", "other"])
+    assert console.download(console.button("Download a")) == b"a"
+    selection = select(console, "a")
+    console.look("view")
+    expect(selection.get_by_role("button")).to_have_text(["Restore", "Download", "Clear"])
+    console.submit("Restore", "Restore", within=selection)
+    console.sees("Restored 1 of 1 object.")
+    console.follow("logs/")
+    expect(names(console)).to_have_text(["deep/", "replaced", "same"])
+    archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"))))
+    assert archive.read("replaced") == b"logs/replaced"
+    console.submit("Restore this folder", "Restore")
+    console.button("Replace", console.dialog).click()
+    console.sees("Restored 2 of 2 objects.")
+    assert bucket.keys() == ["a", "logs/deep/deleted", "logs/later", "logs/replaced", "logs/same"]
+    assert bucket.get("logs/replaced") == b"logs/replaced"
+    assert bucket.s3.head_object(Bucket=bucket.name, Key="a")["Metadata"] == {"m": "1"}
+    console.follow("Back to the present")
+    expect(names(console)).to_have_text(["deep/", "later", "replaced", "same"])
+    console.go(f"objects?bucket={bucket.name}&at={second - 3600}")
+    console.sees("Its window is from")

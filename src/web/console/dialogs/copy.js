@@ -13,7 +13,7 @@ import { writeAll, writeInParts } from "./write.js";
 const COPY_BYTES_MAX = 5 * 2 ** 30;
 const PART_BYTES = 2 ** 30;
 /** The most objects in one copy. Their names stay in the tab's memory. */
-const OBJECTS_MAX = 100000;
+export const OBJECTS_MAX = 100000;
 /** Tells two writes of the same bytes apart. */
 const WRITE_ID = "x-amz-hamster-write-id";
 /** The headers that a copy has only if its request repeats them. */

@@ -125,19 +125,24 @@ function start(title, bucket, entries, { hasVersions, abortsUploads }) {
   startTask(CHANGES, title, run, () => `Deleted ${counted(deleted, noun)}.`);
 }
 
-function consequence(versioning, hasVersions) {
+const HISTORY_NOTE =
+  "The bucket keeps a history, in which current objects stay until its window has passed.";
+
+function consequence(versioning, hasVersions, { historyFrom }) {
   if (versioning === "Enabled" && !hasVersions)
-    return notice("plain", "The bucket keeps versions, so you can restore the objects.");
+    return notice("plain", 'The bucket keeps versions, so you can restore the objects under "Show deleted".');
+  if (historyFrom && hasVersions) return notice("warn", `Versions cannot be restored. ${HISTORY_NOTE}`);
+  if (historyFrom) return notice("plain", HISTORY_NOTE);
   if (versioning === "Off" || hasVersions) return notice("warn", "This cannot be undone.");
   return notice("warn", "Unless the bucket keeps their versions, this cannot be undone.");
 }
 
 /** Asks whether to delete some entries of a listing, and starts that. */
-export async function deleteDialog(bucket, entries, mayDeleteVersions) {
+export async function deleteDialog(bucket, entries, mayDeleteVersions, rights) {
   const versioning = await keepsVersions(bucket);
   const effect = h(".stack");
   const describe = (hasVersions) =>
-    show(effect, amount(bucket, entries, hasVersions), consequence(versioning, hasVersions));
+    show(effect, amount(bucket, entries, hasVersions), consequence(versioning, hasVersions, rights));
   const versions = checkbox("versions", "Also delete all their versions, permanently");
   versions.onchange = (event) => describe(event.target.checked);
   describe(false);
@@ -153,7 +158,8 @@ export async function deleteDialog(bucket, entries, mayDeleteVersions) {
 }
 
 /** Asks whether to empty a bucket, as far as the key may, and starts that. */
-export async function emptyDialog(bucket, { may }) {
+export async function emptyDialog(bucket, rights) {
+  const { may } = rights;
   const versioning = await keepsVersions(bucket);
   const hasVersions = versioning !== "Off" && may("ListBucketVersions", "DeleteObjectVersion");
   const abortsUploads = may("ListBucketMultipartUploads", "AbortMultipartUpload");
@@ -161,7 +167,7 @@ export async function emptyDialog(bucket, { may }) {
   const content = [
     amount(bucket, everything, hasVersions),
     abortsUploads && h("p", "Uploads that are under way are aborted."),
-    consequence(versioning, hasVersions),
+    consequence(versioning, hasVersions, rights),
     field(`Type ${bucket} to confirm`, input("confirmation", { required: true })),
   ];
   const submit = ({ confirmation }) => {

@@ -34,7 +34,7 @@ export async function writeInParts(object, headers, { size, partBytes, sendPart,
 async function askToReplace(task, keys, isComplete) {
   const subject = keys.length === 1 ? "This object exists" : `${number(keys.length)} objects exist`;
   const content = [
-    h("p", `${subject} already. Unless the bucket keeps versions, a replaced object is lost.`),
+    h("p", `${subject} already. Unless the bucket keeps versions or a history, a replaced object is lost.`),
     nameList(keys),
     !isComplete && h("p", "Your answer also applies to any others that turn out to exist."),
   ];

@@ -29,6 +29,9 @@ export function duration(seconds) {
 export const time = (text) =>
   new Date(text).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "short" });
 
+export const exactTime = (text) =>
+  new Date(text).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" });
+
 /** Converts a time to the value of an input of the type datetime-local. */
 export function localTime(text) {
   const date = new Date(text);

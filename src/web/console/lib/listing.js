@@ -4,11 +4,18 @@ import { s3 } from "./api.js";
 
 export const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 
+/** Returns the name under which a bucket can be read as it was at a second since 1970. */
+export function viewName(bucket, second) {
+  const time = new Date(second * 1000).toISOString().replace(/[-:]|\.000/g, "");
+  return `${bucket}--at-${time.toLowerCase()}`;
+}
+
 function entryOf(element) {
   return {
     key: element.decoded("Key"),
     versionId: element.get("VersionId"),
     size: Number(element.get("Size") ?? 0),
+    etag: element.get("ETag"),
     modified: element.get("LastModified"),
     isLatest: element.get("IsLatest") !== "false",
     isDeleted: element.name === "DeleteMarker",

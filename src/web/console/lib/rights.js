@@ -8,7 +8,7 @@ const CHECKS_MAX = 1024;
 const REQUEST_BYTES_MAX = 48 << 10;
 
 /** Without an answer everything is offered, and the node refuses what is not allowed. */
-const UNKNOWN = { may: () => true, isPublic: null, entrances: [] };
+const UNKNOWN = { may: () => true, isPublic: null, historyFrom: null, entrances: [] };
 
 function inBatches(places, actionCount) {
   const batches = [];
@@ -30,6 +30,7 @@ function inBatches(places, actionCount) {
 /**
  * Returns the rights at each place, which is a `bucket`, with a `path` and `is_object` for a part
  * of it. `may(...actions)` is true if all of these actions may succeed. Actions lack `s3:`.
+ * `historyFrom` is the first second of the bucket's history, if it keeps one.
  */
 export async function rightsOf(places, actions = []) {
   const all = [];
@@ -42,7 +43,12 @@ export async function rightsOf(places, actions = []) {
       for (const answer of answers) {
         const may = (...needed) =>
           needed.every((action) => answer.actions.includes(`s3:${action}`));
-        all.push({ may, isPublic: answer.is_public, entrances: answer.entrances });
+        all.push({
+          may,
+          isPublic: answer.is_public,
+          historyFrom: answer.history_from_s,
+          entrances: answer.entrances,
+        });
       }
     } catch {
       all.push(...batch.map(() => UNKNOWN));

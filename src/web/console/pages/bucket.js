@@ -15,6 +15,7 @@ import { bucketHeader, quotaUse } from "./buckets.js";
 import { emptyDialog } from "../dialogs/delete.js";
 import { events } from "./events.js";
 import { bytes, counted, href, number } from "../lib/format.js";
+import { history } from "./history.js";
 import { replication } from "./replication.js";
 import { rightsAt } from "../lib/rights.js";
 import { cors, count, lifecycle } from "./rules.js";
@@ -185,7 +186,7 @@ function remove(bucket) {
   };
   return dialog(
     "Delete the bucket?",
-    h("p", "Only a bucket with no objects or versions can be deleted. Empty it first."),
+    h("p", "Only a bucket with no objects, versions or history can be deleted. Empty it first."),
     { action: "Delete", danger: true, submit },
   );
 }
@@ -226,7 +227,7 @@ function cards(bucket, rights) {
       .map(([title, render]) => section(title, render));
   const small = readable(SETTINGS.slice(0, SMALL_SETTINGS));
   const large = readable(SETTINGS.slice(SMALL_SETTINGS));
-  if (session.level) small.unshift(section("Usage and quota", usage));
+  if (session.level) small.unshift(section("Usage and quota", usage), section("History", history));
   if (small.length + large.length === 0)
     return h(".card", empty("You may see none of this bucket's settings"));
   return h(".stack", small.length > 0 && h(".grid.charts", small), large);

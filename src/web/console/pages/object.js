@@ -122,8 +122,8 @@ async function share({ bucket, key, versionId }) {
 
 async function remove(object) {
   const effect = object.versionId
-    ? "This version will be permanently deleted."
-    : "If the bucket keeps versions, the object can be restored. Otherwise it will be permanently deleted.";
+    ? "This version will be permanently deleted, unless the bucket's history keeps it."
+    : "If the bucket keeps versions or a history, the object can be restored. Otherwise it will be permanently deleted.";
   const submit = () => s3("DELETE", object);
   const title = object.versionId ? "Delete the version?" : "Delete the object?";
   const isDeleted = await dialog(
@@ -419,7 +419,7 @@ export function objectPage({ bucket = "", key = "", versionId }) {
     );
   };
   return [
-    breadcrumbs(bucket, folderOf(key), withRights("span.mark", rights, publicBadge)),
+    breadcrumbs({ bucket }, folderOf(key), withRights("span.mark", rights, publicBadge)),
     header(name(key.slice(folderOf(key).length) || key), actions),
     lazy(details),
   ];

@@ -4,8 +4,9 @@ import { download, downloadArchive, s3 } from "../lib/api.js";
 import { bucketHeader } from "./buckets.js";
 import { copyDialog } from "../dialogs/copy.js";
 import { deleteDialog } from "../dialogs/delete.js";
-import { bytes, counted, href, number, time } from "../lib/format.js";
-import { folderOf, listPage, measure } from "../lib/listing.js";
+import { bytes, counted, exactTime, href, localTime, number, time } from "../lib/format.js";
+import { folderOf, listPage, measure, viewName } from "../lib/listing.js";
+import { restoreDialog } from "../dialogs/restore.js";
 import { rightsAt, rightsOf, withRights } from "../lib/rights.js";
 import {
   badge,
@@ -21,6 +22,7 @@ import {
   name,
   notice,
   refresh,
+  show,
   table,
   toast,
 } from "../lib/ui.js";
@@ -32,24 +34,38 @@ const SORTED_MAX = 10000;
 /** The node's limits on a zip file. */
 const ARCHIVE_OBJECTS_MAX = 50000;
 const ARCHIVE_KEY_BYTES_MAX = 8 << 20;
-const FOLDER_ACTIONS = ["ListBucket", "ListBucketVersions", "PutObject", "GetObject"];
-const ENTRY_ACTIONS = ["GetObject", "DeleteObject", "DeleteObjectVersion", "ListBucket"];
+const FOLDER_ACTIONS = [
+  "GetObject",
+  "ListBucket",
+  "ListBucketVersions",
+  "PutObject",
+  "ReadBucketHistory",
+];
+const ENTRY_ACTIONS = [
+  "DeleteObject",
+  "DeleteObjectVersion",
+  "GetObject",
+  "GetObjectVersion",
+  "ListBucket",
+  "PutObject",
+];
+/** The last second that has a four-digit year. */
+const SECOND_MAX = 253402300799;
 const COLUMNS = { name: "Name", size: "Size", modified: "Modified" };
 
-export function breadcrumbs(bucket, folder, ...marks) {
+/** Returns the bucket to read: `at` is the second of a view, if the page shows one. */
+const sourceOf = ({ bucket, at }) => (at ? viewName(bucket, at) : bucket);
+
+export function breadcrumbs({ bucket, at }, folder, ...marks) {
   const parts = folder.split("/").slice(0, -1);
-  const crumb = (part, index) => [
-    " / ",
-    h(
-      "a",
-      { href: href("objects", { bucket, prefix: `${parts.slice(0, index + 1).join("/")}/` }) },
-      name(part || "(empty)"),
-    ),
-  ];
+  const crumb = (part, index) => {
+    const prefix = `${parts.slice(0, index + 1).join("/")}/`;
+    return [" / ", h("a", { href: href("objects", { bucket, prefix, at }) }, name(part || "(empty)"))];
+  };
   return h(
     "nav.crumbs",
     { "aria-label": "Folders" },
-    h("a", { href: href("objects", { bucket }) }, name(bucket)),
+    h("a", { href: href("objects", { bucket, at }) }, name(bucket)),
     marks,
     parts.map(crumb),
   );
@@ -101,8 +117,9 @@ class Folder {
   #cursor;
   #loading = Promise.resolve();
 
-  constructor({ bucket, prefix, deleted }) {
-    this.query = { bucket, prefix, delimiter: "/", hasVersions: Boolean(deleted) };
+  constructor(place) {
+    const { prefix, deleted } = place;
+    this.query = { bucket: sourceOf(place), prefix, delimiter: "/", hasVersions: Boolean(deleted) };
   }
 
   /** Lists on until there are more than `count` entries. Calls take turns. */
@@ -184,11 +201,11 @@ class Browser {
 
   /** Leads a key that may not list this folder to those that it may use. */
   async #denial(error) {
-    const { bucket, prefix } = this.place;
+    const { bucket, prefix, at } = this.place;
     const { may, entrances } = await this.rights;
-    const addressOf = (entrance) => href("objects", { bucket, prefix: entrance });
+    const addressOf = (entrance) => href("objects", { bucket, prefix: entrance, at });
     const others = entrances.filter((entrance) => entrance !== prefix);
-    if (may("PutObject") && !may("ListBucket"))
+    if (!at && may("PutObject") && !may("ListBucket"))
       return empty("You may upload here, but not see the objects", "Drop files or folders here.");
     if (others.length === 0) return failure(error);
     if (others.length === 1 && prefix === "" && this.element.isConnected)
@@ -227,8 +244,9 @@ class Browser {
   }
 
   #nothing() {
-    const { prefix } = this.place;
+    const { prefix, at } = this.place;
     if (prefix !== folderOf(prefix)) return empty("No object begins with this prefix");
+    if (at) return empty("There were no objects here at this time");
     return empty(prefix ? "This folder is empty" : "This bucket is empty");
   }
 
@@ -253,29 +271,32 @@ class Browser {
   }
 
   #row(entry) {
-    const { bucket, prefix, deleted } = this.place;
+    const { bucket, prefix, deleted, at } = this.place;
     const { key, isFolder, isDeleted } = entry;
     const label = name(key.slice(folderOf(prefix).length) || "(this folder's own object)");
     const choice = this.#checkbox(`Select ${key}`, [entry]);
     if (isFolder) {
-      const address = href("objects", { bucket, prefix: key, deleted });
+      const address = href("objects", { bucket, prefix: key, deleted, at });
       return [choice, h("a.entry", { href: address }, icon("folder"), label), "", "", ""];
     }
+    // The page of an object shows the present.
+    const link = at ? h("span.entry") : h("a.entry", { href: href("object", { bucket, key }) });
     return [
       choice,
-      h("a.entry", { href: href("object", { bucket, key }) }, icon("file"), label),
+      show(link, icon("file"), label),
       isDeleted ? badge("deleted") : bytes(entry.size),
       time(entry.modified),
       !isDeleted &&
         entry.may("GetObject") &&
-        button("Download", () => download(bucket, key), "small", {
+        button("Download", () => download(sourceOf(this.place), key), "small", {
           "aria-label": `Download ${key}`,
         }),
     ];
   }
 
   #selectionBar() {
-    const { bucket, prefix } = this.place;
+    const { bucket, prefix, deleted, at } = this.place;
+    const source = sourceOf(this.place);
     const folder = folderOf(prefix);
     const all = [...this.#selection.values()];
     const present = all.filter((entry) => !entry.isDeleted);
@@ -288,10 +309,13 @@ class Browser {
       );
     const get = () =>
       present.length === 1 && !present[0].isFolder
-        ? download(bucket, present[0].key)
-        : downloadZip(bucket, folder, present);
+        ? download(source, present[0].key)
+        : downloadZip(source, folder, present);
     const copy = (verb) => button(verb, () => copyDialog(verb, bucket, folder, present), "small");
-    const remove = () => deleteDialog(bucket, all, allow(all, "DeleteObjectVersion"));
+    const remove = async () =>
+      deleteDialog(bucket, all, allow(all, "DeleteObjectVersion"), await this.rights);
+    const restorable = all.filter((entry) => at || entry.isDeleted || (deleted && entry.isFolder));
+    const restore = () => restoreDialog(bucket, restorable, at);
     const clear = () => {
       this.#selection.clear();
       this.#draw();
@@ -300,9 +324,14 @@ class Browser {
       ".selection",
       { role: "group", "aria-label": "Selection" },
       h("strong", `${number(all.length)} selected`),
-      allow(present, "GetObject") && [button("Download", get, "small"), copy("Copy")],
-      allow(present, "GetObject", "DeleteObject") && copy("Move"),
-      allow(all, "DeleteObject") && button("Delete", remove, "small.danger"),
+      allow(restorable, at ? "GetObject" : "GetObjectVersion", "PutObject") &&
+        button("Restore", restore, "small"),
+      allow(present, "GetObject") && button("Download", get, "small"),
+      !at && [
+        allow(present, "GetObject") && copy("Copy"),
+        allow(present, "GetObject", "DeleteObject") && copy("Move"),
+        allow(all, "DeleteObject") && button("Delete", remove, "small.danger"),
+      ],
       button("Clear", clear, "small"),
     );
   }
@@ -325,7 +354,8 @@ class Browser {
   }
 }
 
-function folderActions(bucket, folder, { may }) {
+function folderActions(place, folder, { may }) {
+  const { bucket, at } = place;
   const chooser = (text, kind, attributes) => {
     const onchange = () => {
       upload(bucket, folder, chosenFiles(control.files));
@@ -334,9 +364,16 @@ function folderActions(bucket, folder, { may }) {
     const control = h("input", { type: "file", hidden: true, onchange, ...attributes });
     return [button(text, () => control.click(), kind), control];
   };
-  const zip = () => downloadZip(bucket, folder, [{ key: folder, isFolder: true }]);
+  const everything = [{ key: folder, isFolder: true }];
+  const zip = () => downloadZip(sourceOf(place), folder, everything);
+  const zipButton = may("ListBucket", "GetObject") && button("Download as zip", zip);
+  if (at) {
+    const restore = () => restoreDialog(bucket, everything, at);
+    const text = folder ? "Restore this folder" : "Restore all objects";
+    return [zipButton, may("ListBucket", "GetObject", "PutObject") && button(text, restore, "primary")];
+  }
   return [
-    may("ListBucket", "GetObject") && button("Download as zip", zip),
+    zipButton,
     may("PutObject") && [
       button("New folder", () => newFolder(bucket, folder)),
       chooser("Upload folder", "plain", { webkitdirectory: true }),
@@ -345,7 +382,39 @@ function folderActions(bucket, folder, { may }) {
   ];
 }
 
-function toolbar({ bucket, prefix, deleted }, rights) {
+/** Leads to the view of a time that the user picks. */
+function timeControl({ at }, firstSecond, go) {
+  const control = input("at", {
+    type: "datetime-local",
+    step: 1,
+    required: true,
+    min: localTime(firstSecond * 1000),
+    value: at && localTime(at * 1000),
+  });
+  const onsubmit = (event) => {
+    event.preventDefault();
+    go({ at: new Date(control.value) / 1000, deleted: "" });
+  };
+  return h(
+    "form.actions",
+    { "aria-label": "History", onsubmit },
+    h("label.check", "As it was at", control),
+    h("button.plain", "Show"),
+  );
+}
+
+function viewNotice({ bucket, prefix, at }) {
+  return notice(
+    "plain",
+    `This is the bucket as it was at ${exactTime(at * 1000)}. S3 clients can read it as `,
+    h("code", viewName(bucket, at)),
+    ". ",
+    h("a", { href: href("objects", { bucket, prefix }) }, "Back to the present"),
+  );
+}
+
+function toolbar(place, rights) {
+  const { bucket, prefix, deleted, at } = place;
   const folder = folderOf(prefix);
   const filter = input("prefix", {
     type: "search",
@@ -354,7 +423,7 @@ function toolbar({ bucket, prefix, deleted }, rights) {
     "aria-label": "Filter by prefix",
   });
   const go = (parameters) => {
-    location.hash = href("objects", { bucket, prefix, deleted, ...parameters });
+    location.hash = href("objects", { bucket, prefix, deleted, at, ...parameters });
   };
   const onsubmit = (event) => {
     event.preventDefault();
@@ -367,20 +436,23 @@ function toolbar({ bucket, prefix, deleted }, rights) {
   });
   return h(
     ".toolbar",
-    breadcrumbs(bucket, folder),
+    breadcrumbs(place, folder),
     h("form", { role: "search", onsubmit }, filter),
-    withRights("div", rights, ({ may }) =>
-      may("ListBucketVersions") || deleted ? h("label.check", showDeleted, "Show deleted") : null,
-    ),
+    withRights(".actions", rights, ({ may, historyFrom }) => [
+      historyFrom && may("ReadBucketHistory") && timeControl(place, historyFrom, go),
+      !at && (may("ListBucketVersions") || deleted) && h("label.check", showDeleted, "Show deleted"),
+    ]),
   );
 }
 
-export function objectsPage({ bucket = "", prefix = "", deleted, sort = "", page }) {
+export function objectsPage({ bucket = "", prefix = "", deleted, at, sort = "", page }) {
   const folder = folderOf(prefix);
+  const second = at >= 1 && at <= SECOND_MAX ? Math.trunc(at) : undefined;
   const place = {
     bucket,
     prefix,
-    deleted,
+    deleted: !second && deleted,
+    at: second,
     sort: Object.hasOwn(COLUMNS, sort.replace("-", "")) ? sort : "",
     page: Math.max(1, Math.trunc(page) || 1),
   };
@@ -396,6 +468,7 @@ export function objectsPage({ bucket = "", prefix = "", deleted, sort = "", page
     ondragover: (event) => event.preventDefault(),
     ondrop: (event) => {
       event.preventDefault();
+      if (second) return toast("An earlier time is read-only. Go back to the present.", "error");
       droppedFiles(event.dataTransfer).then(
         (files) => upload(bucket, folder, files),
         (error) =>
@@ -403,13 +476,14 @@ export function objectsPage({ bucket = "", prefix = "", deleted, sort = "", page
       );
     },
   };
-  const hint = ({ may }) => may("PutObject") && "Drop files or folders here to upload them.";
+  const hint = ({ may }) => !second && may("PutObject") && "Drop files or folders here to upload them.";
   return [
-    bucketHeader(bucket, "objects", rights, (known) => folderActions(bucket, folder, known)),
+    bucketHeader(bucket, "objects", rights, (known) => folderActions(place, folder, known)),
     h(
       ".card",
       dropping,
       toolbar(place, rights),
+      second && viewNotice(place),
       browser.element,
       withRights("small.hint", rights, hint),
     ),

@@ -157,7 +157,11 @@ function tiles({ data, members }) {
     tile(
       "Objects",
       number(data.objects),
-      h("small", `${bytes(data.object_bytes)} in ${counted(data.buckets, "bucket")}`),
+      h(
+        "small",
+        `${bytes(data.object_bytes)} in ${counted(data.buckets, "bucket")}`,
+        data.history && `, and ${bytes(data.history.bytes)} of history`,
+      ),
     ),
     tile(
       "Nodes",

@@ -1,0 +1,104 @@
+// Restores objects and folders: from a view of an earlier time, or from the versions under their
+// delete markers. A restore is a copy, so it destroys nothing that the bucket would keep.
+
+import { orNull, s3 } from "../lib/api.js";
+import { OBJECTS_MAX, copyObject } from "./copy.js";
+import { counted, exactTime, number } from "../lib/format.js";
+import { expand, viewName } from "../lib/listing.js";
+import { CHANGES, startTask } from "../lib/tasks.js";
+import { dialog, h, nameList } from "../lib/ui.js";
+import { writeAll } from "./write.js";
+
+function reportFound(task, items) {
+  task.report(`Found ${counted(items.length, "object")}`);
+  if (items.length > OBJECTS_MAX)
+    throw new Error(
+      `The console restores up to ${number(OBJECTS_MAX)} objects at a time. Choose fewer folders.`,
+    );
+}
+
+/** Returns the objects of a view that have been deleted or replaced since. */
+async function planFromView(task, bucket, entries, view) {
+  const found = [];
+  for await (const objects of expand(view, entries, false, (request) => task.retry(request))) {
+    found.push(...objects);
+    reportFound(task, found);
+  }
+  const secondOf = (text) => Math.floor(new Date(text) / 1000);
+  const items = [];
+  await task.forEach(found, async ({ key, etag, modified }) => {
+    const present = await orNull(
+      task.retry(() => s3("HEAD", { bucket, key })),
+      (error) => error.status === 404,
+    );
+    const isUnchanged =
+      present?.headers.get("etag") === etag &&
+      secondOf(present.headers.get("last-modified")) === secondOf(modified);
+    if (!isUnchanged) items.push({ key, source: { bucket: view, key } });
+  });
+  return items;
+}
+
+/** Returns the newest version of each key that is deleted. */
+async function planFromVersions(task, bucket, entries) {
+  const items = [];
+  let deletedKey;
+  for await (const versions of expand(bucket, entries, true, (request) => task.retry(request))) {
+    for (const { key, versionId, isLatest, isDeleted } of versions) {
+      if (isLatest) deletedKey = isDeleted ? key : undefined;
+      if (key !== deletedKey || isDeleted) continue;
+      items.push({ key, source: { bucket, key, versionId } });
+      deletedKey = undefined;
+    }
+    reportFound(task, items);
+  }
+  return items;
+}
+
+function start(bucket, plan) {
+  let items;
+  let done = 0;
+  let skipped = 0;
+  const run = async (task) => {
+    const attempt = (request) => task.retry(request);
+    items = await plan(task);
+    const write = async ({ key, source }, headers) => {
+      const found = await attempt(() => s3("HEAD", source));
+      await copyObject(source, found.headers, { bucket, key }, { headers, attempt });
+      done++;
+      task.report(
+        `${number(done)} of ${counted(items.length, "object")}`,
+        (done + skipped) / items.length,
+      );
+    };
+    await writeAll(task, bucket, items, { write, skip: () => skipped++ });
+  };
+  const summarise = () => {
+    if (!items?.length) return "No object was restored.";
+    const rest = skipped > 0 ? `, and skipped ${number(skipped)}.` : ".";
+    return `Restored ${number(done)} of ${counted(items.length, "object")}${rest}`;
+  };
+  startTask(CHANGES, `Restore in ${bucket}`, run, summarise);
+}
+
+/**
+ * Asks whether to restore some entries of a listing, and starts that. They are those of the second
+ * `at`, or else of a listing with deleted objects.
+ */
+export function restoreDialog(bucket, entries, at) {
+  const effect = at
+    ? `Objects that have been deleted or replaced since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
+    : "The newest version of each deleted object is copied back. Other objects stay as they are.";
+  const content = [
+    nameList(entries.map((entry) => `${bucket}/${entry.key}`)),
+    h("p", effect),
+    h("small", "Metadata and tags are restored. ACLs and retention are not."),
+  ];
+  const plan = (task) =>
+    at
+      ? planFromView(task, bucket, entries, viewName(bucket, at))
+      : planFromVersions(task, bucket, entries);
+  const submit = () => start(bucket, plan);
+  const title = `Restore ${counted(entries.length, "item")}?`;
+  return dialog(title, content, { action: "Restore", submit });
+}
