@@ -292,6 +292,13 @@ groups:
         annotations:
           summary: "The bucket {{ $labels.bucket }} has used {{ $value | humanizePercentage }} of its quota"
           runbook_url: docs/reference/alerts.md#hamsterquotaalmostfull
+      - alert: HamsterHistoryAlmostFull
+        expr: max by (bucket) (hamster_bucket_history_bytes / hamster_bucket_history_limit_bytes > 0.9)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The history of the bucket {{ $labels.bucket }} has used {{ $value | humanizePercentage }} of its limit"
+          runbook_url: docs/reference/alerts.md#hamsterhistoryalmostfull
       - alert: HamsterAccessLogDropped
         expr: increase(hamster_access_log_dropped_total[15m]) > 0
         labels: {severity: warning}

@@ -1,4 +1,4 @@
-"""Follows the guides to keys, sharing, versions, lifecycle, websites and the console, each with one node."""
+"""Follows the guides to keys, sharing, versions, history, lifecycle, websites and the console, each with one node."""
 
 import json
 
@@ -9,6 +9,7 @@ from botocore.exceptions import ClientError
 from support.book import Page
 from support.clients import sdk
 from support.clients.access import fetch, outcome
+from support.clients.history import moment, view_of
 from support.nodes.lab import until
 from support.terminal import field
 from support.tools import require
@@ -125,6 +126,22 @@ def test_objects_are_shared_and_made_private_again(desk):
 
 def count_versions(bucket):
     return len(client().list_object_versions(Bucket=bucket).get("Versions", []))
+
+
+def test_a_bucket_is_read_as_it_was_and_rewound(desk):
+    with Page("how-to/rewind.md") as page:
+        desk.serve(page)
+        terminal = desk.administrator(page)
+        terminal.follow("Give a bucket a window")
+        terminal.follow("Read an earlier time")
+        terminal.follow("Rewind a bucket")
+        assert body("photos", "2026/cat.jpg") == b"a cat\n"
+        terminal.save("history.json", *page.blocks("Let a key read the history", "json"))
+        backup = client_for(terminal.follow("Let a key read the history"))
+        assert backup.list_objects_v2(Bucket=view_of(moment(), "photos"))["KeyCount"] == 1
+        terminal.follow("Erase history")
+        client().delete_object(Bucket="photos", Key="2026/cat.jpg")
+        until(lambda: outcome(client().delete_bucket, Bucket="photos") == "ok", 30, "the end of the history")
 
 
 def test_versions_are_restored_and_locks_hold(desk):
