@@ -50,7 +50,7 @@ meanwhile, and removes no version of a versioned bucket. Another rewind undoes i
 The bucket needs a window from `hamster history`. It exits with 1 if an object could not be restored.",
         examples: &[
             "hamster rewind photos --to 2027-01-02T14:00:00Z",
-            "hamster rewind photos --to '90m ago' --prefix 2026/ --dry-run",
+            "hamster rewind photos --to 2027-01-02T14:00:00Z --prefix 2026/ --dry-run",
         ],
         flags: rewind::Flags::augment_args,
         run: |matches, out| rewind::run(flags(matches)?, out),
