@@ -124,5 +124,5 @@ pub const TARGETS_MAX: u32 = 100;
 pub const CONSUMERS_PER_BUCKET_MAX: usize = 32;
 /// Maximum number of consumers of all buckets. Every node looks at each of them about once a second.
 pub const CONSUMERS_MAX: usize = 10_000;
-/// The clock of a bucket's history waits for a time that is behind it by at most this, seconds. Signed requests fail beyond it.
-pub const HISTORY_LEAD_MAX_S: u64 = 15 * 60;
+/// If the clock of a bucket's history is further ahead of the time than this, seconds, its changes count as misdated.
+pub const HISTORY_LEAD_MAX_S: u64 = 10;

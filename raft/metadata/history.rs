@@ -39,6 +39,8 @@ pub enum ViewRefusal {
     NoWindow,
     /// The second is not in this window.
     Outside(Window),
+    /// The history's clock is still ahead after a wrong time, so the view may lack changes. They are dated up to this second.
+    Misdated(u64),
 }
 
 /// A bucket's history at one point of the log.
@@ -131,6 +133,10 @@ impl Metadata {
             }
             if !(window.from_s..=window.to_s).contains(&second) {
                 return Ok(Err(ViewRefusal::Outside(window)));
+            }
+            let now_s = unix_ms() / 1000;
+            if record.is_ahead_of(now_s) && record.is_misdated(second) && second <= now_s {
+                return Ok(Err(ViewRefusal::Misdated(record.clock_s)));
             }
             if record.has_view(second) || self.seal_history(bucket, second).await? {
                 return Ok(Ok(()));

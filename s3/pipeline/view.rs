@@ -78,6 +78,12 @@ impl View {
                 iso8601_seconds(window.from_s),
                 iso8601_seconds(window.to_s)
             ),
+            Err(ViewRefusal::Misdated(newest_s)) => format!(
+                "The bucket {name} has no reliable view of {}. The clock was wrong, so its latest \
+                 changes are dated shortly before {}.",
+                iso8601_seconds(self.second),
+                iso8601_seconds(newest_s)
+            ),
         };
         // With a 404, a backup whose view has just expired could take its objects for deleted.
         Err(Code::InvalidArgument

@@ -118,6 +118,14 @@ fn describe(report: &HistoryReport) -> String {
         page.paragraph("covers", &span);
         page.paragraph("newest", &s3::view_name(&report.bucket, to_s));
     }
+    if let (Some(from_s), Some(to_s)) = (report.misdated_from_s, report.misdated_to_s) {
+        let warning = format!(
+            "the clock was wrong, so the views from {} to {} may show an earlier state",
+            iso8601_seconds(from_s),
+            iso8601_seconds(to_s)
+        );
+        page.paragraph("warning", &warning);
+    }
     let size = bytes(report.bytes);
     let size = match report.limit_bytes {
         Some(limit) => format!("{size} of at most {}", bytes(limit)),

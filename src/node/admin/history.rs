@@ -75,6 +75,12 @@ pub struct HistoryReport {
     /// The latest rewind.
     #[prost(message, optional, tag = "7")]
     pub rewind: Option<RewindReport>,
+    /// The clock was wrong, so the views after this second may show an earlier state than their names say.
+    #[prost(uint64, optional, tag = "8")]
+    pub misdated_from_s: Option<u64>,
+    /// The last of those views.
+    #[prost(uint64, optional, tag = "9")]
+    pub misdated_to_s: Option<u64>,
 }
 
 /// The progress of a rewind. The counts can miss a few keys if a node fails. Field numbers are frozen.
@@ -240,7 +246,10 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
     let state = admin.metadata.local_history(&bucket).await?;
     let window = state.window();
     let record = state.record.unwrap_or_default();
+    let is_misdated = window.is_some_and(|window| record.misdated_to_s >= window.from_s);
     Ok(HistoryReport {
+        misdated_from_s: is_misdated.then_some(record.misdated_from_s),
+        misdated_to_s: is_misdated.then_some(record.misdated_to_s),
         bucket,
         window_s: state.window_s,
         from_s: window.map(|window| window.from_s),
@@ -305,6 +314,14 @@ async fn prepare(admin: &Admin, request: RewindRequest) -> RpcResult<(String, Re
     match admin.metadata.open_view(&bucket, to_s).await? {
         Ok(()) => {}
         Err(ViewRefusal::NoWindow) => return Err(no_window(&bucket)),
+        Err(ViewRefusal::Misdated(newest_s)) => {
+            return Err(ErrorCode::FailedPrecondition.with(format!(
+                "the bucket {bucket} has no reliable history of {}. The clock was wrong, so its \
+                 latest changes are dated shortly before {}: look for the time there",
+                iso8601_seconds(to_s),
+                iso8601_seconds(newest_s)
+            )));
+        }
         Err(ViewRefusal::Outside(window)) => {
             return Err(ErrorCode::FailedPrecondition.with(format!(
                 "the bucket {bucket} has no history of {}: give a time from {} to {}",

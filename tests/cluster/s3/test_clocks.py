@@ -8,6 +8,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 from support.clients.access import outcome
+from support.clients.history import moment, stamp, view_of
 from support.nodes.lab import BUCKET, start_together, until
 
 LIBRARY = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
@@ -192,3 +193,22 @@ def test_a_single_node_watches_its_clock_before_it_has_rules_and_after_it_was_tr
     expire_after(8)
     until(lambda: "--trust-clock" in str(node.checks()), 60)
     assert node.report("quota", BUCKET)["objects"] == 2
+
+
+def test_a_clock_that_was_ahead_loses_no_history_and_serves_no_stale_view(lab, tmp_path):
+    node = add(lab, tmp_path)
+    s3 = node.s3()
+    node.does("history", BUCKET, "--window", "1h")
+    for offset in ("+600", "+0"):
+        set_clock(node, offset)
+        s3.put_object(Bucket=BUCKET, Key=offset)
+    time.sleep(2)
+    second = moment()
+    s3.delete_object(Bucket=BUCKET, Key="+0")
+    with pytest.raises(ClientError, match="no reliable view"):
+        s3.list_objects_v2(Bucket=view_of(second))
+    assert "The clock was wrong" in node.refuses("rewind", BUCKET, "--to", stamp(second), "--yes")
+    until(lambda: "history_misdated" in node.checks())
+    newest = node.report("history", BUCKET)["to_s"]
+    assert "the clock was wrong" in node.does("rewind", BUCKET, "--to", stamp(newest), "--yes")
+    assert s3.list_objects_v2(Bucket=BUCKET)["KeyCount"] == 2

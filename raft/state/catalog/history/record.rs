@@ -4,6 +4,9 @@
 use crate::limits::HISTORY_LEAD_MAX_S;
 use crate::state::record::{BlobRecord, Bytes16, Record};
 
+/// A history's clock that is ahead advances once in this many seconds. So the time catches up with it.
+const SLOW_TICK_S: u64 = 2;
+
 /// The state of a bucket's history. It exists while the bucket has a window, and then until its last row is gone. Times are
 /// seconds since 1970.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, prost::Message)]
@@ -14,7 +17,7 @@ pub struct HistoryRecord {
     /// The second under which changes are filed. It is the last one that is sealed.
     #[prost(uint64, tag = "2")]
     pub clock_s: u64,
-    /// The time of the last entry that has advanced the clock, or tried to.
+    /// The time of the last entry that has set or advanced the clock.
     #[prost(uint64, tag = "3")]
     pub entry_s: u64,
     /// The number of `h/` and `x/` rows.
@@ -26,6 +29,12 @@ pub struct HistoryRecord {
     /// From this size on, changes that would add to the history are refused; 0 for no limit.
     #[prost(uint64, tag = "6")]
     pub limit_bytes: u64,
+    /// The time of the first entry that has found the clock far ahead; 0 if none has.
+    #[prost(uint64, tag = "7")]
+    pub misdated_from_s: u64,
+    /// The clock after the last such entry. The views between the two may show an earlier state than their names say.
+    #[prost(uint64, tag = "8")]
+    pub misdated_to_s: u64,
 }
 
 impl HistoryRecord {
@@ -44,14 +53,29 @@ impl HistoryRecord {
         (self.oldest_s..=self.clock_s).contains(&second)
     }
 
-    /// Advances the clock for an entry. After a short step back it stands still. It cannot wait out a long one, because an object
-    /// that lives only within one of its seconds is not kept.
+    /// Whether the view of a second may show an earlier state, because the clock was ahead of the time.
+    pub fn is_misdated(&self, second: u64) -> bool {
+        second > self.misdated_from_s && second <= self.misdated_to_s
+    }
+
+    /// Advances the clock for an entry. It cannot wait for a time that is behind it, because an object that lives only within one
+    /// of its seconds is not kept.
     pub(super) fn advance(&mut self, entry_s: u64) {
-        if self.is_ahead_of(entry_s) && entry_s != self.entry_s {
-            self.clock_s += 1;
+        if entry_s >= self.clock_s {
+            self.clock_s = entry_s;
+            self.entry_s = entry_s;
+            return;
         }
-        self.clock_s = self.clock_s.max(entry_s);
-        self.entry_s = entry_s;
+        if entry_s.abs_diff(self.entry_s) >= SLOW_TICK_S {
+            self.clock_s += 1;
+            self.entry_s = entry_s;
+        }
+        if self.is_ahead_of(entry_s) {
+            if self.misdated_to_s < self.oldest_s || entry_s < self.misdated_from_s {
+                self.misdated_from_s = entry_s;
+            }
+            self.misdated_to_s = self.clock_s;
+        }
     }
 
     /// Adds a row of this size to the counts, or subtracts it.
@@ -151,20 +175,27 @@ impl Record for RewindRecord {
 mod tests {
     use super::*;
 
-    #[test]
-    fn the_clock_waits_out_a_short_step_back_and_counts_on_after_a_long_one() {
-        let clocks_at = |times: &[u64]| {
-            let mut history = HistoryRecord::default();
-            let advance = |time: &u64| {
-                history.advance(*time);
-                history.clock_s
-            };
-            Vec::from_iter(times.iter().map(advance))
+    fn after(times: impl IntoIterator<Item = u64>) -> HistoryRecord {
+        let mut history = HistoryRecord {
+            oldest_s: 40,
+            ..HistoryRecord::default()
         };
-        assert_eq!(clocks_at(&[50, 48, 49, 51]), [50, 50, 50, 51]);
-        assert_eq!(
-            clocks_at(&[9000, 50, 50, 51, 9005]),
-            [9000, 9001, 9001, 9002, 9005]
-        );
+        for time in times {
+            history.advance(time);
+        }
+        history
+    }
+
+    /// Regression: it stood still for up to 15 minutes, and kept nothing that was written and deleted meanwhile.
+    #[test]
+    fn a_clock_that_is_ahead_counts_on_until_the_time_catches_up() {
+        assert_eq!(after([50, 49, 50]).clock_s, 50);
+        assert_eq!(after([650, 50, 50, 51]).clock_s, 651);
+        assert_eq!(after([650, 50, 51, 52]).clock_s, 652);
+        let history = after([650].into_iter().chain(50..=2000));
+        assert_eq!(history.clock_s, 2000);
+        let misdated = [50, 51, 1200, 1300].map(|second| history.is_misdated(second));
+        assert_eq!(misdated, [false, true, true, false]);
+        assert!(!after([50, 45, 46, 47]).is_misdated(47));
     }
 }

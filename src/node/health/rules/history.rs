@@ -29,8 +29,9 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                  all later changes too late"
             ),
             format!(
-                "check the clock. If it is right, restore what you need, run `hamster history \
-                 {bucket} --window off`, and set the window again once the history is empty"
+                "check the clock. If it is right, this passes within twice its error. After an \
+                 error of days, restore what you need, run `hamster history {bucket} --window \
+                 off`, and set the window again once the history is empty"
             ),
         );
     }
