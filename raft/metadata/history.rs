@@ -147,11 +147,27 @@ impl Metadata {
         }
     }
 
-    /// Advances the clock of a bucket's history. Returns whether it has reached a second.
+    /// Seals a second whose view has all changes so far, and returns it; `None` if the bucket has no window. That takes up to three
+    /// seconds. The caller has passed the read barrier.
     ///
     /// # Errors
     /// As for [`Metadata::commit`], or the store can't be read.
-    pub async fn seal_history(&self, bucket: &str, second: u64) -> Result<bool> {
+    pub async fn seal_next_second(&self, bucket: &str) -> Result<Option<u64>> {
+        let Some(before) = self.local_history(bucket).await?.record else {
+            return Ok(None);
+        };
+        for _ in 0..2 * SEAL_ATTEMPTS {
+            if self.seal_history(bucket, before.clock_s + 1).await? {
+                let record = self.local_history(bucket).await?.record;
+                return Ok(record.map(|record| record.clock_s));
+            }
+            sleep(Duration::from_millis(CLOCK_SKEW_MS / SEAL_ATTEMPTS)).await;
+        }
+        Ok(None)
+    }
+
+    /// Advances the clock of a bucket's history. Returns whether it has reached a second.
+    async fn seal_history(&self, bucket: &str, second: u64) -> Result<bool> {
         engine::reach!("history-sealed");
         let seal = SealHistory {
             bucket: bucket.to_owned(),

@@ -45,7 +45,7 @@ No S3 credential can destroy history: --purge and a shorter --window work only o
         description: "\
 It shows what would return, change and be deleted, and asks. Then the cluster copies or deletes the
 objects that differ, also after Ctrl-C or a restart. It leaves keys alone that clients change
-meanwhile, and removes no version of a versioned bucket. Another rewind undoes it.
+after the preview, and removes no version of a versioned bucket. Another rewind undoes it.
 
 The bucket needs a window from `hamster history`. It exits with 1 if an object could not be restored.",
         examples: &[

@@ -4,8 +4,8 @@ use std::thread::park_timeout;
 
 use engine::io::now;
 use hamster_node::admin::api::{
-    AffectedKey, BucketRequest, CancelRewind, ChangeHistory, HistoryReport, HistoryRequest,
-    PreviewRewind, RewindReport, RewindRequest, StartRewind,
+    AffectedKey, BucketRequest, CancelRewind, ChangeHistory, GetStatus, HistoryReport,
+    HistoryRequest, PreviewRewind, RewindReport, RewindRequest, StartRewind, StatusRequest,
 };
 use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, counted, quoted};
@@ -18,6 +18,8 @@ use crate::cli::values::parse_time;
 
 /// The number of keys of each kind that a preview names, unless it is a dry run.
 const EXAMPLES: usize = 5;
+/// A generous estimate of what the record of one change adds to a history, bytes.
+const RECORD_BYTES: u64 = 1024;
 
 /// The flags of `rewind`.
 #[derive(clap::Args)]
@@ -60,6 +62,10 @@ struct Preview {
     returning: Tally,
     changing: Tally,
     going: Tally,
+    /// The size of the objects that would move to the history.
+    history_bytes: u64,
+    /// The second whose state was compared.
+    since_s: u64,
 }
 
 impl Tally {
@@ -93,6 +99,9 @@ impl Preview {
             preview.returning.add(page.returning, keys_max);
             preview.changing.add(page.changing, keys_max);
             preview.going.add(page.going, keys_max);
+            preview.history_bytes += page.history_bytes;
+            preview.since_s = page.since_s;
+            request.since_s = Some(page.since_s);
             let Some(after) = page.next else {
                 return Ok(preview);
             };
@@ -102,6 +111,13 @@ impl Preview {
 
     fn objects(&self) -> u64 {
         self.returning.objects + self.changing.objects + self.going.objects
+    }
+
+    /// Returns the size that the history would need, if that exceeds its limit.
+    fn excess_history(&self, history: &HistoryReport) -> Option<u64> {
+        let needed = history.bytes + self.history_bytes + self.objects() * RECORD_BYTES;
+        let replaces_objects = self.changing.objects + self.going.objects > 0;
+        (replaces_objects && needed >= history.limit_bytes?).then_some(needed)
     }
 
     fn text(&self) -> String {
@@ -131,7 +147,8 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         let rewind = rewind.unwrap_or_default();
         return remote.print(out, &rewind, &conclusion(bucket, &rewind));
     }
-    let latest = history(remote, bucket)?.rewind;
+    let mut history = history(remote, bucket)?;
+    let latest = history.rewind.take();
     let Some(to_s) = flags.to else {
         let rewind = latest.ok_or_else(|| {
             Error::failed(format!(
@@ -165,17 +182,56 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
             &format!("no object{scope} differs from {view}"),
         );
     }
-    let text = format!("Compared with {view}:\n{}", preview.text());
+    let mut text = format!("Compared with {view}:\n{}", preview.text());
+    for warning in warnings(remote, &history, to_s, &preview)? {
+        text += &format!("\nwarning: {warning}");
+    }
     if flags.dry_run {
         return remote.print(out, &preview, &text);
     }
     remote.say(out, &text)?;
+    if let Some(needed) = preview.excess_history(&history) {
+        return Err(Error::failed(format!(
+            "cannot rewind the bucket {bucket}: its history keeps what a rewind replaces, and would \
+             grow to {}. Raise its limit with `hamster history {bucket} --limit`",
+            bytes(needed)
+        )));
+    }
     let time = iso8601_seconds(to_s);
     let question = format!("Rewind the objects{scope} in the bucket {bucket} to {time}?");
     remote.confirm(out, &preview, &question, flags.yes)?;
     request.expected = preview.objects();
+    request.since_s = Some(preview.since_s);
     let rewind = remote.call::<StartRewind>(&request)?.rewind;
     follow_unless_detached(&flags, rewind.unwrap_or_default(), out)
+}
+
+/// Returns the reasons to think twice about a rewind.
+fn warnings(
+    remote: &Remote,
+    history: &HistoryReport,
+    to_s: u64,
+    preview: &Preview,
+) -> Result<Vec<String>> {
+    let mut warnings = Vec::new();
+    if let (Some(first_s), Some(last_s)) = (history.misdated_from_s, history.misdated_to_s)
+        && (first_s..=last_s).contains(&to_s)
+    {
+        warnings.push("the clock was wrong at that time, so this view may be older".to_owned());
+    }
+    let copied = preview.returning.bytes + preview.changing.bytes;
+    let room = remote
+        .call::<GetStatus>(&StatusRequest::default())?
+        .data
+        .usable_bytes;
+    if copied > room {
+        warnings.push(format!(
+            "the copies take {}, but the cluster has room for {}",
+            bytes(copied),
+            bytes(room)
+        ));
+    }
+    Ok(warnings)
 }
 
 fn follow_unless_detached(flags: &Flags, rewind: RewindReport, out: Out<'_>) -> Result<()> {

@@ -1,5 +1,6 @@
 //! The handlers of `hamster history` and `hamster rewind`. Times are seconds since 1970.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use engine::ids::IdGenerator;
@@ -10,7 +11,7 @@ use raft::state::command::{
     ChangeHistory, CommandKind, HistoryRefusal, Outcome, PurgeHistory, SaveRewind,
 };
 use raft::state::key::{MAX_KEY_BYTES, Name};
-use raft::state::record::{RewindRecord, RewindState};
+use raft::state::record::{BucketRecord, RewindRecord, RewindState, Versioning};
 use s3::http::time::iso8601_seconds;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -162,6 +163,9 @@ pub struct RewindRequest {
     /// For a start: the number of differences in the preview, which the progress is measured against.
     #[prost(uint64, tag = "5")]
     pub expected: u64,
+    /// `since_s` of the preview's first page: keys that change from this second on are left alone. Without it, that is now.
+    #[prost(uint64, optional, tag = "6")]
+    pub since_s: Option<u64>,
 }
 
 /// A key that a rewind would change. Field numbers are frozen.
@@ -190,6 +194,12 @@ pub struct RewindPreview {
     /// `after` for the next page; absent on the last.
     #[prost(string, optional, tag = "4")]
     pub next: Option<String>,
+    /// The second whose state was compared, since 1970.
+    #[prost(uint64, tag = "5")]
+    pub since_s: u64,
+    /// The size of the objects that would move to the history, bytes.
+    #[prost(uint64, tag = "6")]
+    pub history_bytes: u64,
 }
 
 /// The request of [`super::api::PurgeHistory`]. Field numbers are frozen.
@@ -231,7 +241,7 @@ async fn commit(admin: &Admin, bucket: &str, command: CommandKind) -> RpcResult<
         Outcome::Done => return Ok(()),
         Outcome::HistoryRefused(HistoryRefusal::NoWindow) => return Err(no_window(bucket)),
         Outcome::HistoryRefused(HistoryRefusal::RewindRunning) => format!(
-            "another rewind of the bucket {bucket} is running: follow it with `hamster rewind \
+            "a rewind of the bucket {bucket} is running: follow it with `hamster rewind \
              {bucket}`, or add --cancel"
         ),
         changed @ (Outcome::HistoryRefused(_) | Outcome::NoSuchBucket | Outcome::RecordChanged) => {
@@ -288,29 +298,39 @@ pub(super) async fn change(admin: &Admin, request: HistoryRequest) -> RpcResult<
 
 /// Fails unless the caller may rewind a bucket. A rewind is bound by no Deny of single objects, so the caller must be one who could
 /// remove such a Deny.
-async fn authorise_rewind(admin: &Admin, bucket: &str) -> RpcResult<()> {
+async fn authorise_rewind(admin: &Admin, bucket: &str) -> RpcResult<Arc<BucketRecord>> {
     let record = buckets::find(admin, bucket).await?;
     for action in ["s3:ReadBucketHistory", "s3:PutBucketPolicy"] {
         buckets::authorise(admin, &record, action).await?;
     }
-    Ok(())
+    Ok(record)
 }
 
-/// Checks a request, and returns the rewind that it describes.
-async fn prepare(admin: &Admin, request: RewindRequest) -> RpcResult<(String, RewindRecord)> {
+/// Checks a request, and returns its bucket and the rewind that it describes.
+async fn prepare(
+    admin: &Admin,
+    request: RewindRequest,
+) -> RpcResult<(Arc<BucketRecord>, RewindRecord)> {
     let RewindRequest {
         bucket,
         to_s,
         prefix,
         after,
         expected,
+        since_s,
     } = request;
     if prefix.len() > MAX_KEY_BYTES || prefix.contains('\0') {
         return Err(
             ErrorCode::InvalidRequest.with(format!("no key can begin with {}", quoted(&prefix)))
         );
     }
-    authorise_rewind(admin, &bucket).await?;
+    let record = authorise_rewind(admin, &bucket).await?;
+    if record.versioning() == Versioning::Suspended {
+        return Err(ErrorCode::FailedPrecondition.with(format!(
+            "cannot rewind the bucket {bucket}: its versioning is suspended, so a write can destroy \
+             an older version for good. Enable versioning first"
+        )));
+    }
     match admin.metadata.open_view(&bucket, to_s).await? {
         Ok(()) => {}
         Err(ViewRefusal::NoWindow) => return Err(no_window(&bucket)),
@@ -331,7 +351,15 @@ async fn prepare(admin: &Admin, request: RewindRequest) -> RpcResult<(String, Re
             )));
         }
     }
+    let started_s = match since_s {
+        Some(since_s) => since_s,
+        None => {
+            let sealed_s = admin.metadata.seal_next_second(&bucket).await?;
+            sealed_s.ok_or_else(|| no_window(&bucket))?
+        }
+    };
     let rewind = RewindRecord {
+        started_s,
         id: IdGenerator::new().next(unix_ms(), random_u128()).into(),
         to_s,
         prefix,
@@ -339,21 +367,24 @@ async fn prepare(admin: &Admin, request: RewindRequest) -> RpcResult<(String, Re
         expected,
         ..RewindRecord::default()
     };
-    Ok((bucket, rewind))
+    Ok((record, rewind))
 }
 
 pub(super) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<RewindPreview> {
     let (bucket, rewind) = prepare(admin, request).await?;
-    let rewind = RewindRecord {
-        started_s: u64::MAX,
-        ..rewind
-    };
-    let (differences, next) = admin.metadata.differences(&bucket, &rewind).await?;
+    let (differences, next) = admin.metadata.differences(&bucket.name, &rewind).await?;
     let mut preview = RewindPreview {
         next,
+        since_s: rewind.started_s,
         ..RewindPreview::default()
     };
     for difference in differences {
+        if difference.is_recent {
+            continue;
+        }
+        if bucket.versioning() == Versioning::Unversioned {
+            preview.history_bytes += difference.present_size;
+        }
         let list = match difference.kind {
             DifferenceKind::Deleted => &mut preview.returning,
             DifferenceKind::Changed => &mut preview.changing,
@@ -367,11 +398,8 @@ pub(super) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
     Ok(preview)
 }
 
-async fn save(admin: &Admin, bucket: String, rewind: RewindRecord) -> RpcResult<HistoryReport> {
-    let save = SaveRewind {
-        bucket: bucket.clone(),
-        rewind,
-    };
+async fn save(admin: &Admin, save: SaveRewind) -> RpcResult<HistoryReport> {
+    let bucket = save.bucket.clone();
     commit(admin, &bucket, CommandKind::SaveRewind(Box::new(save))).await?;
     report(admin, bucket).await
 }
@@ -379,7 +407,12 @@ async fn save(admin: &Admin, bucket: String, rewind: RewindRecord) -> RpcResult<
 pub(super) async fn start(admin: &Admin, request: RewindRequest) -> RpcResult<HistoryReport> {
     let (bucket, mut rewind) = prepare(admin, request).await?;
     rewind.after.clear();
-    save(admin, bucket, rewind).await
+    let start = SaveRewind {
+        bucket: bucket.name.clone(),
+        rewind,
+        is_new: true,
+    };
+    save(admin, start).await
 }
 
 pub(super) async fn cancel(admin: &Admin, request: BucketRequest) -> RpcResult<HistoryReport> {
@@ -391,7 +424,12 @@ pub(super) async fn cancel(admin: &Admin, request: BucketRequest) -> RpcResult<H
             .with(format!("no rewind of the bucket {bucket} is running")));
     };
     rewind.set_state(RewindState::Cancelled);
-    save(admin, bucket, rewind).await
+    let cancel = SaveRewind {
+        bucket,
+        rewind,
+        is_new: false,
+    };
+    save(admin, cancel).await
 }
 
 pub(super) async fn purge(admin: &Admin, request: PurgeRequest) -> RpcResult<PurgeReport> {

@@ -249,6 +249,41 @@ def test_a_rewind_keeps_locked_versions_and_reports_what_the_quota_refuses(lab):
     assert s3.get_object(**name, VersionId=held)["ObjectLockLegalHoldStatus"] == "ON"
 
 
+@pytest.mark.ci
+def test_a_rewind_spares_what_its_preview_has_not_shown(lab):
+    node = lab.add()
+    s3 = node.s3()
+    node.does("history", BUCKET, "--window", "1h")
+    second = moment()
+    node.fill("shown", 2, KIB)
+    _, preview = call(node, "preview-rewind", bucket=BUCKET, to_s=second)
+    assert [entry["key"] for entry in preview["going"]] == ["shown0", "shown1"]
+    for key in ("shown1", "later"):
+        s3.put_object(Bucket=BUCKET, Key=key)
+    assert call(node, "start-rewind", bucket=BUCKET, to_s=second, since_s=preview["since_s"])[0] == 200
+    assert wait_for_rewind(node)["skipped"] == 2
+    assert list(contents(s3, BUCKET)) == ["later", "shown1"]
+
+
+def test_a_rewind_refuses_to_stop_halfway_or_to_destroy_a_version(lab):
+    node = lab.add()
+    s3 = node.boto3()
+    node.does("history", BUCKET, "--window", "1h", "--limit", "200KiB")
+    objects = node.fill("docs/", 100, KIB)
+    rewind = ["rewind", BUCKET, "--to", stamp(moment()), "--yes"]
+    wipe(s3)
+    node.fill("encrypted/", 100, KIB)
+    assert "Raise its limit" in node.refuses(*rewind) and not node.report("history", BUCKET)["rewind"]
+    node.does("history", BUCKET, "--limit", "none")
+    # The result fits, but only after the deletions.
+    node.does("quota", BUCKET, "--objects", "110")
+    assert "100 restored" in node.does(*rewind)
+    node.check(objects)
+    for status in ("Enabled", "Suspended"):
+        s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": status})
+    assert "versioning is suspended" in node.refuses(*rewind)
+
+
 def test_a_rewind_outlives_its_leader_and_spares_later_writes(lab):
     lab.cluster(3)
     leader = lab.leader()
@@ -260,10 +295,9 @@ def test_a_rewind_outlives_its_leader_and_spares_later_writes(lab):
     flags = ["rewind", BUCKET, "--to", stamp(second), "--yes", "--detach"]
     node.does(*flags)
     assert "cancelled" in node.does("rewind", BUCKET, "--cancel")
-    started = node.report(*flags)
+    node.does(*flags)
+    assert "is running" in node.refuses("history", BUCKET, "--window", "off", "--yes")
     leader.kill()
-    # A later second than the start.
-    until(lambda: time.time() > started["started_s"] + 0.1)
     objects["k99"] = b"written meanwhile"
     until(lambda: outcome(node.s3().put_object, Bucket=BUCKET, Key="k99", Body=objects["k99"]) == "ok")
     assert wait_for_rewind(node)["failed"] == 0

@@ -320,8 +320,10 @@ fn a_rewind_keeps_its_view_and_sees_only_differences() {
         bucket: "b".into(),
         rewind: RewindRecord {
             to_s,
+            started_s: to_s,
             ..RewindRecord::default()
         },
+        is_new: true,
     }));
     assert_eq!(world.run(start.clone()), Outcome::Done);
     assert_eq!(

@@ -130,6 +130,9 @@ impl<R: Reader> Transaction<'_, R> {
         if window_s == 0 && !old.keeps_history() {
             return Ok(Outcome::Done);
         }
+        if window_s == 0 && self.running_rewind(&command.bucket)?.is_some() {
+            return refused(HistoryRefusal::RewindRunning);
+        }
         let mut history = self.history(&command.bucket).unwrap_or_default();
         history.limit_bytes = command.limit_bytes.unwrap_or(history.limit_bytes);
         if window_s == 0 {
@@ -271,25 +274,26 @@ impl<R: Reader> Transaction<'_, R> {
     }
 
     pub(crate) fn save_rewind(&mut self, command: SaveRewind) -> Result<Outcome> {
-        let SaveRewind { bucket, mut rewind } = command;
+        let SaveRewind {
+            bucket,
+            rewind,
+            is_new,
+        } = command;
         let Some(record) = self.bucket(&bucket)? else {
             return Ok(Outcome::NoSuchBucket);
         };
-        let mut history = match self.history(&bucket) {
+        let history = match self.history(&bucket) {
             Some(history) if record.keeps_history() => history,
             _ => return refused(HistoryRefusal::NoWindow),
         };
         let running = self.running_rewind(&bucket)?;
-        if rewind.started_s == 0 {
+        if is_new {
             if running.is_some() {
                 return refused(HistoryRefusal::RewindRunning);
             }
-            if !history.has_view(rewind.to_s) {
+            if !history.has_view(rewind.to_s) || !history.has_view(rewind.started_s) {
                 return refused(HistoryRefusal::NoView);
             }
-            history.advance(self.now_ms / 1000);
-            self.set_history(&bucket, Some(history));
-            rewind.started_s = history.clock_s + 1;
         } else if running.is_none_or(|running| running.id != rewind.id) {
             return Ok(Outcome::RecordChanged);
         }

@@ -8,7 +8,7 @@ pub struct ChangeHistory {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The length of the window, seconds; 0 discards the history, and ends a rewind.
+    /// The length of the window, seconds; 0 discards the history, unless a rewind is running.
     #[prost(uint64, optional, tag = "2")]
     pub window_s: Option<u64>,
     /// See [`HistoryRecord::limit_bytes`](crate::state::record::HistoryRecord::limit_bytes).
@@ -70,15 +70,18 @@ pub struct SaveRewind {
     /// The bucket.
     #[prost(string, tag = "1")]
     pub bucket: String,
-    /// The rewind. It is a new one if its `started_s` is 0.
+    /// The rewind.
     #[prost(message, required, tag = "2")]
     pub rewind: RewindRecord,
+    /// Whether it starts with this command.
+    #[prost(bool, tag = "3")]
+    pub is_new: bool,
 }
 
 impl SaveRewind {
     pub(crate) fn describe(&self) -> Option<String> {
-        let is_new = self.rewind.started_s == 0;
-        is_new.then(|| format!("rewind the bucket {}", self.bucket))
+        self.is_new
+            .then(|| format!("rewind the bucket {}", self.bucket))
     }
 
     pub(crate) fn is_known(&self) -> bool {

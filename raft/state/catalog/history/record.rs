@@ -125,7 +125,8 @@ pub struct RewindRecord {
     /// The second of the view, which does not expire while the rewind runs.
     #[prost(uint64, tag = "2")]
     pub to_s: u64,
-    /// The second whose view undoes the rewind. Keys that change from then on are left alone. Set by apply.
+    /// The sealed second whose view the preview has compared, and which undoes the rewind. Keys that change from then on are left
+    /// alone.
     #[prost(uint64, tag = "3")]
     pub started_s: u64,
     /// Only the keys with this prefix are restored.
@@ -158,6 +159,9 @@ pub struct RewindRecord {
     /// The last of those keys, and the cause.
     #[prost(string, tag = "13")]
     pub error: String,
+    /// Whether it is going over its keys again, because some have failed.
+    #[prost(bool, tag = "14")]
+    pub is_second_pass: bool,
 }
 
 impl RewindRecord {

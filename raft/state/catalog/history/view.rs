@@ -184,6 +184,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
             differences.push(Difference {
                 kind,
                 size,
+                present_size: current.map_or(0, |current| current.size),
                 base_version: Precondition::base_version_of(current),
                 is_recent: first_snapshot(self.rows, name, recent_s)?.is_some(),
                 key,
@@ -285,6 +286,8 @@ pub struct Difference {
     pub kind: DifferenceKind,
     /// The size of its object in the view, or else of its present one, bytes.
     pub size: u64,
+    /// The size of its present object, bytes.
+    pub present_size: u64,
     /// The [`Precondition::base_version`] of its present state.
     pub base_version: Bytes16,
     /// Whether it has changed from the second on that the caller has given.

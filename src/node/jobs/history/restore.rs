@@ -21,7 +21,7 @@ use raft::state::command::{
 };
 use raft::state::record::{
     BlobRecord, Bytes16, Checksum, PartRecord, RewindRecord, StorageClass, UploadRecord,
-    VersionRecord,
+    VersionRecord, Versioning,
 };
 use s3::request::encryption::{KeyResolver, new_data_key, rewrap};
 
@@ -105,6 +105,13 @@ impl Restorer {
 
     async fn attempt(&self, difference: &Difference) -> Result<(), Failure> {
         let key = difference.key.as_str();
+        let metadata = &self.context.metadata;
+        let bucket = metadata.local_bucket(&self.bucket).await?;
+        let bucket = bucket.ok_or(Failure::Cancelled)?;
+        // A write would replace the null version, which no view has unless it is current.
+        if bucket.versioning() == Versioning::Suspended {
+            return Err(Failure::Refused("versioning is suspended".to_owned()));
+        }
         let precondition = Some(Precondition {
             base_version: Some(difference.base_version),
             ..Precondition::default()
@@ -122,17 +129,13 @@ impl Restorer {
                 .commit(CommandKind::DeleteVersion(Box::new(delete)), None)
                 .await;
         }
-        let metadata = &self.context.metadata;
         let object = metadata.resolve_in_view(&self.bucket, key, self.rewind.to_s);
         // An operator has purged the key.
         let mut object = Arc::unwrap_or_clone(object.await?.ok_or(Failure::Overtaken)?);
-        let allows_public_acls = metadata
-            .local_bucket(&self.bucket)
-            .await?
-            .is_some_and(|it| {
-                it.has_acls() && it.public_access_block.is_none_or(|block| !block.block_acls)
-            });
-        if !allows_public_acls {
+        let blocks_acls = bucket
+            .public_access_block
+            .is_some_and(|block| block.block_acls);
+        if blocks_acls || !bucket.has_acls() {
             object.grants = 0;
         }
         if object.blobs.len() <= 1 {

@@ -118,15 +118,8 @@ impl Job for Rewind {
         let Some(mut rewind) = state.rewind.filter(RewindRecord::is_running) else {
             return Ok(Next::Continue);
         };
-        // The view that undoes the rewind must not include any of its changes.
-        let started_s = rewind.started_s;
-        if state.record.is_none_or(|record| record.clock_s < started_s)
-            && !metadata.seal_history(bucket, started_s).await?
-        {
-            return Ok(Next::Wait);
-        }
         let (mut batch, mut next) = match metadata.differences(bucket, &rewind).await {
-            // The window was removed meanwhile, and the rewind with it.
+            // The rewind was cancelled meanwhile, and the window removed.
             Err(raft::Error::NoView) => return Ok(Next::Wait),
             differences => differences?,
         };
@@ -138,6 +131,14 @@ impl Job for Rewind {
         self.restore(bucket, &mut rewind, batch, progress).await?;
         match next {
             Some(after) => rewind.after = after,
+            // Later deletions may have made room in a quota.
+            None if rewind.failed > 0 && !rewind.is_second_pass => {
+                rewind.is_second_pass = true;
+                rewind.after.clear();
+                rewind.error.clear();
+                rewind.failed = 0;
+                rewind.skipped = 0;
+            }
             None => {
                 engine::reach!("rewind-finished");
                 rewind.set_state(RewindState::Finished);
@@ -146,6 +147,7 @@ impl Job for Rewind {
         let save = SaveRewind {
             bucket: bucket.clone(),
             rewind,
+            is_new: false,
         };
         // A refusal means that the rewind was cancelled.
         metadata
