@@ -91,7 +91,7 @@ impl View {
             .field("BucketName", self.name.as_str()))
     }
 
-    /// Returns the selected object of a key. A view has no versions, and shows nothing that changes without a snapshot.
+    /// Returns the selected object of a key. A view has no versions and no locks, and its objects are private.
     pub(crate) async fn resolve(
         &self,
         ex: &Exchange<'_, '_>,
@@ -141,6 +141,7 @@ fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
         Operation::GetObject
         | Operation::HeadObject
         | Operation::GetObjectAttributes
+        | Operation::GetObjectAcl
         | Operation::GetObjectTagging
         | Operation::ListObjects
         | Operation::ListObjectsV2

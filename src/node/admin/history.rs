@@ -185,7 +185,7 @@ pub struct RewindPreview {
     /// The objects that were deleted, and would return.
     #[prost(message, repeated, tag = "1")]
     pub returning: Vec<AffectedKey>,
-    /// The objects that would get their earlier bytes, headers and tags.
+    /// The objects that would get their earlier bytes, headers, tags and ACL.
     #[prost(message, repeated, tag = "2")]
     pub changing: Vec<AffectedKey>,
     /// The objects that were created, and would be deleted.

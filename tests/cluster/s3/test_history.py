@@ -265,6 +265,27 @@ def test_a_rewind_spares_what_its_preview_has_not_shown(lab):
     assert list(contents(s3, BUCKET)) == ["later", "shown1"]
 
 
+@pytest.mark.ci
+def test_a_rewind_restores_the_acl_of_its_time(lab):
+    """Regression: it published an object that was made public and then deleted."""
+    node = lab.add()
+    s3 = node.boto3()
+    node.does("history", BUCKET, "--window", "1h")
+    s3.put_bucket_ownership_controls(Bucket=BUCKET, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]})
+    s3.delete_public_access_block(Bucket=BUCKET)
+    acls = {"deleted": "private", "opened": "private", "public": "public-read"}
+    for key, acl in acls.items():
+        s3.put_object(Bucket=BUCKET, Key=key, ACL=acl)
+    second = moment()
+    for key in ("deleted", "opened"):
+        s3.put_object_acl(Bucket=BUCKET, Key=key, ACL="public-read")
+    for key in ("deleted", "public"):
+        s3.delete_object(Bucket=BUCKET, Key=key)
+    assert len(s3.get_object_acl(Bucket=view_of(second), Key="public")["Grants"]) == 1
+    node.does("rewind", BUCKET, "--to", stamp(second), "--yes")
+    assert [fetch(f"{node.endpoint}/{BUCKET}/{key}") for key in acls] == [403, 403, 200]
+
+
 def test_a_rewind_refuses_to_stop_halfway_or_to_destroy_a_version(lab):
     node = lab.add()
     s3 = node.boto3()

@@ -209,7 +209,7 @@ fn first_snapshot(
     Ok(snapshot)
 }
 
-/// Whether two versions have the same bytes, headers and tags. The storage class does not count, or a rewind would copy all that
+/// Whether two versions have the same bytes, headers, tags and ACL. The storage class does not count, or a rewind would copy all that
 /// a lifecycle rule has moved.
 fn is_same_object(old: &VersionRecord, new: &VersionRecord) -> bool {
     old.size == new.size
@@ -217,6 +217,7 @@ fn is_same_object(old: &VersionRecord, new: &VersionRecord) -> bool {
         && old.part_count == new.part_count
         && old.headers == new.headers
         && old.tags == new.tags
+        && old.grants == new.grants
 }
 
 /// Returns the key in another table that has the same components.
@@ -271,7 +272,7 @@ impl<R: Reader> Reader for BucketView<'_, R> {
 pub enum DifferenceKind {
     /// Its object was deleted.
     Deleted,
-    /// Its object has other bytes, headers or tags.
+    /// Its object has other bytes, headers, tags or grants.
     Changed,
     /// It had no object then.
     Created,

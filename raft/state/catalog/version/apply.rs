@@ -513,9 +513,9 @@ impl<R: Reader> Transaction<'_, R> {
 }
 
 impl EventKind {
-    /// Whether a change in place alters what a view shows of a version. A view shows no lock and no ACL.
+    /// Whether a change in place alters what a view shows of a version, or what a rewind restores. That is all but its lock.
     pub(crate) fn changes_views(self) -> bool {
-        !matches!(self, Self::PutRetention | Self::PutLegalHold | Self::PutAcl)
+        !matches!(self, Self::PutRetention | Self::PutLegalHold)
     }
 }
 
