@@ -5,7 +5,7 @@ use std::time::Duration;
 use hamster_node::admin::api::{
     ChangeHistory, HistoryReport, HistoryRequest, PurgeHistory, PurgeRequest, UsageReport,
 };
-use hamster_node::error::Result;
+use hamster_node::error::{Error, Result};
 use hamster_node::text::{bytes, duration, quoted};
 use s3::http::time::iso8601_seconds;
 
@@ -94,12 +94,14 @@ fn purge(remote: &Remote, bucket: String, key: String, out: Out<'_>) -> Result<(
         }
     }
     let key = quoted(&request.key);
-    let text = match erased {
-        0 => format!("the history has no earlier object of {key}"),
-        _ => {
-            format!("erased the history of {key}; its present object and versions, if any, remain")
-        }
-    };
+    if erased == 0 {
+        return Err(Error::failed(format!(
+            "nothing was erased, because the history has no earlier object of {key}. --purge takes \
+             one whole key"
+        )));
+    }
+    let text =
+        format!("erased the history of {key}; its present object and versions, if any, remain");
     remote.print(out, &serde_json::json!({ "erased": erased }), &text)
 }
 

@@ -205,6 +205,7 @@ def test_only_an_operator_on_a_node_can_destroy_history(lab, tmp_path):
     assert "2.0 MiB in 1 bucket" in node.screen() and BUCKET in node.does("history")
     assert node.metric("hamster_history_bytes") > 2 * MIB
 
+    assert "nothing was erased" in node.refuses("history", BUCKET, "--purge", "k", "--yes")
     node.does("history", BUCKET, "--purge", "k0", "--yes")
     assert list(contents(root, view)) == ["k1"]
     node.wait_for_metric("hamster_index_entries", 2)
@@ -213,6 +214,19 @@ def test_only_an_operator_on_a_node_can_destroy_history(lab, tmp_path):
     node.wait_for_metric("hamster_index_entries", 0)
     root.create_bucket(Bucket=BUCKET)
     assert "keeps no history" in error_of(root.list_objects, Bucket=view)["Message"]
+
+
+def test_a_purged_version_does_not_return_to_the_history_when_it_is_deleted(lab):
+    node = lab.add()
+    s3 = node.boto3()
+    node.does("history", BUCKET, "--window", "1h")
+    s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
+    version = s3.put_object(Bucket=BUCKET, Key="k", Body=bytes(MIB))["VersionId"]
+    moment()
+    s3.delete_object(Bucket=BUCKET, Key="k")
+    node.does("history", BUCKET, "--purge", "k", "--yes")
+    s3.delete_object(Bucket=BUCKET, Key="k", VersionId=version)
+    assert node.report("history", BUCKET)["bytes"] < KIB
 
 
 def test_a_full_history_refuses_changes_until_some_of_it_expires(lab):

@@ -92,11 +92,15 @@ impl<R: Reader> Transaction<'_, R> {
         version: &VersionRecord,
         snapshot_s: u64,
         blobs: &[BlobRecord],
-    ) -> bool {
+    ) -> Result<bool> {
         let history = self.history(name.bucket());
         let Some(mut history) = history.filter(|history| history.has_view(snapshot_s)) else {
-            return false;
+            return Ok(false);
         };
+        let is_new_snapshot = snapshot_s != version.snapshot_s;
+        if !is_new_snapshot && self.is_purged(name, snapshot_s)? {
+            return Ok(false);
+        }
         engine::reach!("version-retained");
         for (position, blob) in (0..).zip(blobs) {
             let row = name.retained_blob(version.identity(), position);
@@ -109,7 +113,13 @@ impl<R: Reader> Transaction<'_, R> {
             history.count(blob.size, u64::wrapping_add);
         }
         self.set_history(name.bucket(), Some(history));
-        true
+        Ok(true)
+    }
+
+    /// Whether a key's snapshot of a second shows no object.
+    fn is_purged(&self, name: Name<'_>, second: u64) -> Result<bool> {
+        let snapshot = self.record::<VersionRecord>(&name.snapshot(second))?;
+        Ok(snapshot.is_none_or(|snapshot| snapshot.is_delete_marker()))
     }
 
     pub(crate) fn change_history(
@@ -244,8 +254,7 @@ impl<R: Reader> Transaction<'_, R> {
                         continue;
                     };
                     // The version may have ended after the key's snapshots were purged.
-                    let snapshot = self.rows.get(&name.snapshot(retained.until_s))?;
-                    if snapshot.is_none_or(|snapshot| *snapshot == *blank) {
+                    if self.is_purged(name, retained.until_s)? {
                         self.release_retained(row, &retained, &mut history, changes);
                     }
                 }

@@ -502,7 +502,7 @@ impl<R: Reader> Transaction<'_, R> {
         } else {
             &version.blobs
         };
-        if snapshot_s != 0 && self.retain_blobs(name, version, snapshot_s, blobs) {
+        if snapshot_s != 0 && self.retain_blobs(name, version, snapshot_s, blobs)? {
             return Ok(());
         }
         for blob in blobs {
