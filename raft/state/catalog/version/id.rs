@@ -35,12 +35,13 @@ pub(super) fn at_commit(
     let Some(newest) = newest else {
         return by_clock.to_be_bytes().into();
     };
-    let random = by_clock % (STEP_MIN - 1);
     let id = if version.is_expiry {
         // The rule has judged `newest` only. Versions that another site has written since must stay above its marker.
-        number(newest.version_id).saturating_add(1 + random)
+        number(newest.version_id).saturating_add(1 + by_clock % (STEP_MIN - 1))
     } else {
         let elapsed_ms = u128::from(now_ms.saturating_sub(newest.modified_ms));
+        // The history finds the blobs of a deleted version by its id, so a client must not be able to hit it again.
+        let random = by_clock % (STEP_PER_MS - STEP_MIN);
         let step = STEP_MIN + elapsed_ms * STEP_PER_MS + random;
         by_clock.max(number(newest.version_id).saturating_add(step))
     };
