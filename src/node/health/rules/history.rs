@@ -3,6 +3,7 @@
 use super::Observations;
 use crate::health::CheckKind;
 use crate::health::report::Status;
+use crate::text::bytes;
 
 pub(super) fn check(found: &mut Observations, status: &Status) {
     let Some(history) = &status.data.history else {
@@ -34,5 +35,24 @@ pub(super) fn check(found: &mut Observations, status: &Status) {
                  off`, and set the window again once the history is empty"
             ),
         );
+    }
+}
+
+/// Adds to the advice about full drives that a deletion may free nothing.
+pub(super) fn explain_space(found: &mut Observations, status: &Status) {
+    let Some(history) = &status.data.history else {
+        return;
+    };
+    for observation in &mut found.all {
+        if matches!(
+            observation.kind,
+            CheckKind::DriveFull | CheckKind::DriveAlmostFull
+        ) {
+            observation.check.next_step += &format!(
+                ". Deleted objects stay in a bucket's history ({} now) until you shorten its window \
+                 with `hamster history`",
+                bytes(history.bytes)
+            );
+        }
     }
 }

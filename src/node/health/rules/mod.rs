@@ -65,6 +65,7 @@ pub fn verdict(status: &Status) -> Health {
         found.subject = Subject::Target(target);
         targets::check(&mut found, target);
     }
+    history::explain_space(&mut found, status);
     grouping::judge(status, found.all)
 }
 
