@@ -613,8 +613,10 @@ def test_an_earlier_time_is_browsed_and_restored(fresh, cluster, bucket):
     console.sees("A shorter one destroys history", console.dialog)
     console.close_dialog()
     bucket.put("a", "logs/replaced", "logs/same", "logs/deep/deleted", "other", Metadata={"m": "1"})
+    bucket.put("logs/tagged", Tagging="t=1")
     second = moment()
     bucket.put("logs/replaced", "logs/later", body=b"new")
+    bucket.s3.delete_object_tagging(Bucket=bucket.name, Key="logs/tagged")
     for key in ("a", "logs/deep/deleted", "other"):
         bucket.s3.delete_object(Bucket=bucket.name, Key=key)
     if cluster.name == "restricted":
@@ -638,16 +640,17 @@ def test_an_earlier_time_is_browsed_and_restored(fresh, cluster, bucket):
     console.submit("Restore", "Restore", within=selection)
     console.sees("Restored 1 of 1 object.")
     console.follow("logs/")
-    expect(names(console)).to_have_text(["deep/", "replaced", "same"])
+    expect(names(console)).to_have_text(["deep/", "replaced", "same", "tagged"])
     archive = zipfile.ZipFile(io.BytesIO(console.download(console.button("Download as zip"))))
     assert archive.read("replaced") == b"logs/replaced"
     console.submit("Restore this folder", "Restore")
     console.button("Replace", console.dialog).click()
-    console.sees("Restored 2 of 2 objects.")
-    assert bucket.keys() == ["a", "logs/deep/deleted", "logs/later", "logs/replaced", "logs/same"]
+    console.sees("Restored 3 of 3 objects.")
+    assert bucket.keys() == ["a", "logs/deep/deleted", "logs/later", "logs/replaced", "logs/same", "logs/tagged"]
+    assert bucket.s3.get_object(Bucket=bucket.name, Key="logs/tagged")["TagCount"] == 1
     assert bucket.get("logs/replaced") == b"logs/replaced"
     assert bucket.s3.head_object(Bucket=bucket.name, Key="a")["Metadata"] == {"m": "1"}
     console.follow("Back to the present")
-    expect(names(console)).to_have_text(["deep/", "later", "replaced", "same"])
+    expect(names(console)).to_have_text(["deep/", "later", "replaced", "same", "tagged"])
     console.go(f"objects?bucket={bucket.name}&at={second - 3600}")
     console.sees("Its window is from")

@@ -24,7 +24,7 @@ const pick = (headers, isWanted) =>
 
 const isMetadata = (header) => header.startsWith("x-object-") || header.startsWith("x-amz-meta-");
 
-async function tagHeader(source) {
+export async function tagHeader(source) {
   const tags = (await s3("GET", { ...source, tagging: "" })).xml.find("TagSet").children;
   const pairs = tags.map(
     (tag) => `${encodeURIComponent(tag.get("Key"))}=${encodeURIComponent(tag.get("Value"))}`,

@@ -2,7 +2,7 @@
 // delete markers. A restore is a copy, so it destroys nothing that the bucket would keep.
 
 import { orNull, s3 } from "../lib/api.js";
-import { OBJECTS_MAX, copyObject } from "./copy.js";
+import { OBJECTS_MAX, copyObject, tagHeader } from "./copy.js";
 import { counted, exactTime, number } from "../lib/format.js";
 import { expand, viewName } from "../lib/listing.js";
 import { CHANGES, startTask } from "../lib/tasks.js";
@@ -17,7 +17,7 @@ function reportFound(task, items) {
     );
 }
 
-/** Returns the objects of a view that have been deleted or replaced since. */
+/** Returns the objects of a view that have been deleted, replaced or tagged since. */
 async function planFromView(task, bucket, entries, view) {
   const found = [];
   for await (const objects of expand(view, entries, false, (request) => task.retry(request))) {
@@ -25,16 +25,25 @@ async function planFromView(task, bucket, entries, view) {
     reportFound(task, found);
   }
   const secondOf = (text) => Math.floor(new Date(text) / 1000);
+  const tagsOf = async (object) =>
+    JSON.stringify(
+      await orNull(
+        task.retry(() => tagHeader(object)),
+        (error) => error.status === 403,
+      ),
+    );
   const items = [];
   await task.forEach(found, async ({ key, etag, modified }) => {
+    const source = { bucket: view, key };
     const present = await orNull(
       task.retry(() => s3("HEAD", { bucket, key })),
       (error) => error.status === 404,
     );
     const isUnchanged =
       present?.headers.get("etag") === etag &&
-      secondOf(present.headers.get("last-modified")) === secondOf(modified);
-    if (!isUnchanged) items.push({ key, source: { bucket: view, key } });
+      secondOf(present.headers.get("last-modified")) === secondOf(modified) &&
+      (await tagsOf({ bucket, key })) === (await tagsOf(source));
+    if (!isUnchanged) items.push({ key, source });
   });
   return items;
 }
@@ -87,7 +96,7 @@ function start(bucket, plan) {
  */
 export function restoreDialog(bucket, entries, at) {
   const effect = at
-    ? `Objects that have been deleted or replaced since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
+    ? `Objects that have been deleted or changed since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
     : "The newest version of each deleted object is copied back. Other objects stay as they are.";
   const content = [
     nameList(entries.map((entry) => `${bucket}/${entry.key}`)),
