@@ -134,8 +134,7 @@ impl Metadata {
             if !(window.from_s..=window.to_s).contains(&second) {
                 return Ok(Err(ViewRefusal::Outside(window)));
             }
-            let now_s = unix_ms() / 1000;
-            if record.is_ahead_of(now_s) && record.is_misdated(second) && second <= now_s {
+            if record.is_stale(second, unix_ms() / 1000) {
                 return Ok(Err(ViewRefusal::Misdated(record.clock_s)));
             }
             if record.has_view(second) || self.seal_history(bucket, second).await? {

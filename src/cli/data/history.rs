@@ -120,10 +120,9 @@ fn describe(report: &HistoryReport) -> String {
         page.paragraph("covers", &span);
         page.paragraph("newest", &s3::view_name(&report.bucket, to_s));
     }
-    if let (Some(from_s), Some(to_s)) = (report.misdated_from_s, report.misdated_to_s) {
+    if let Some(to_s) = report.misdated_to_s {
         let warning = format!(
-            "the clock was wrong, so the views from {} to {} may show an earlier state",
-            iso8601_seconds(from_s),
+            "the clock was wrong, so some views up to {} may show an earlier state",
             iso8601_seconds(to_s)
         );
         page.paragraph("warning", &warning);

@@ -214,10 +214,10 @@ fn warnings(
     preview: &Preview,
 ) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
-    if let (Some(first_s), Some(last_s)) = (history.misdated_from_s, history.misdated_to_s)
-        && (first_s..=last_s).contains(&to_s)
-    {
-        warnings.push("the clock was wrong at that time, so this view may be older".to_owned());
+    if history.misdated_to_s.is_some_and(|last_s| to_s <= last_s) {
+        let warning =
+            "the clock was wrong within the window, so this view may be older than its name";
+        warnings.push(warning.to_owned());
     }
     let copied = preview.returning.bytes + preview.changing.bytes;
     let room = remote

@@ -76,11 +76,8 @@ pub struct HistoryReport {
     /// The latest rewind.
     #[prost(message, optional, tag = "7")]
     pub rewind: Option<RewindReport>,
-    /// The clock was wrong, so the views after this second may show an earlier state than their names say.
+    /// The clock was wrong, so some views up to this second may show an earlier state than their names say.
     #[prost(uint64, optional, tag = "8")]
-    pub misdated_from_s: Option<u64>,
-    /// The last of those views.
-    #[prost(uint64, optional, tag = "9")]
     pub misdated_to_s: Option<u64>,
 }
 
@@ -256,10 +253,14 @@ async fn report(admin: &Admin, bucket: String) -> RpcResult<HistoryReport> {
     let state = admin.metadata.local_history(&bucket).await?;
     let window = state.window();
     let record = state.record.unwrap_or_default();
-    let is_misdated = window.is_some_and(|window| record.misdated_to_s >= window.from_s);
+    let misdated_to_s = if record.is_ahead_of(unix_ms() / 1000) {
+        record.clock_s
+    } else {
+        record.misdated_to_s
+    };
+    let is_misdated = window.is_some_and(|window| misdated_to_s >= window.from_s);
     Ok(HistoryReport {
-        misdated_from_s: is_misdated.then_some(record.misdated_from_s),
-        misdated_to_s: is_misdated.then_some(record.misdated_to_s),
+        misdated_to_s: is_misdated.then_some(misdated_to_s),
         bucket,
         window_s: state.window_s,
         from_s: window.map(|window| window.from_s),

@@ -201,8 +201,11 @@ def test_a_clock_that_was_ahead_loses_no_history_and_serves_no_stale_view(lab, t
     node.does("history", BUCKET, "--window", "1h")
     for offset in ("+600", "+0"):
         set_clock(node, offset)
+        if offset == "+0":
+            # Nothing has changed since the correction.
+            assert "the clock was wrong" in node.does("rewind", BUCKET, "--to", stamp(moment()), "--dry-run")
         s3.put_object(Bucket=BUCKET, Key=offset)
-    time.sleep(2)
+    time.sleep(3)
     second = moment()
     s3.delete_object(Bucket=BUCKET, Key="+0")
     with pytest.raises(ClientError, match="no reliable view"):

@@ -29,11 +29,15 @@ pub struct HistoryRecord {
     /// From this size on, changes that would add to the history are refused; 0 for no limit.
     #[prost(uint64, tag = "6")]
     pub limit_bytes: u64,
-    /// The time of the first entry that has found the clock far ahead; 0 if none has.
+    /// The time of the first entry that has found the clock far ahead, in the latest such incident.
     #[prost(uint64, tag = "7")]
-    pub misdated_from_s: u64,
-    /// The clock after the last such entry. The views between the two may show an earlier state than their names say.
+    pub corrected_s: u64,
+    /// The clock before that entry. No change since the correction is in the views up to this second.
     #[prost(uint64, tag = "8")]
+    pub overshot_s: u64,
+    /// The clock after the last entry that has found it far ahead; 0 if none has. The views up to this second may show an earlier
+    /// state than their names say. Nothing tells when the time went wrong.
+    #[prost(uint64, tag = "9")]
     pub misdated_to_s: u64,
 }
 
@@ -53,9 +57,9 @@ impl HistoryRecord {
         (self.oldest_s..=self.clock_s).contains(&second)
     }
 
-    /// Whether the view of a second may show an earlier state, because the clock was ahead of the time.
-    pub fn is_misdated(&self, second: u64) -> bool {
-        second > self.misdated_from_s && second <= self.misdated_to_s
+    /// Whether the view of a second has come round again since a correction of the time, and lacks the changes since then.
+    pub fn is_stale(&self, second: u64, now_s: u64) -> bool {
+        self.is_ahead_of(now_s) && second > self.corrected_s && second <= self.overshot_s.min(now_s)
     }
 
     /// Advances the clock for an entry. It cannot wait for a time that is behind it, because an object that lives only within one
@@ -66,14 +70,16 @@ impl HistoryRecord {
             self.entry_s = entry_s;
             return;
         }
+        let is_misdated = self.is_ahead_of(entry_s);
+        if is_misdated && !(self.corrected_s..=self.misdated_to_s).contains(&entry_s) {
+            self.corrected_s = entry_s;
+            self.overshot_s = self.clock_s;
+        }
         if entry_s.abs_diff(self.entry_s) >= SLOW_TICK_S {
             self.clock_s += 1;
             self.entry_s = entry_s;
         }
-        if self.is_ahead_of(entry_s) {
-            if self.misdated_to_s < self.oldest_s || entry_s < self.misdated_from_s {
-                self.misdated_from_s = entry_s;
-            }
+        if is_misdated {
             self.misdated_to_s = self.clock_s;
         }
     }
@@ -180,10 +186,7 @@ mod tests {
     use super::*;
 
     fn after(times: impl IntoIterator<Item = u64>) -> HistoryRecord {
-        let mut history = HistoryRecord {
-            oldest_s: 40,
-            ..HistoryRecord::default()
-        };
+        let mut history = HistoryRecord::default();
         for time in times {
             history.advance(time);
         }
@@ -198,8 +201,16 @@ mod tests {
         assert_eq!(after([650, 50, 51, 52]).clock_s, 652);
         let history = after([650].into_iter().chain(50..=2000));
         assert_eq!(history.clock_s, 2000);
-        let misdated = [50, 51, 1200, 1300].map(|second| history.is_misdated(second));
-        assert_eq!(misdated, [false, true, true, false]);
-        assert!(!after([50, 45, 46, 47]).is_misdated(47));
+        assert!((1200..1300).contains(&history.misdated_to_s));
+        assert_eq!(after([50, 45, 46, 47]).misdated_to_s, 0);
+    }
+
+    #[test]
+    fn only_the_seconds_that_come_round_again_are_stale() {
+        let history = after([650].into_iter().chain(50..=700));
+        let stale = [50, 51, 650, 651].map(|second| history.is_stale(second, 700));
+        assert_eq!(stale, [false, true, true, false]);
+        let twice = after([650, 50, 2000, 9000, 2100]);
+        assert!(!twice.is_stale(2000, 2200) && twice.is_stale(2150, 2200));
     }
 }
