@@ -18,8 +18,6 @@ use crate::cli::values::parse_time;
 
 /// The number of keys of each kind that a preview names, unless it is a dry run.
 const EXAMPLES: usize = 5;
-/// A generous estimate of what the record of one change adds to a history, bytes.
-const RECORD_BYTES: u64 = 1024;
 
 /// The flags of `rewind`.
 #[derive(clap::Args)]
@@ -62,7 +60,7 @@ struct Preview {
     returning: Tally,
     changing: Tally,
     going: Tally,
-    /// The size of the objects that would move to the history.
+    /// By how much the history would grow.
     history_bytes: u64,
     /// The second whose state was compared.
     since_s: u64,
@@ -115,7 +113,7 @@ impl Preview {
 
     /// Returns the size that the history would need, if that exceeds its limit.
     fn excess_history(&self, history: &HistoryReport) -> Option<u64> {
-        let needed = history.bytes + self.history_bytes + self.objects() * RECORD_BYTES;
+        let needed = history.bytes + self.history_bytes;
         let replaces_objects = self.changing.objects + self.going.objects > 0;
         (replaces_objects && needed >= history.limit_bytes?).then_some(needed)
     }
@@ -186,11 +184,18 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     for warning in warnings(remote, &history, to_s, &preview)? {
         text += &format!("\nwarning: {warning}");
     }
+    let excess = preview.excess_history(&history);
     if flags.dry_run {
+        if let Some(needed) = excess {
+            text += &format!(
+                "\nwarning: the history would grow to {}, beyond its limit",
+                bytes(needed)
+            );
+        }
         return remote.print(out, &preview, &text);
     }
     remote.say(out, &text)?;
-    if let Some(needed) = preview.excess_history(&history) {
+    if let Some(needed) = excess {
         return Err(Error::failed(format!(
             "cannot rewind the bucket {bucket}: its history keeps what a rewind replaces, and would \
              grow to {}. Raise its limit with `hamster history {bucket} --limit`",

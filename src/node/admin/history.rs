@@ -194,7 +194,7 @@ pub struct RewindPreview {
     /// The second whose state was compared, since 1970.
     #[prost(uint64, tag = "5")]
     pub since_s: u64,
-    /// The size of the objects that would move to the history, bytes.
+    /// By how much the history would grow, bytes.
     #[prost(uint64, tag = "6")]
     pub history_bytes: u64,
 }
@@ -383,6 +383,7 @@ pub(super) async fn preview(admin: &Admin, request: RewindRequest) -> RpcResult<
         if difference.is_recent {
             continue;
         }
+        preview.history_bytes += difference.snapshot_bytes;
         if bucket.versioning() == Versioning::Unversioned {
             preview.history_bytes += difference.present_size;
         }

@@ -280,13 +280,16 @@ def test_a_rewind_spares_what_its_preview_has_not_shown(lab):
 
 
 @pytest.mark.ci
-def test_a_rewind_restores_the_acl_of_its_time(lab):
+@pytest.mark.parametrize("is_versioned", [False, True])
+def test_a_rewind_restores_the_acl_of_its_time(lab, is_versioned):
     """Regression: it published an object that was made public and then deleted."""
     node = lab.add()
     s3 = node.boto3()
     node.does("history", BUCKET, "--window", "1h")
     s3.put_bucket_ownership_controls(Bucket=BUCKET, OwnershipControls={"Rules": [{"ObjectOwnership": "ObjectWriter"}]})
     s3.delete_public_access_block(Bucket=BUCKET)
+    if is_versioned:
+        s3.put_bucket_versioning(Bucket=BUCKET, VersioningConfiguration={"Status": "Enabled"})
     acls = {"deleted": "private", "opened": "private", "public": "public-read"}
     for key, acl in acls.items():
         s3.put_object(Bucket=BUCKET, Key=key, ACL=acl)
@@ -298,6 +301,15 @@ def test_a_rewind_restores_the_acl_of_its_time(lab):
     assert len(s3.get_object_acl(Bucket=view_of(second), Key="public")["Grants"]) == 1
     node.does("rewind", BUCKET, "--to", stamp(second), "--yes")
     assert [fetch(f"{node.endpoint}/{BUCKET}/{key}") for key in acls] == [403, 403, 200]
+    for version in s3.list_object_versions(Bucket=BUCKET)["Versions"]:
+        grants = s3.get_object_acl(Bucket=BUCKET, Key=version["Key"], VersionId=version["VersionId"])["Grants"]
+        assert len(grants) == (2 if version["Key"] == "public" else 1)
+
+    node.does("history", BUCKET, "--limit", "1")
+    private = {"Bucket": BUCKET, "Key": "public", "ACL": "private"}
+    assert [outcome(s3.put_object_acl, **private) for _ in range(2)] == ["ok", "QuotaExceeded"]
+    s3.put_public_access_block(Bucket=BUCKET, PublicAccessBlockConfiguration={"BlockPublicAcls": True})
+    assert "no object differs" in node.does("rewind", BUCKET, "--to", stamp(second), "--yes")
 
 
 def test_a_rewind_refuses_to_stop_halfway_or_to_destroy_a_version(lab):
@@ -307,7 +319,8 @@ def test_a_rewind_refuses_to_stop_halfway_or_to_destroy_a_version(lab):
     objects = node.fill("docs/", 100, KIB)
     rewind = ["rewind", BUCKET, "--to", stamp(moment()), "--yes"]
     wipe(s3)
-    node.fill("encrypted/", 100, KIB)
+    for number in range(100):
+        s3.put_object(Bucket=BUCKET, Key=f"encrypted/{number}", Metadata={"note": "n" * 1900})
     assert "Raise its limit" in node.refuses(*rewind) and not node.report("history", BUCKET)["rewind"]
     node.does("history", BUCKET, "--limit", "none")
     # The result fits, but only after the deletions.

@@ -95,6 +95,14 @@ impl BucketRecord {
         self.ownership() != Ownership::BucketOwnerEnforced
     }
 
+    /// Whether an object can be given an ACL that grants something.
+    pub fn accepts_grants(&self) -> bool {
+        self.has_acls()
+            && self
+                .public_access_block
+                .is_none_or(|block| !block.block_acls)
+    }
+
     /// Whether it allows exactly the same requests as `other`, and needs the same [`Authority`](crate::state::command::Authority)
     /// from them.
     pub(crate) fn has_same_access(&self, other: &BucketRecord) -> bool {

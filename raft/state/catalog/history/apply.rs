@@ -12,7 +12,7 @@ use crate::state::record::{
 };
 
 /// Returns the value of the snapshot of a key with this newest version.
-fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
+pub(super) fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
     let snapshot = match newest {
         Some(object) if !object.is_delete_marker() => VersionRecord {
             blobs: Vec::new(),
@@ -30,7 +30,7 @@ fn snapshot_of(newest: Option<&VersionRecord>) -> Vec<u8> {
 }
 
 /// Returns what a snapshot counts towards [`HistoryRecord::bytes`].
-fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
+pub(super) fn snapshot_bytes(row: &[u8], value: &[u8]) -> u64 {
     (row.len() + value.len()) as u64
 }
 

@@ -2,6 +2,7 @@
 
 use std::ops::ControlFlow;
 
+use super::apply::{snapshot_bytes, snapshot_of};
 use crate::error::corrupt;
 use crate::limits::{JOB_BATCH, STEPS_BEFORE_SEEK};
 use crate::state::catalog::version::apply::target_of;
@@ -166,13 +167,18 @@ impl<'a, R: Reader> BucketView<'a, R> {
         }
         let keys = self.key_histories(&start, &end, JOB_BATCH)?;
         let next = keys.get(JOB_BATCH - 1).map(|last| last.key.clone());
+        let bucket = read::bucket(self.rows, self.bucket)?;
+        let restores_grants = bucket.is_some_and(|bucket| bucket.accepts_grants());
         let mut differences = Vec::new();
         for KeyHistory { key, snapshot } in keys {
             let Some(snapshot) = snapshot else { continue };
             let name = Name::new(self.bucket, &key)?;
-            let snapshot = VersionRecord::from_row(&snapshot)?;
+            let mut snapshot = VersionRecord::from_row(&snapshot)?;
             let newest = read::newest_row(self.rows, name)?;
             let current = newest.as_ref().and_then(target_of);
+            if !restores_grants && current.is_some_and(|current| current.grants == 0) {
+                snapshot.grants = 0;
+            }
             let (kind, size) = match (target_of(&snapshot), current) {
                 (Some(old), Some(new)) if !is_same_object(old, new) => {
                     (DifferenceKind::Changed, old.size)
@@ -185,6 +191,7 @@ impl<'a, R: Reader> BucketView<'a, R> {
                 kind,
                 size,
                 present_size: current.map_or(0, |current| current.size),
+                snapshot_bytes: snapshot_bytes(&name.snapshot(0), &snapshot_of(current)),
                 base_version: Precondition::base_version_of(current),
                 is_recent: first_snapshot(self.rows, name, recent_s)?.is_some(),
                 key,
@@ -289,6 +296,8 @@ pub struct Difference {
     pub size: u64,
     /// The size of its present object, bytes.
     pub present_size: u64,
+    /// What the snapshot of its present state would add to the history, bytes.
+    pub snapshot_bytes: u64,
     /// The [`Precondition::base_version`] of its present state.
     pub base_version: Bytes16,
     /// Whether it has changed from the second on that the caller has given.

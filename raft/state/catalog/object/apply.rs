@@ -219,9 +219,9 @@ impl<R: Reader> Transaction<'_, R> {
             *changed_ms = as_of_ms.unwrap_or(self.now_ms.max(changed_ms.saturating_add(1)));
         }
         let kind = event_kind(&change);
-        // An object can always be made private.
+        let makes_private = version.grants != 0 && matches!(change, VersionChange::Grants(0));
         if kind.changes_views()
-            && kind != EventKind::PutAcl
+            && !makes_private
             && let Some(refusal) = self.refuse_full_history(&bucket)
         {
             return Ok(refusal);

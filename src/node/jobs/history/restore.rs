@@ -16,8 +16,8 @@ use engine::shard::Durable;
 use raft::CancellationToken;
 use raft::state::catalog::history::view::{Difference, DifferenceKind};
 use raft::state::command::{
-    AbortUpload, CommandKind, CompleteUpload, CompletedPart, CreateUpload, DeleteVersion, Outcome,
-    Precondition, PutPart, PutVersion, Selector,
+    AbortUpload, ChangeVersion, CommandKind, CompleteUpload, CompletedPart, CreateUpload,
+    DeleteVersion, Outcome, Precondition, PutPart, PutVersion, Selector, VersionChange,
 };
 use raft::state::record::{
     BlobRecord, Bytes16, Checksum, PartRecord, RewindRecord, StorageClass, UploadRecord,
@@ -132,11 +132,11 @@ impl Restorer {
         let object = metadata.resolve_in_view(&self.bucket, key, self.rewind.to_s);
         // An operator has purged the key.
         let mut object = Arc::unwrap_or_clone(object.await?.ok_or(Failure::Overtaken)?);
-        let blocks_acls = bucket
-            .public_access_block
-            .is_some_and(|block| block.block_acls);
-        if blocks_acls || !bucket.has_acls() {
+        if !bucket.accepts_grants() {
             object.grants = 0;
+        }
+        if bucket.has_acls() && bucket.versioning() == Versioning::Enabled {
+            self.restore_acl(key, &object).await?;
         }
         if object.blobs.len() <= 1 {
             return self.put(key, object, precondition).await;
@@ -156,6 +156,34 @@ impl Restorer {
             metadata.commit(CommandKind::AbortUpload(abort)).await?;
         }
         uploaded
+    }
+
+    /// Gives the original version its ACL back, if it still exists. It would otherwise stay public under its id.
+    async fn restore_acl(&self, key: &str, object: &VersionRecord) -> Result<(), Failure> {
+        let selector = if object.null_version {
+            Selector::Null(true)
+        } else {
+            Selector::Id(object.version_id)
+        };
+        let metadata = &self.context.metadata;
+        let original = metadata
+            .resolve(&self.bucket, key, selector.clone())
+            .await?;
+        let has_changed = original.is_some_and(|original| {
+            original.identity() == object.identity() && original.grants != object.grants
+        });
+        if !has_changed {
+            return Ok(());
+        }
+        let change = ChangeVersion {
+            bucket: self.bucket.clone(),
+            key: key.to_owned(),
+            selector: Some(selector),
+            change: Some(VersionChange::Grants(object.grants)),
+            ..ChangeVersion::default()
+        };
+        self.commit(CommandKind::ChangeVersion(Box::new(change)), None)
+            .await
     }
 
     /// Commits a command unless the rewind has ended. `blob` is the one that was written for it.
