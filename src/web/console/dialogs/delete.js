@@ -14,7 +14,7 @@ const BATCH_KEYS = 1000;
 const NOT_IN_XML = /[\0-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]/;
 
 /** Whether the bucket has ever had versioning; null if the key may not know. */
-async function keepsVersions(bucket) {
+export async function keepsVersions(bucket) {
   const found = await orNull(
     s3("GET", { bucket, versioning: "" }),
     (error) => error.status === 403,

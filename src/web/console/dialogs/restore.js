@@ -1,12 +1,13 @@
 // Restores objects and folders: from a view of an earlier time, or from the versions under their
-// delete markers. A restore is a copy, so it destroys nothing that the bucket would keep.
+// delete markers. A restore is a copy.
 
 import { orNull, s3 } from "../lib/api.js";
 import { OBJECTS_MAX, copyObject, tagHeader } from "./copy.js";
+import { keepsVersions } from "./delete.js";
 import { counted, exactTime, number } from "../lib/format.js";
 import { expand, viewName } from "../lib/listing.js";
 import { CHANGES, startTask } from "../lib/tasks.js";
-import { dialog, h, nameList } from "../lib/ui.js";
+import { dialog, h, nameList, notice } from "../lib/ui.js";
 import { writeAll } from "./write.js";
 
 function reportFound(task, items) {
@@ -94,13 +95,16 @@ function start(bucket, plan) {
  * Asks whether to restore some entries of a listing, and starts that. They are those of the second
  * `at`, or else of a listing with deleted objects.
  */
-export function restoreDialog(bucket, entries, at) {
+export async function restoreDialog(bucket, entries, at) {
+  const isSuspended = (await keepsVersions(bucket)) === "Suspended";
   const effect = at
     ? `Objects that have been deleted or changed since ${exactTime(at * 1000)} are copied back. Objects that were created later stay.`
     : "The newest version of each deleted object is copied back. Other objects stay as they are.";
   const content = [
     nameList(entries.map((entry) => `${bucket}/${entry.key}`)),
     h("p", effect),
+    isSuspended &&
+      notice("warn", "Versioning is suspended, so each copy destroys the version with the ID null."),
     h("small", "Metadata and tags are restored. ACLs and retention are not."),
   ];
   const plan = (task) =>
