@@ -317,7 +317,7 @@ pub async fn check_status(cluster: &Cluster, at: &Node, random: &mut Random) -> 
         expected.push(CheckKind::HistoryMisdated.name());
     }
     let is_problem =
-        |check: &&Check| check.status() != Severity::Ok && !expected.contains(&check.name.as_str());
+        |check: &&Check| check.status() != Severity::Ok && !expected.contains(&check.name);
     let problem = status.health.checks.iter().find(is_problem);
     if is_whole != problem.is_none()
         || problem.is_some_and(|check| check.status() > status.health.status())
