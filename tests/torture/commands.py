@@ -123,7 +123,8 @@ DURING_FAULTS = [scrub, back_up, rotate_ca, verify_replica, scan_for_expiry, cha
 
 def restart_one_by_one(cluster):
     for node in random.sample(cluster.nodes, len(cluster.nodes)):
-        insist(node, "can-stop")
+        if len(cluster.nodes) > 1:
+            insist(node, "can-stop")
         code = node.stop(120)
         if code != 0:
             raise Violation(f"{node.name} exited with {code} after SIGTERM")

@@ -58,6 +58,17 @@ def damaged_metadata(cluster, node):
 
 
 @restarting
+def lost_system_disk(cluster, node):
+    """The node restores its data directory from the copies on its drives."""
+    cut_power([node])
+    node.system_disk.swap()
+    for drive in node.disks:
+        drive.reconnect()
+    yield
+    node.start()
+
+
+@restarting
 def power_cut_during_a_checkpoint(cluster, node):
     node.does("scrub", "--no-wait")
     time.sleep(random.random())
@@ -224,3 +235,10 @@ def second_site_down(cluster, node):
     cluster.replica.kill()
     yield
     cluster.replica.start()
+
+
+OF_A_CLUSTER = [fault for fault in RESTARTING * 2 + OTHERS if fault is not lost_system_disk]
+# A single node serves through these.
+OF_DRIVES = [hung_drive, slow_drive, full_drive, pulled_drive, rotting_drive, second_site_down]
+# It has no links to break, and no other clock that could tell it that its own is wrong. A full system disk rightly stops its writes.
+OF_A_SINGLE_NODE = [*RESTARTING, *OF_DRIVES, freeze, hung_system_disk, slow_system_disk]

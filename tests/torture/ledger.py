@@ -132,7 +132,8 @@ class Ledger:
         return f"/{self.bucket}/{key}"
 
     def choose_node(self):
-        return random.choice([node for node in self.cluster.nodes if not (self.is_balanced and node.has_fault())])
+        sound = [node for node in self.cluster.nodes if not node.has_fault()]
+        return random.choice(sound if self.is_balanced and sound else self.cluster.nodes)
 
     def send(self, method, key, query=(), body=b"", headers=None):
         return self.connections.send(self.choose_node(), method, self.path(key), query, body, headers)

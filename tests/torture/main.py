@@ -5,9 +5,11 @@ versions, which are replicated to a second site. Lifecycle rules expire some. Ea
 
 1. A fault (faults.py) strikes under load, while the operator runs a command (commands.py). The cluster must go on serving.
 2. The fault is mended. Without a wait for repair, the test asks `status` what is tolerated, and takes that much away, at times for good.
-   Every acknowledged byte must still be readable (ledger.py).
+   Every acknowledged byte must still be readable (ledger.py), and so must the views of earlier rounds (views.py).
 3. The cluster must heal, the replica must equal its source, and the history of some contested keys must be strictly linearizable
    (registers.py).
+
+A single node gets the faults of its machine and its disks. It must go on serving only through those of its drives.
 
 After a warm-up the first node is never restarted, so that a leak shows (resources.py). The seed chooses the faults and the commands,
 but cannot repeat their timing. Logs and the last history stay in target/torture."""
@@ -36,6 +38,7 @@ from torture.client import Connections, Load, Violation
 from torture.cluster import DEFAULT_MEMORY, EXPIRING, PLAIN, VAULT, Cluster
 from torture.ledger import PlainLedger, VaultLedger
 from torture.registers import Registers, build_checker
+from torture.views import Views
 
 CLIENT_PAUSE_SECONDS = 0.04
 HEAL_SECONDS = 400
@@ -72,7 +75,10 @@ class Torture:
         self.registers = Registers(cluster, checker)
         self.load = Load([*self.ledgers, *self.registers.clients, *self.registers.late_readers], CLIENT_PAUSE_SECONDS)
         self.data_set = DataSet(self.witness)
-        self.faults = Deck(options.faults or [*faults.RESTARTING * 2, *faults.OTHERS], self.rng)
+        self.views = Views(cluster)
+        self.is_single = len(cluster.nodes) == 1
+        usual = faults.OF_A_SINGLE_NODE if self.is_single else faults.OF_A_CLUSTER
+        self.faults = Deck(options.faults or usual, self.rng)
         self.commands = Deck(commands.DURING_FAULTS, self.rng)
         self.samples = []
         self.counts = collections.Counter()
@@ -96,6 +102,8 @@ class Torture:
                 commands.rotate_master_key(self.cluster)
         while self.progress() < self.warm_up:
             self.run_round(faults.power_cut_of_all if self.rng.random() < 0.2 else self.faults.draw(), spared=None)
+        if self.is_single:
+            self.faults = Deck([fault for fault in self.faults.cards if fault not in faults.RESTARTING], self.rng)
         while self.progress() < 1 or len(self.samples) < resources.LEAST_SAMPLES:
             self.run_round(self.faults.draw(), spared=self.witness)
             self.take_sample()
@@ -151,11 +159,9 @@ class Torture:
                     link_ends = [node, other_end]
                 self.counts[each.__name__] += 1
             sound = [node for node in self.cluster.nodes if not node.has_fault()]
-            with concurrent.futures.ThreadPoolExecutor(1) as pool:
-                first_probe = pool.submit(self.check_serves, sound)
-                finish_command = command(self.cluster, self.rng.choice(sound))
-                first_probe.result()
-            self.check_serves(sound)
+            if self.is_single and fault in faults.OF_DRIVES:
+                sound = self.cluster.nodes
+            finish_command = self.run_command(command, sound)
             if link_ends and len(victims) == 1:
                 self.check_ends_of_link(link_ends)
             time.sleep(max(0, ends - time.monotonic()))
@@ -163,6 +169,17 @@ class Torture:
             node.end_fault()
         self.check_processes()
         finish_command()
+
+    def run_command(self, command, nodes):
+        """Runs a command at one of the nodes, which must serve meanwhile. Returns the function that finishes it."""
+        if not nodes:
+            return lambda: command(self.cluster, self.witness)()
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            first_probe = pool.submit(self.check_serves, nodes)
+            finish = command(self.cluster, self.rng.choice(nodes))
+            first_probe.result()
+        self.check_serves(nodes)
+        return finish
 
     def check_serves(self, nodes):
         """A small and a large object must be written and read, with retries, at these nodes."""
@@ -212,6 +229,7 @@ class Torture:
             with loss.inflicted() as survivors:
                 self.for_each_ledger(lambda ledger: ledger.verify(survivors))
                 self.data_set.check(self.rng.choice(survivors))
+                self.views.verify(survivors)
                 running.enter_context(self.load.running())
                 time.sleep(2)
 
@@ -232,6 +250,7 @@ class Torture:
             lambda: not s3.list_objects_v2(Bucket=PLAIN, Prefix=EXPIRING)["KeyCount"], HEAL_SECONDS, "objects to expire"
         )
         self.check_replica()
+        self.views.add()
         cluster.healed(HEAL_SECONDS)
 
     def check_replica(self):
@@ -267,9 +286,8 @@ class Torture:
         print(f"history:   {self.registers.checked} requests are strictly linearizable")
         print(f"service:   a write, its read and its deletion took at most {self.slowest_probe_seconds:.1f} s")
         print(f"resources: {flatness}")
-        print(
-            f"torture: {len(self.cluster.nodes)} nodes passed after {(time.monotonic() - self.began) / 60:.0f} minutes"
-        )
+        nodes = "one node" if self.is_single else f"{len(self.cluster.nodes)} nodes"
+        print(f"torture: {nodes} passed after {(time.monotonic() - self.began) / 60:.0f} minutes")
 
 
 def fault_by_name(name):
@@ -281,7 +299,7 @@ def fault_by_name(name):
 
 def parse_options():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--nodes", type=int, choices=(3, 6, 9), default=3)
+    parser.add_argument("--nodes", type=int, choices=(1, 3, 6, 9), default=3)
     parser.add_argument("--cores", type=int, default=2, help="of each node")
     parser.add_argument("--drives", type=int, choices=range(2, 9), default=2, help="of each node")
     parser.add_argument("--memory", default=DEFAULT_MEMORY, help="the budget of each node")
@@ -296,6 +314,8 @@ def parse_options():
     options = parser.parse_args()
     if not 0 <= options.warm_up < 1:
         parser.error(f"--warm-up {options.warm_up:g} is not a fraction of the run: give at least 0 and less than 1")
+    if options.nodes == 1 and options.drives < 4:
+        parser.error("a single node needs --drives 4 or more, to write while one is faulty")
     return options
 
 
