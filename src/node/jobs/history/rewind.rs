@@ -104,7 +104,8 @@ impl Job for Rewind {
 
     async fn step(&mut self, progress: &Arc<JobProgress>) -> Result<Next, JobError> {
         let metadata = &self.context.metadata;
-        if !self.group.is_leader() || metadata.has_failed_check() {
+        let has_histories = !self.context.registry.histories().is_empty();
+        if !has_histories || !self.group.is_leader() || metadata.has_failed_check() {
             return Ok(Next::Idle);
         }
         let buckets = metadata.rewinding_buckets().await?;
