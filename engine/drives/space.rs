@@ -8,7 +8,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crossbeam::atomic::AtomicCell;
 
 use super::health::DiskHealth;
 use crate::io::{FileSystemSize, Instant, Isolation, isolate, measure_file_system, now};
@@ -16,6 +18,7 @@ use crate::limits::{
     DISK_TIMEOUT, FIRST_GROWTH_BYTES, GROWTH_DIVISOR, MIN_RESERVE_BYTES, OPENING_STEP_TIMEOUT,
     RESERVE_BYTES, RESERVE_DIVISOR,
 };
+use crate::placement::layout::DriveClass;
 
 /// Returns the free bytes that new data leaves for deletes and metadata on a file system of this size. 0 stands for an unknown size.
 pub fn reserve_for(total_bytes: u64) -> u64 {
@@ -62,8 +65,8 @@ pub struct Disk {
     logs_replayed: AtomicU64,
     /// The [`Instant`] at which the opening of the stores is overdue; `u64::MAX` before it begins.
     opening_deadline: AtomicU64,
-    /// Whether an operator has said that the disk is a hard drive.
-    pub(super) is_declared_hard_drive: AtomicBool,
+    /// The class that an operator has given the disk.
+    pub(super) declared_class: AtomicCell<Option<DriveClass>>,
     pub(super) health: DiskHealth,
     _threads: Isolation,
 }
@@ -96,7 +99,7 @@ impl Disk {
             logs_found: AtomicU64::new(0),
             logs_replayed: AtomicU64::new(0),
             opening_deadline: AtomicU64::new(u64::MAX),
-            is_declared_hard_drive: AtomicBool::new(false),
+            declared_class: AtomicCell::new(None),
             health: DiskHealth::default(),
         })
     }
@@ -243,10 +246,9 @@ impl Disk {
         self.bytes_above_metadata_reserve() == 0
     }
 
-    /// Makes the disk count as a hard drive whatever the kernel says, or ends that.
-    pub fn declare_hard_drive(&self, is_hard_drive: bool) {
-        self.is_declared_hard_drive
-            .store(is_hard_drive, Ordering::Relaxed);
+    /// Makes the disk count as one of this class whatever the kernel says, or ends that.
+    pub fn declare_class(&self, class: Option<DriveClass>) {
+        self.declared_class.store(class);
     }
 
     /// Records that a store has to replay this many log segments before it is open.

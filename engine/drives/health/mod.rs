@@ -314,7 +314,7 @@ impl Disk {
     /// disk.
     pub fn is_solid_state(&self) -> bool {
         let detected = self.device().and_then(|device| device.class);
-        detected == Some(DriveClass::Ssd) && !self.is_declared_hard_drive.load(Relaxed)
+        self.declared_class.load().or(detected) == Some(DriveClass::Ssd)
     }
 
     /// Whether an operation was just abandoned after a long wait. It stays in the disk's queue while its client goes on, so the

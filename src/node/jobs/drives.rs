@@ -231,8 +231,7 @@ impl DriveKeeper {
         for record in own_member.flat_map(|member| &member.record.drives) {
             let drive = shards.drive(DriveId::new(cluster.number(), record.number as u16));
             if let Some(drive) = &drive {
-                let is_hard_drive = record.chosen_class() == StoredDriveClass::Hdd;
-                drive.disk().declare_hard_drive(is_hard_drive);
+                drive.disk().declare_class(record.chosen_class().class());
             }
             let detected = drive.and_then(|drive| drive.disk().device()?.class);
             if record.state() != DriveState::Removed

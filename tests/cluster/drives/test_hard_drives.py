@@ -9,6 +9,7 @@ import random
 import re
 import shutil
 import threading
+import time
 
 import pytest
 
@@ -26,10 +27,15 @@ FIXED_SEEKS = 40
 BYTES_PER_SEEK = SEEK_SECONDS * BYTES_PER_SECOND * 0.7 / 0.3
 
 
-def other_disk(is_rotational=True):
-    point = disk.mounted(2048)
-    disk.set_rotational(point, is_rotational)
-    return point
+def other_disk():
+    return disk.mounted(2048)
+
+
+def declare_ssds(node, paths):
+    """The kernel's flag of a loop device is not trusted."""
+    node.does("tune", "--drive-classes", "off")
+    for path in paths:
+        node.does("drive", "class", path, "ssd", "--yes")
 
 
 def add_node(lab, *others):
@@ -199,7 +205,8 @@ def clients(node, keys, count):
 
 
 def test_a_busy_hard_drive_is_not_called_slow_beside_an_ssd(lab):
-    node, drive = add_node(lab, other_disk(is_rotational=False))
+    node, drive = add_node(lab, other_disk())
+    declare_ssds(node, node.drives[:1])
     # They exceed the cache.
     keys = list(fill(node, 512 * KIB, 600))
     lab.healed()
@@ -212,12 +219,15 @@ def test_a_busy_hard_drive_is_not_called_slow_beside_an_ssd(lab):
 
 def test_a_drain_of_an_ssd_is_shared_among_the_cores(lab):
     node = lab.node(drives=0)
-    node.drives = [other_disk(is_rotational=False) for _ in range(2)]
+    node.drives = [other_disk() for _ in range(2)]
     node.start()
     node.set_up()
     objects = fill(node, 64 * KIB, 100)
-    node.drives.append(other_disk(is_rotational=False))
+    node.drives.append(other_disk())
     node.restart()
+    declare_ssds(node, node.drives)
+    # The node takes note of the classes in the background.
+    time.sleep(3)
     node.does("drain", "--node", node.name, "--drive", "1", "--yes")
     assert set(re.findall(r"repair started core=(\d)", node.log())) == {"0", "1"}
     node.check(objects)
