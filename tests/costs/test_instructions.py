@@ -4,7 +4,8 @@ import platform
 
 import pytest
 
-from support.nodes.callgrind import Callgrind
+from support.clients.history import moment
+from support.nodes.callgrind import BODY, ROWS, Callgrind
 from support.nodes.lab import BUCKET
 from support.services.receiver import notify
 from support.tools import require
@@ -28,6 +29,7 @@ MEASURED = {
     "delete": (52_800, 34),
 }
 MEASURED_ON_THREE_NODES = {"put1": (563_000, 453), "put": (187_000, 167)}
+MEASURED_WITH_A_WINDOW = {"overwrite": (95_000, 71)}
 TOLERANCE = 1.1
 
 
@@ -60,6 +62,16 @@ def test_puts_at_a_follower_stay_within_their_instructions_and_allocations(lab):
     callgrind = Callgrind(lab)
     table = MEASURED_ON_THREE_NODES
     assert [finding for row in table for finding in excess(callgrind, row, TOLERANCE, table)] == []
+
+
+def test_a_window_adds_little_to_an_overwrite(lab, node):
+    node.does("history", BUCKET, "--window", "1d")
+    callgrind = Callgrind(lab)
+    callgrind.sample("put")
+    # Only the first change of a key in a second adds to the history.
+    moment()
+    assert excess(callgrind, "overwrite", TOLERANCE, MEASURED_WITH_A_WINDOW) == []
+    assert node.report("history", BUCKET)["bytes"] > ROWS["overwrite"].count * len(BODY)
 
 
 @pytest.mark.parametrize(
