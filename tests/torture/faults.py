@@ -57,9 +57,9 @@ def damaged_metadata(cluster, node):
     assert code in (0, 1) and "inconsistent" not in said, said
 
 
-@restarting
+@contextlib.contextmanager
 def lost_system_disk(cluster, node):
-    """The node restores its data directory from the copies on its drives."""
+    """A single node restores its data directory from the copies on its drives."""
     cut_power([node])
     node.system_disk.swap()
     for drive in node.disks:
@@ -237,7 +237,7 @@ def second_site_down(cluster, node):
     cluster.replica.start()
 
 
-OF_A_CLUSTER = [fault for fault in RESTARTING * 2 + OTHERS if fault is not lost_system_disk]
+OF_A_CLUSTER = RESTARTING * 2 + OTHERS
 # A single node serves through these.
 OF_DRIVES = [hung_drive, slow_drive, full_drive, pulled_drive, rotting_drive, second_site_down]
 # It has no links to break, and no other clock that could tell it that its own is wrong. A full system disk rightly stops its writes.

@@ -107,6 +107,9 @@ class Torture:
         while self.progress() < 1 or len(self.samples) < resources.LEAST_SAMPLES:
             self.run_round(self.faults.draw(), spared=self.witness)
             self.take_sample()
+        if self.is_single:
+            # This comes last, because the node then keeps its orphans for a day, which would look like a leak.
+            self.run_round(faults.lost_system_disk, spared=None)
         self.data_set.finish(self.witness)
         self.report(resources.check_flat(self.samples))
 
