@@ -41,6 +41,9 @@ pub const DISK_ORDER_MIN_SHARDS: usize = if cfg!(sim) {
 } else {
     1 << 14
 };
+/// How long a start waits for the drives. Most open sooner, and then no request finds one that is not open yet. Simulated
+/// drives open in milliseconds.
+pub const OPENING_WAIT: Duration = Duration::from_millis(if cfg!(sim) { 20 } else { 5000 });
 /// How often writers are asked about shards that no record names, and how old such a shard must be.
 pub const ORPHAN_GC_INTERVAL: Duration = Duration::from_secs(if cfg!(sim) { 3 } else { 10 });
 /// The minimum time between two inventories of a drive after failed writes, each of which scans the placement index.

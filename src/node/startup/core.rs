@@ -34,14 +34,11 @@ use crate::jobs::access_keys::Roots;
 use crate::jobs::drives::{DriveKeeper, log_opening};
 use crate::jobs::survey::RedundancyCalculator;
 use crate::latch::Latch;
-use crate::limits::REPORT_INTERVAL;
+use crate::limits::{OPENING_WAIT, REPORT_INTERVAL};
 use crate::startup::{Launch, NodeContext, Plan, jobs};
 
 /// How long in-flight requests may take to finish once shutdown has begun.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a start waits for the drives. Most open sooner, and then no request finds one that is not open yet. Simulated
-/// drives open in milliseconds.
-const OPENING_WAIT: Duration = Duration::from_millis(if cfg!(sim) { 20 } else { 5000 });
 /// Interval between checks of whether the other cores are done.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay between attempts to commit the initial state.
