@@ -147,6 +147,7 @@ fn check_operation(operation: Operation, view: &View) -> S3Result<()> {
         | Operation::ListObjectsV2
         | Operation::HeadBucket
         | Operation::GetBucketLocation
+        | Operation::GetBucketPolicy
         | Operation::GetBucketVersioning => Ok(()),
         _ => Err(Code::AccessDenied.with(format!(
             "{} is the name of a read-only view of the bucket {}, and does not allow {}.",

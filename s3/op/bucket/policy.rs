@@ -11,6 +11,15 @@ use crate::xml::acl as xml;
 
 /// Returns the text of the bucket's policy; fails if it has none.
 async fn stored(ex: &Exchange<'_, '_>) -> S3Result<String> {
+    // A view is never public. After any other error, `mc stat` would say that it is.
+    if let Some(view) = &ex.access.view {
+        return Err(Code::NoSuchBucketPolicy
+            .with(format!(
+                "A view has no policy of its own. Its signed requests obey that of the bucket {}.",
+                view.bucket
+            ))
+            .field("BucketName", view.name.as_str()));
+    }
     let bucket = ex.bucket_record().await?;
     bucket
         .policy

@@ -178,7 +178,8 @@ def test_a_view_needs_its_own_permission_and_obeys_every_deny(lab):
     assert outcome(new_key(node, statement("ReadBucketHistory", BUCKET)).boto3().list_objects, Bucket=view) != "ok"
 
     root.put_bucket_policy(Bucket=BUCKET, Policy=policy(statement("*", BUCKET, f"{BUCKET}/*", Principal="*")))
-    assert [fetch(f"{node.endpoint}/{view}{path}") for path in ("", "/open", "/absent")] == [403] * 3
+    assert [fetch(f"{node.endpoint}/{view}{path}") for path in ("", "/open", "/absent", "?policy")] == [403] * 4
+    assert outcome(root.get_bucket_policy, Bucket=view) == "NoSuchBucketPolicy"
 
 
 @pytest.mark.ci
