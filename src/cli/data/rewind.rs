@@ -128,7 +128,7 @@ impl Preview {
     }
 }
 
-fn history(remote: &Remote, bucket: &str) -> Result<HistoryReport> {
+fn read_history(remote: &Remote, bucket: &str) -> Result<HistoryReport> {
     remote.call::<ChangeHistory>(&HistoryRequest {
         bucket: bucket.to_owned(),
         ..HistoryRequest::default()
@@ -141,11 +141,11 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     let bucket = flags.bucket.as_str();
     if flags.cancel {
         let name = bucket.to_owned();
-        let rewind = remote.call::<CancelRewind>(&BucketRequest { name })?.rewind;
-        let rewind = rewind.unwrap_or_default();
-        return remote.print(out, &rewind, &conclusion(bucket, &rewind));
+        let mut history = remote.call::<CancelRewind>(&BucketRequest { name })?;
+        let rewind = history.rewind.take().unwrap_or_default();
+        return remote.print(out, &rewind, &conclusion(&history, &rewind));
     }
-    let mut history = history(remote, bucket)?;
+    let mut history = read_history(remote, bucket)?;
     let latest = history.rewind.take();
     let Some(to_s) = flags.to else {
         let rewind = latest.ok_or_else(|| {
@@ -153,7 +153,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
                 "the bucket {bucket} has had no rewind: give --to TIME"
             ))
         })?;
-        return follow(remote, bucket, rewind, out);
+        return follow(remote, history, rewind, out);
     };
     let mut request = RewindRequest {
         bucket: bucket.to_owned(),
@@ -167,7 +167,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
         && rewind.prefix == request.prefix
         && !flags.dry_run
     {
-        return follow_unless_detached(&flags, rewind, out);
+        return follow_unless_detached(&flags, history, rewind, out);
     }
     let keys_max = if flags.dry_run { usize::MAX } else { EXAMPLES };
     let preview = Preview::read(remote, request.clone(), keys_max)?;
@@ -208,7 +208,7 @@ pub fn run(flags: Flags, out: Out<'_>) -> Result<()> {
     request.expected = preview.objects();
     request.since_s = Some(preview.since_s);
     let rewind = remote.call::<StartRewind>(&request)?.rewind;
-    follow_unless_detached(&flags, rewind.unwrap_or_default(), out)
+    follow_unless_detached(&flags, history, rewind.unwrap_or_default(), out)
 }
 
 /// Returns the reasons to think twice about a rewind.
@@ -239,23 +239,33 @@ fn warnings(
     Ok(warnings)
 }
 
-fn follow_unless_detached(flags: &Flags, rewind: RewindReport, out: Out<'_>) -> Result<()> {
+fn follow_unless_detached(
+    flags: &Flags,
+    history: HistoryReport,
+    rewind: RewindReport,
+    out: Out<'_>,
+) -> Result<()> {
     let bucket = &flags.bucket;
     let hint = format!("the rewind runs in the cluster; `hamster rewind {bucket}` follows it");
     if flags.detach {
         return flags.remote.print(out, &rewind, &hint);
     }
     flags.remote.say(out, &hint)?;
-    follow(&flags.remote, bucket, rewind, out)
+    follow(&flags.remote, history, rewind, out)
 }
 
 /// Shows the progress of a rewind until it ends. Fails unless it has restored every key.
-fn follow(remote: &Remote, bucket: &str, mut rewind: RewindReport, out: Out<'_>) -> Result<()> {
+fn follow(
+    remote: &Remote,
+    mut history: HistoryReport,
+    mut rewind: RewindReport,
+    out: Out<'_>,
+) -> Result<()> {
     let mut answered_at = now();
     let mut shown_at = now();
     while rewind.is_running {
         park_timeout(POLL_INTERVAL);
-        let latest = match history(remote, bucket) {
+        history = match read_history(remote, &history.bucket) {
             // The node may be restarting.
             Err(_) if answered_at.elapsed() < UNREACHABLE_TIMEOUT => continue,
             Err(error) => {
@@ -263,13 +273,15 @@ fn follow(remote: &Remote, bucket: &str, mut rewind: RewindReport, out: Out<'_>)
                     "{error}; the rewind continues in the cluster"
                 )));
             }
-            Ok(report) => report.rewind,
+            Ok(report) => report,
         };
         answered_at = now();
+        let latest = history.rewind.take();
         let same = latest.filter(|latest| latest.started_s == rewind.started_s);
         rewind = same.ok_or_else(|| {
             Error::failed(format!(
-                "another command has ended the rewind: see `hamster history {bucket}`"
+                "another command has ended the rewind: see `hamster history {}`",
+                history.bucket
             ))
         })?;
         if rewind.is_running && shown_at.elapsed() >= LINE_INTERVAL {
@@ -277,7 +289,7 @@ fn follow(remote: &Remote, bucket: &str, mut rewind: RewindReport, out: Out<'_>)
             shown_at = now();
         }
     }
-    remote.print(out, &rewind, &conclusion(bucket, &rewind))?;
+    remote.print(out, &rewind, &conclusion(&history, &rewind))?;
     if rewind.is_cancelled {
         return Err(Error::failed("the rewind was cancelled"));
     }
@@ -330,15 +342,23 @@ pub(super) fn summary(rewind: &RewindReport) -> String {
     line
 }
 
-fn conclusion(bucket: &str, rewind: &RewindReport) -> String {
+/// Describes the result of a rewind, and how to undo it.
+fn conclusion(history: &HistoryReport, rewind: &RewindReport) -> String {
+    let bucket = &history.bucket;
+    let summary = summary(rewind);
+    let started = iso8601_seconds(rewind.started_s);
+    if history
+        .from_s
+        .is_none_or(|from_s| rewind.started_s < from_s)
+    {
+        return format!(
+            "rewind {summary}\nit cannot be undone: the history no longer covers {started}"
+        );
+    }
     let prefix = if rewind.prefix.is_empty() {
         String::new()
     } else {
         format!(" --prefix '{}'", rewind.prefix.replace('\'', r"'\''"))
     };
-    format!(
-        "rewind {}\nto undo it: hamster rewind {bucket} --to {}{prefix}",
-        summary(rewind),
-        iso8601_seconds(rewind.started_s)
-    )
+    format!("rewind {summary}\nto undo it: hamster rewind {bucket} --to {started}{prefix}")
 }

@@ -246,6 +246,16 @@ def test_a_full_history_refuses_changes_until_some_of_it_expires(lab):
     s3.delete_object(Bucket=BUCKET, Key="k1")
 
 
+def test_a_rewind_offers_its_undoing_only_within_the_window(lab):
+    node = lab.add()
+    node.does("history", BUCKET, "--window", "1h")
+    second = moment()
+    node.fill("k", 1, KIB)
+    assert "to undo it" in node.does("rewind", BUCKET, "--to", stamp(second), "--yes")
+    node.does("history", BUCKET, "--window", "1s", "--yes")
+    until(lambda: "cannot be undone" in node.does("rewind", BUCKET))
+
+
 def test_a_rewind_keeps_locked_versions_and_reports_what_the_quota_refuses(lab):
     node = lab.add()
     s3 = node.boto3()
