@@ -148,6 +148,7 @@ def test_a_stop_copies_the_removed_logs_of_a_drive_while_the_data_directory_hang
     objects = node.fill("small", 200, 100_000)
     with disk.frozen(system):
         node.wait_logged("the drive is down for writes")
+        until(lambda: "node's disk hung" in node.run_command("status")[1])
         with disk.limping(node.drives[0]):
             time.sleep(0.5)
             for path in node.stored("*/log-*"):

@@ -475,6 +475,8 @@ fn drive_state(member: &Member, drive: &Drive) -> String {
 fn worst_condition(member: &Member, drive: &Drive) -> Option<String> {
     let condition = if !member.reachable {
         "down"
+    } else if member.shares_fault_with(drive) {
+        return Some(format!("node's disk {}", json_name(drive.fault())));
     } else if drive.fault.is_some() {
         return Some(json_name(drive.fault()));
     } else if drive.opening {
@@ -658,6 +660,17 @@ n2/0  0.4    512 B  2.0 KiB  0.00    0.00    0 %   0      0       0 B   0 B
 note      n3 did not respond, so its cores are not shown
 ";
         assert_eq!(page.text, cores);
+    }
+
+    #[test]
+    fn a_drive_is_not_blamed_for_the_disk_of_the_data_directory() {
+        let mut member = cluster(1).members.remove(0);
+        member.drives[0].set_fault(DiskFault::Hung);
+        assert_eq!(drive_state(&member, &member.drives[0]), "hung");
+        member.set_disk_fault(DiskFault::Hung);
+        assert_eq!(drive_state(&member, &member.drives[0]), "node's disk hung");
+        member.drives[0].set_fault(DiskFault::Missing);
+        assert_eq!(drive_state(&member, &member.drives[0]), "missing");
     }
 
     #[test]

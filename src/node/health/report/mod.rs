@@ -345,6 +345,12 @@ impl Member {
             MemberState::Active | MemberState::Out | MemberState::Draining
         )
     }
+
+    /// Whether a drive has the fault of the member's data directory. Every drive reports that
+    /// fault, even if its own disk works.
+    pub fn shares_fault_with(&self, drive: &Drive) -> bool {
+        self.disk_fault.is_some() && self.disk_fault == drive.fault
+    }
 }
 
 /// One core. Rates and latencies cover the last 5 to 10 seconds, unless a field says otherwise.

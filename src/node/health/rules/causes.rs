@@ -66,11 +66,10 @@ impl<'a> Situation<'a> {
             (DriveOpening | DriveUnverified | MetadataCopies, NodeNotReady) => {
                 self.wait(cause) != Some(Wait::Fault) && is_same_node()
             }
-            // Every drive reports the fault of its node's data directory.
             (DriveFault, NodeNotReady) => {
                 let has_same_fault = matches!(
                     effect.subject,
-                    Subject::Drive(member, drive) if member.disk_fault == drive.fault
+                    Subject::Drive(member, drive) if member.shares_fault_with(drive)
                 );
                 has_same_fault && self.wait(cause) == Some(Wait::Fault) && is_same_node()
             }

@@ -134,6 +134,8 @@ function driveCounts(counts) {
 /** Returns the most serious problem of a drive, or that it has none. */
 function driveCondition(member, drive) {
   if (!member.reachable) return { state: "down", tone: "error" };
+  // Every drive reports the fault of its node's data directory, even if its own disk works.
+  if (drive.fault && drive.fault === member.disk_fault) return { state: `node's disk ${drive.fault}`, tone: "error" };
   if (drive.fault) return { state: drive.fault, tone: "error" };
   if (drive.opening) return { state: "opening", tone: "warn" };
   if (drive.corrupting) return { state: "corrupting", tone: "error" };
