@@ -175,7 +175,7 @@ impl ClusterView {
     /// Returns the subset of `blobs`, all created by node `number`, that a command of that node may still commit.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] if the node does not respond.
+    /// [`crate::Error::Unreachable`] if the node does not respond.
     pub async fn filter_in_flight(&self, number: u16, blobs: &[DataId]) -> Result<Vec<DataId>> {
         if number == self.number() {
             return self.0.local.filter_in_flight(blobs.to_vec()).await;

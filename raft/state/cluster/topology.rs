@@ -193,7 +193,7 @@ pub struct ChangeTopology {
     /// The result that the operator was shown. If given, the profile may be lowered only to this.
     #[prost(message, optional, tag = "8")]
     pub accepted_profile: Option<StatedProfile>,
-    /// The [`staying_drives`](crate::state::cluster::topology::staying_drives) for which the consequences were worked out. If given, the
+    /// The [`staying_drives`] for which the consequences were worked out. If given, the
     /// change is refused once they differ. Since generation 8.
     #[prost(uint32, repeated, tag = "9")]
     pub expected_drives: Vec<u32>,

@@ -122,7 +122,8 @@ impl Importer {
     /// Imports the buckets. Blocks.
     ///
     /// # Errors
-    /// A server does not respond, or the source does not list its buckets. Every other failure is a [`Finding`].
+    /// A server does not respond, or the source does not list its buckets. Every other failure is
+    /// reported as a finding.
     pub fn run(self) -> Result<(), Error> {
         let names = if self.options.buckets.is_empty() {
             listing::buckets(&self.source)

@@ -154,7 +154,7 @@ pub struct ChangeVersion {
     #[prost(message, optional, tag = "10")]
     pub expected: Option<Bytes16>,
     /// Set if replication changes the tags or the legal hold: a time at which the original had them, milliseconds since 1970.
-    /// Those that were set later stay, and the outcome is [`Outcome::PreconditionFailed`].
+    /// Those that were set later stay, and the outcome is `Outcome::PreconditionFailed`.
     #[prost(uint64, optional, tag = "12")]
     pub as_of_ms: Option<u64>,
 }
@@ -202,7 +202,7 @@ pub enum VersionChange {
     /// The grants of its ACL.
     #[prost(uint32, tag = "9")]
     Grants(u32),
-    /// All that a copy onto itself replaces. Refused with [`Outcome::VersionReplaced`] if the bucket has to keep the version.
+    /// All that a copy onto itself replaces. Refused with `Outcome::VersionReplaced` if the bucket has to keep the version.
     #[prost(message, boxed, tag = "11")]
     Metadata(Box<NewMetadata>),
 }
