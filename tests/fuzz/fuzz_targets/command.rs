@@ -1,6 +1,8 @@
 //! Fuzzes Raft log commands and the state machine. Decoded commands survive a round trip. Applying any command returns
 //! an outcome and leaves readable rows, the placement index and the census match the records, and the rows do not depend
 //! on how commands are batched or when the node restarts.
+//!
+//! Each input runs three times: before the cluster has a generation, in the present one, and on buckets with a history.
 #![no_main]
 
 use std::collections::BTreeMap;
@@ -10,17 +12,24 @@ use engine::placement::group::{BlobCount, Group};
 use hamster_fuzz::{Source, bounded};
 use libfuzzer_sys::fuzz_target;
 use raft::consensus::proposal::{MAX_ENTRY_BYTES, Proposal};
+use raft::limits::GENERATION;
 use raft::state::apply::Applier;
 use raft::state::cluster::census::Census;
 use raft::state::cluster::index;
-use raft::state::command::{Command, CommandKind, Outcome, Selector};
+use raft::state::command::{
+    ChangeHistory, Command, CommandKind, Outcome, Selector, Stamp, StartIncarnation,
+};
 use raft::state::key::{self, RowKey};
 use raft::state::kv::{Batch, Kv, MemoryKv, Reader};
 use raft::state::record::{
-    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, EventRecord, PartRecord,
-    ReclaimRecord, Record, RetainedBlob, Totals, UploadRecord, VersionPointer, VersionRecord,
-    Versioning,
+    BlobRecord, BucketRecord, Bytes16, CensusRecord, DeferredRecord, DriveRecord, EventRecord,
+    MemberRecord, PartRecord, ReclaimRecord, Record, RetainedBlob, Totals, UploadRecord,
+    UsageRecord, VersionPointer, VersionRecord, Versioning,
 };
+
+/// The time between two commands. Some changes share a second, and a long input outlasts the window.
+const STEP_MS: u64 = 600;
+const WINDOW_S: u64 = 5;
 
 /// A store with a bucket of each kind.
 fn store() -> MemoryKv {
@@ -156,6 +165,7 @@ fn squeeze(command: &mut Command) {
         Some(CommandKind::ReportDrives(c)) => c.node %= 4,
         Some(
             CommandKind::Noop(_)
+            | CommandKind::CheckRows(_)
             | CommandKind::ChangeMinioPolicy(_)
             | CommandKind::ChangeSettings(_)
             | CommandKind::SaveScrub(_)
@@ -163,6 +173,37 @@ fn squeeze(command: &mut Command) {
             | CommandKind::ChangeKey(_),
         )
         | None => {}
+    }
+}
+
+/// The first start of a node, which gives the cluster its generation.
+fn found_cluster() -> Command {
+    let member = MemberRecord {
+        name: "a".to_owned(),
+        generation: GENERATION,
+        drives: vec![DriveRecord::default()],
+        ..MemberRecord::default()
+    };
+    let start = StartIncarnation {
+        node: 1,
+        member: Some(member),
+        ..StartIncarnation::default()
+    };
+    Command {
+        kind: Some(CommandKind::StartIncarnation(Box::new(start))),
+        ..Command::default()
+    }
+}
+
+fn give_window(bucket: &str) -> Command {
+    let change = ChangeHistory {
+        bucket: bucket.to_owned(),
+        window_s: Some(WINDOW_S),
+        ..ChangeHistory::default()
+    };
+    Command {
+        kind: Some(CommandKind::ChangeHistory(change)),
+        ..Command::default()
     }
 }
 
@@ -199,14 +240,17 @@ fn data_id(number: u128) -> Bytes16 {
     number.to_be_bytes().into()
 }
 
-/// Gives each new blob an id of its own, as nodes do. Points most changes of a blob at one that exists.
+/// Gives each new blob an id of its own, as nodes do. Points most changes of a blob at one that exists, and lets
+/// history commands name rows that exist.
 fn name_blobs(commands: &mut [Command]) {
     let kv = store();
     let mut applier = Applier::new();
     let mut ids = (1..).map(data_id);
     let mut name = |blob: &mut BlobRecord| blob.data_id = ids.next().expect("there is no last id");
-    for command in commands {
+    for (position, command) in commands.iter_mut().enumerate() {
         match &mut command.kind {
+            Some(CommandKind::ExpireHistory(c)) => c.rows.extend(history_rows(&kv, c.rows.len())),
+            Some(CommandKind::PurgeHistory(c)) => c.rows.extend(history_rows(&kv, c.rows.len())),
             Some(CommandKind::PutVersion(c)) => c.version.blobs.iter_mut().for_each(&mut name),
             Some(CommandKind::PutPart(c)) => name(&mut c.part.blob),
             Some(CommandKind::ChangeBlob(c)) => {
@@ -226,8 +270,20 @@ fn name_blobs(commands: &mut [Command]) {
             }
             _ => {}
         }
-        apply_batch(&kv, &mut applier, std::slice::from_ref(command));
+        apply_batch(&kv, &mut applier, position, std::slice::from_ref(command));
     }
+}
+
+/// Returns the keys of the rows of all histories, without the first `skipped`.
+fn history_rows(kv: &MemoryKv, skipped: usize) -> Vec<Vec<u8>> {
+    let is_history = |row: &Vec<u8>| {
+        matches!(
+            key::decode(row),
+            Ok(RowKey::Snapshot(..) | RowKey::RetainedBlob(..))
+        )
+    };
+    let keys = rows(kv).into_iter().map(|(row, _)| row);
+    keys.filter(is_history).skip(skipped).collect()
 }
 
 /// The commands in `entry`, after a round trip, without those that would stop the node.
@@ -251,14 +307,20 @@ fn commands(entry: &[u8]) -> Option<Vec<Command>> {
 
 type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-fn apply_batch(kv: &MemoryKv, applier: &mut Applier, commands: &[Command]) -> Vec<Option<Outcome>> {
+/// Applies the commands that have the positions from `first` on in the log.
+fn apply_batch(
+    kv: &MemoryKv,
+    applier: &mut Applier,
+    first: usize,
+    commands: &[Command],
+) -> Vec<Option<Outcome>> {
     let snapshot = kv.snapshot();
     let mut session = applier.begin(&snapshot);
     let mut changes = Vec::new();
     let mut outcomes = Vec::new();
-    for command in commands {
+    for (position, command) in (first as u64..).zip(commands) {
         session
-            .begin_entry(raft::state::command::Stamp::at(1))
+            .begin_entry(Stamp::at(1 + position * STEP_MS))
             .expect("memory is read");
         outcomes.push(
             session
@@ -286,7 +348,7 @@ fn apply(commands: &[Command], batch: usize, restarts: bool) -> (Vec<Option<Outc
     let mut applier = Applier::new();
     let mut outcomes = Vec::new();
     for some in commands.chunks(batch) {
-        outcomes.extend(apply_batch(&kv, &mut applier, some));
+        outcomes.extend(apply_batch(&kv, &mut applier, outcomes.len(), some));
         if restarts {
             applier.reset();
         }
@@ -345,7 +407,36 @@ fn check_index(kv: &MemoryKv) {
         assert_eq!(entry.resolve(&reader), Ok((row, blob)));
     }
     let census = Census::load(&reader).expect("a census");
-    assert_eq!((census.groups, census.totals), (groups, totals));
+    assert_eq!(BTreeMap::from_iter(census.groups.iter().cloned()), groups);
+    assert_eq!(census.totals, totals);
+}
+
+/// Checks that the record of each history counts exactly its rows and bytes.
+fn check_histories(rows: &Rows) {
+    let mut found: BTreeMap<&str, (u64, u64)> = BTreeMap::new();
+    for (row, value) in rows {
+        let (bucket, size) = match key::decode(row).expect("a row of a known kind") {
+            RowKey::Snapshot(name, _) => (name.bucket(), (row.len() + value.len()) as u64),
+            RowKey::RetainedBlob(name, ..) => {
+                let retained = RetainedBlob::from_row(value).expect("a retained blob");
+                (name.bucket(), retained.blob.size)
+            }
+            _ => continue,
+        };
+        let (count, bytes) = found.entry(bucket).or_default();
+        *count += 1;
+        *bytes = bytes.wrapping_add(size);
+    }
+    for bucket in ["a", "b", "c", "d"] {
+        let own_row = key::usage(bucket);
+        let usage = match rows.iter().find(|(row, _)| *row == own_row) {
+            Some((_, value)) => UsageRecord::from_row(value).expect("a usage record"),
+            None => UsageRecord::default(),
+        };
+        let record = usage.history.unwrap_or_default();
+        let counted = found.remove(bucket).unwrap_or_default();
+        assert_eq!((record.rows, record.bytes), counted, "bucket {bucket}");
+    }
 }
 
 /// Checks that every row decodes, versions are in order, and blob lists and null-version rows each belong to a version.
@@ -363,6 +454,9 @@ fn check(rows: &Rows) {
             RowKey::Null(name) => {
                 let record = VersionPointer::from_row(value).expect("a null version");
                 nulls.push((name.bucket().to_owned(), name.key().to_owned(), record));
+            }
+            RowKey::Alias(..) => {
+                VersionPointer::from_row(value).expect("an alias");
             }
             RowKey::VersionPart(name, id, position) => {
                 blob_lists.extend((position == 1).then(|| name.version_parts(id)));
@@ -441,16 +535,11 @@ fn check(rows: &Rows) {
     );
 }
 
-fuzz_target!(|data: &[u8]| {
-    let mut source = Source(data);
-    let mut commands = Vec::new();
-    while !source.is_empty() && commands.len() < 40 {
-        let length = usize::from(source.u16());
-        commands.extend(self::commands(source.take(length)).unwrap_or_default());
-    }
+fn run(mut commands: Vec<Command>) {
     name_blobs(&mut commands);
     let alone = apply(&commands, 1, false);
     check(&alone.1);
+    check_histories(&alone.1);
     assert_eq!(
         apply(&commands, 7, true),
         alone,
@@ -461,4 +550,18 @@ fuzz_target!(|data: &[u8]| {
         alone,
         "a single batch changes the result"
     );
+}
+
+fuzz_target!(|data: &[u8]| {
+    let mut source = Source(data);
+    let mut commands = Vec::new();
+    while !source.is_empty() && commands.len() < 40 {
+        let length = usize::from(source.u16());
+        commands.extend(self::commands(source.take(length)).unwrap_or_default());
+    }
+    let start = [found_cluster()];
+    let windows = ["a", "b", "c"].map(give_window);
+    run([&start[..], &windows, &commands].concat());
+    run([&start[..], &commands].concat());
+    run(commands);
 });
