@@ -45,6 +45,14 @@ def test_clippy_on_the_simulator(succeeds, linted_rust):
     succeeds("cargo", "clippy", "-p=hamster", "-p=hamster-sim", "--bin=hamster-sim", "--", "-Dwarnings", "--cfg=sim")
 
 
+@pytest.mark.ci
+def test_the_fuzz_targets_compile(succeeds):
+    """They are a workspace of their own, which nothing else in this tier builds."""
+    command = ["cargo", "check", "--manifest-path=tests/fuzz/Cargo.toml", f"--target-dir={target_dir() / 'fuzz'}"]
+    # A check links nothing, so this path only keeps libFuzzer from being compiled.
+    succeeds(*command, RUSTFLAGS="--cfg=fuzzing", CUSTOM_LIBFUZZER_PATH="/absent/libfuzzer.a")
+
+
 def test_rustdoc(succeeds):
     succeeds("cargo", "doc", "--no-deps", "--document-private-items", RUSTDOCFLAGS="-Dwarnings")
 
