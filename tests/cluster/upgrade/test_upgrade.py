@@ -54,7 +54,10 @@ def test_three_nodes_are_upgraded_under_load_with_a_rollback(lab):
     second.stop()
     before, second.binary = second.contents(), old
     assert f"generation {generation + 1}" in second.refusal() and second.contents() == before
-    assert f"generation {generation + 1}" in lab.node().refusal()
+    joiner = lab.node()
+    # Only a binary of the cluster's generation issues the token.
+    joiner.cli_binary = new
+    assert f"generation {generation + 1}" in joiner.refusal()
 
 
 @pytest.mark.serial
