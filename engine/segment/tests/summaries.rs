@@ -179,7 +179,10 @@ fn a_summarised_log_that_was_overwritten_in_place_is_found_by_the_check_of_the_f
         std::fs::write(path, vec![0; 256 << 10]).expect("writes");
 
         let store = open(data).await;
-        store.check_files().await.expect("checked");
+        // Each check reads back only a few logs, and the first begins at a random one.
+        for _ in 0..store.stats().log_segments {
+            store.check_files().await.expect("checked");
+        }
         reclaim_all(&store).await;
         assert!(!store.mark(id(0)));
         assert_eq!(store.disk().lost_files(), 1);
