@@ -22,7 +22,7 @@ use raft::limits::LIFECYCLE_DAY_MS;
 use super::{Expected, NO_CONTENT, NO_PART, NO_UPLOAD, OK, Outcome, Shared, Worker};
 use crate::check::availability::Availability;
 use crate::client::{Request, text_of};
-use crate::machine::Machine;
+use crate::machine::{Machine, machine_at};
 use crate::operator;
 use crate::sign::Credential;
 
@@ -33,6 +33,8 @@ const MISSING: Expected = (404, "NoSuchKey");
 pub(super) const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
 /// Two clocks without a fault differ by up to this much.
 pub(super) const SKEW: Duration = Duration::from_secs(2);
+/// A signature is valid for as long as its time is this close to the node's (AWS: 15 minutes).
+const SIGNATURE_SKEW_MS: u64 = 15 * 60_000;
 /// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 /// The first rule matches nothing. It makes the job scan the whole bucket, and not only the prefix of the second.
@@ -442,9 +444,15 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, sta
         credential: key.clone(),
         ..request
     };
+    let (_, ahead_ms_before) = control::wall_clock(machine_at(address));
     let answer = Worker::plain(&shared, address)
         .call(&request, &[OK, NO_CONTENT, MISSING, UNKNOWN_KEY])
         .await;
+    let (_, ahead_ms) = control::wall_clock(machine_at(address));
+    // A jump of the node's clock outdates the signature, and the 403 of a HEAD has no code that tells this from an unknown key.
+    if request.method == "HEAD" && ahead_ms.abs_diff(ahead_ms_before) > SIGNATURE_SKEW_MS {
+        return;
+    }
     let is_valid = state == KeyState::Created;
     if let (Outcome::Done, Some(response)) = answer
         && (response.status != UNKNOWN_KEY.0) != is_valid
