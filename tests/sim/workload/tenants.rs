@@ -18,6 +18,7 @@ use hamster_node::admin::api::{
 };
 use hamster_node::cluster::{ErrorCode, RpcResult};
 use raft::limits::LIFECYCLE_DAY_MS;
+use s3::auth::sigv4::SKEW_SECONDS_MAX;
 
 use super::{Expected, NO_CONTENT, NO_PART, NO_UPLOAD, OK, Outcome, Shared, Worker};
 use crate::check::availability::Availability;
@@ -33,8 +34,6 @@ const MISSING: Expected = (404, "NoSuchKey");
 pub(super) const DAY: Duration = Duration::from_millis(LIFECYCLE_DAY_MS);
 /// Two clocks without a fault differ by up to this much.
 pub(super) const SKEW: Duration = Duration::from_secs(2);
-/// A signature is valid for as long as its time is this close to the node's (AWS: 15 minutes).
-const SIGNATURE_SKEW_MS: u64 = 15 * 60_000;
 /// The age by which a cluster without faults has expired an object: its day, the wait for midnight, and a pause of the job.
 const AGE_MAX: Duration = Duration::from_millis(5 * LIFECYCLE_DAY_MS);
 /// The first rule matches nothing. It makes the job scan the whole bucket, and not only the prefix of the second.
@@ -450,10 +449,11 @@ async fn check_key(shared: Rc<Shared>, address: SocketAddr, key: Credential, sta
         .await;
     let (_, ahead_ms) = control::wall_clock(machine_at(address));
     // A jump of the node's clock outdates the signature, and the 403 of a HEAD has no code that tells this from an unknown key.
-    if request.method == "HEAD" && ahead_ms.abs_diff(ahead_ms_before) > SIGNATURE_SKEW_MS {
+    let has_jumped = ahead_ms.abs_diff(ahead_ms_before) > SKEW_SECONDS_MAX * 1000;
+    let is_valid = state == KeyState::Created;
+    if is_valid && has_jumped && request.method == "HEAD" {
         return;
     }
-    let is_valid = state == KeyState::Created;
     if let (Outcome::Done, Some(response)) = answer
         && (response.status != UNKNOWN_KEY.0) != is_valid
     {
