@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::epoll::Epoll;
 use super::readiness::Readiness;
-use super::ring::{Ring, Waiter, is_unavailable, retry_set_up};
+use super::ring::{Ring, is_unavailable, retry_set_up};
 use crate::io::Fallback;
 
 /// The kernel interface from which a core gets its I/O events.
@@ -27,7 +27,7 @@ impl Driver {
         if Fallback::Epoll.is_enabled() {
             return Epoll::new(doorbell).map(Driver::Epoll);
         }
-        match retry_set_up(|| Ring::new(doorbell.as_raw_fd(), Waiter::Owner)) {
+        match retry_set_up(|| Ring::new(doorbell.as_raw_fd())) {
             Err(error) if is_unavailable(&error) => {
                 Fallback::Epoll.enable(&format!(
                     "io_uring cannot be used ({error}): check the kernel and the sandbox"

@@ -8,7 +8,7 @@
 //! the thread and many events cost one wake-up.
 
 use std::io;
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::RawFd;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -20,8 +20,8 @@ use slab::Slab;
 use super::readiness::{Readiness, keep_waker};
 use crate::backoff::Backoff;
 use crate::buf::Buf;
+use crate::io::Permit;
 use crate::io::host::descriptor::Descriptor;
-use crate::io::{Instant, Permit};
 
 /// Entries of the submission queue. The completion queue has four times as many, and the kernel keeps what overflows.
 const ENTRIES: u32 = 512;
@@ -32,8 +32,6 @@ const KERNEL_WORKERS_MAX: u32 = 1 << 14;
 const IGNORED: u64 = u64::MAX;
 /// Tags the poll of the doorbell: the eventfd with which other threads wake this thread.
 const DOORBELL: u64 = u64::MAX - 1;
-/// Tags the timeout of [`Ring::prepare_for_poll`].
-const ALARM: u64 = u64::MAX - 2;
 /// How often [`retry_set_up`] tries again.
 const SETUP_RETRIES: u32 = 6;
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_secs(2));
@@ -72,15 +70,6 @@ enum OperationState {
     Done(i32),
 }
 
-/// Where an idle thread waits for a ring's events.
-#[derive(Clone, Copy)]
-pub enum Waiter {
-    /// In [`Ring::wait`].
-    Owner,
-    /// In another event loop, which polls the ring's descriptor. Deferred task work would not make that readable.
-    OtherLoop,
-}
-
 /// A ring that belongs to the thread that made it.
 pub struct Ring {
     ring: IoUring,
@@ -91,10 +80,6 @@ pub struct Ring {
     min_wait: bool,
     doorbell: RawFd,
     doorbell_polled: bool,
-    /// The deadline of the timeout in flight.
-    alarm: Option<Instant>,
-    /// The length of that timeout, which the kernel reads when it is submitted.
-    alarm_delay: Box<types::Timespec>,
     /// Tasks whose events were fetched during a submission. The next [`Ring::poll_events`] returns their wakers.
     fetched: Vec<Waker>,
     /// Behaves like kernels 5.15 to 5.18, which refuse submissions while completions wait to be fetched.
@@ -129,13 +114,12 @@ impl Ring {
     ///
     /// # Errors
     /// The kernel forbids io_uring, is too old, or lets the user lock too little memory.
-    pub fn new(doorbell: RawFd, waiter: Waiter) -> io::Result<Ring> {
+    pub fn new(doorbell: RawFd) -> io::Result<Ring> {
         let mut modern = IoUring::builder();
-        modern.setup_single_issuer().setup_taskrun_flag();
-        match waiter {
-            Waiter::Owner => modern.setup_defer_taskrun(),
-            Waiter::OtherLoop => modern.setup_coop_taskrun(),
-        };
+        modern
+            .setup_single_issuer()
+            .setup_taskrun_flag()
+            .setup_defer_taskrun();
         let ring = match build(&mut modern) {
             // Before Linux 6.1.
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -166,8 +150,6 @@ impl Ring {
             min_wait,
             doorbell,
             doorbell_polled: false,
-            alarm: None,
-            alarm_delay: Box::default(),
             fetched: Vec::new(),
             #[cfg(test)]
             refuses_while_unfetched: false,
@@ -325,26 +307,6 @@ impl Ring {
         Ok(())
     }
 
-    /// Arranges for the ring's descriptor to become readable when the doorbell rings, and at `deadline`. Returns the
-    /// descriptor, or `None` if [`Ring::poll_events`] has work to do first.
-    pub fn prepare_for_poll(&mut self, deadline: Option<Instant>) -> Option<RawFd> {
-        self.watch_doorbell();
-        if let Some(deadline) = deadline
-            && self.alarm.is_none_or(|alarm| deadline < alarm)
-        {
-            self.push(&opcode::AsyncCancel::new(ALARM).build().user_data(IGNORED));
-            self.alarm = Some(deadline);
-            *self.alarm_delay = types::Timespec::from(deadline - crate::io::now());
-            let timeout = opcode::Timeout::new(&raw const *self.alarm_delay).build();
-            self.push(&timeout.user_data(ALARM));
-        }
-        if self.ring.submission().is_empty() && self.fetched.is_empty() {
-            Some(self.ring.as_raw_fd())
-        } else {
-            None
-        }
-    }
-
     fn watch_doorbell(&mut self) {
         if !self.doorbell_polled {
             self.doorbell_polled = true;
@@ -361,7 +323,6 @@ impl Ring {
             entries,
             in_flight,
             doorbell_polled,
-            alarm,
             ..
         } = self;
         for completion in ring.completion() {
@@ -369,9 +330,6 @@ impl Ring {
             match completion.user_data() {
                 IGNORED => {}
                 DOORBELL => *doorbell_polled = more,
-                // An earlier alarm has replaced it.
-                ALARM if completion.result() == -libc::ECANCELED => {}
-                ALARM => *alarm = None,
                 key => {
                     let key = usize::try_from(key).unwrap_or(usize::MAX);
                     complete(entries, in_flight, key, completion.result(), more, wakers);
@@ -459,6 +417,7 @@ impl Drop for Ring {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::task::Wake;
 
@@ -482,7 +441,7 @@ mod tests {
     #[test]
     fn a_full_ring_fetches_completions_and_wakes_the_tasks_that_wait_for_them() {
         let doorbell = eventfd(0, EventfdFlags::NONBLOCK).expect("an eventfd");
-        let mut ring = match Ring::new(doorbell.as_raw_fd(), Waiter::Owner) {
+        let mut ring = match Ring::new(doorbell.as_raw_fd()) {
             // Such a machine uses epoll, and never runs this code.
             Err(error) if is_unavailable(&error) => return,
             ring => ring.expect("a ring"),
