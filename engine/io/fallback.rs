@@ -8,7 +8,10 @@ use parking_lot::{Mutex, MutexGuard};
 /// A substitute for a feature of the kernel or the file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fallback {
-    /// epoll and a thread pool instead of io_uring. Enable it before the first executor starts.
+    /// Hamster's own executor instead of glommio. Enable it before the first executor starts.
+    OwnExecutor,
+    /// epoll and a thread pool instead of io_uring. It implies [`Fallback::OwnExecutor`], and replaces that entry.
+    /// Enable it before the first executor starts.
     Epoll,
     /// Files go through the page cache.
     BufferedIo,
@@ -29,7 +32,12 @@ fn in_use() -> MutexGuard<'static, BTreeMap<Fallback, String>> {
 impl Fallback {
     /// Enables this fallback for the process. `advice` gives the cause and the remedy; only the first advice is kept.
     pub fn enable(self, advice: &str) {
-        in_use().entry(self).or_insert_with(|| advice.to_owned());
+        let mut in_use = in_use();
+        in_use.entry(self).or_insert_with(|| advice.to_owned());
+
+        if in_use.contains_key(&Fallback::Epoll) {
+            in_use.remove(&Fallback::OwnExecutor);
+        }
     }
 
     /// Whether the process uses this fallback.
@@ -45,7 +53,10 @@ impl Fallback {
     /// Says what this fallback means for the operator.
     pub fn effect(self) -> &'static str {
         match self {
-            Fallback::Epoll => "I/O uses epoll and threads, which takes more CPU than io_uring",
+            Fallback::OwnExecutor => "the cores run Hamster's own executor instead of glommio",
+            Fallback::Epoll => {
+                "I/O uses epoll and threads instead of glommio and io_uring, which takes more CPU"
+            }
             Fallback::BufferedIo => "files go through the page cache",
             Fallback::NoPreallocation => "disk space is reserved by writing zeros, which is slower",
             Fallback::NoHolePunching => {

@@ -7,7 +7,7 @@
 //!
 //! Out of scope: the contents of files ([`crate::segment`]), and the assignment of work to cores.
 
-mod executor_kind;
+mod backend;
 mod fallback;
 #[cfg(not(sim))]
 mod host;
@@ -21,7 +21,7 @@ mod sync;
 mod time;
 mod wait_queue;
 
-pub use executor_kind::ExecutorKind;
+pub use backend::Backend;
 pub use fallback::Fallback;
 pub use futures_lite::future::yield_now;
 #[cfg(not(sim))]

@@ -720,8 +720,8 @@ fn an_urgent_task_overtakes_a_backlog_and_does_not_starve_it() {
         urgent.await
     });
     let first = seen.expect("the executor starts").expect("the task ends");
-    // glommio changes queues only at the end of a time slice.
-    if ExecutorKind::selected() == ExecutorKind::Native {
+    // Under glommio the main future is an ordinary task, so the backlog has the rest of its time slice.
+    if Backend::current() != Backend::Glommio {
         assert_eq!(first, 0);
     }
 }

@@ -2,31 +2,37 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
+use std::sync::mpsc::{self, RecvError};
+use std::thread::{Builder, JoinHandle};
 
 use super::watchdog::{Heartbeat, Watchdog};
 use crate::io::Fallback;
 
 /// The part of a core that other threads may touch, and how to run its executor.
 pub trait Executor: Heartbeat + Sized {
+    /// What an executor needs from the kernel, such as its rings. It stays on the thread that has set it up.
+    type Resources;
+
     /// Creates the state of a core whose executor has not started.
     ///
     /// # Errors
     /// The system has no free descriptor.
     fn new() -> io::Result<Self>;
 
-    /// Runs an executor on this thread until `future` completes. Calls `started` with the result of the set-up, and
-    /// returns `None` if the set-up failed.
-    fn run<T>(
-        self: Arc<Self>,
-        future: impl Future<Output = T>,
-        started: impl FnOnce(io::Result<()>),
-    ) -> Option<T>;
+    /// Acquires the resources for running an executor on this thread.
+    ///
+    /// # Errors
+    /// The kernel or a sandbox forbids one of them, or a limit of the process is too low.
+    fn set_up(&self) -> io::Result<Self::Resources>;
+
+    /// Runs an executor on this thread until `future` completes.
+    fn run<T>(self: Arc<Self>, resources: Self::Resources, future: impl Future<Output = T>) -> T;
 }
 
 /// Running executors; [`Executors::join`] waits for all of their futures.
 pub struct Executors {
-    threads: Vec<std::thread::JoinHandle<()>>,
+    threads: Vec<JoinHandle<()>>,
     _watchdog: Watchdog,
 }
 
@@ -43,53 +49,117 @@ impl Executors {
     }
 
     /// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it.
+    ///
+    /// # Errors
+    /// A thread or an executor cannot be set up. Then `main` has not been called for any core, and all threads have
+    /// ended, so the caller can try another kind of executor.
     pub fn start<E: Executor, G, F>(cores: usize, main: G) -> io::Result<Executors>
     where
         G: Fn(usize) -> F + Clone + Send + 'static,
         F: Future<Output = ()> + 'static,
     {
-        let mut executors = Vec::with_capacity(cores);
-        let mut threads = Vec::with_capacity(cores);
-        for core in 0..cores {
-            let executor = Arc::new(E::new()?);
-            executors.push(executor.clone());
-            let main = main.clone();
-            let (sender, started) = mpsc::channel();
-            let body = move || {
-                if let Err(error) = pin_to_cpu(core) {
-                    Fallback::NoPinning.enable(&format!(
-                        "sched_setaffinity failed: {error}; allow it in the sandbox"
-                    ));
-                }
-                executor.run(async move { main(core).await }, move |result| {
-                    // The receiver waits for this message, so the send cannot fail.
-                    let _ = sender.send(result);
-                });
-            };
-            threads.push(
-                std::thread::Builder::new()
-                    .name(format!("core-{core}"))
-                    .spawn(body)?,
-            );
-            started.recv().unwrap_or_else(|_| {
-                Err(io::Error::other("a core's thread exited during start-up"))
-            })?;
+        let executors: Vec<Arc<E>> = (0..cores)
+            .map(|_| E::new().map(Arc::new))
+            .collect::<io::Result<_>>()?;
+
+        // After an error, dropping these ends their threads.
+        let mut waiting = Vec::with_capacity(cores);
+        for (core, executor) in executors.iter().enumerate() {
+            waiting.push(WaitingCore::set_up(core, executor.clone(), main.clone())?);
         }
+        let watchdog = Watchdog::start(executors)?;
+
         Ok(Executors {
-            threads,
-            _watchdog: Watchdog::start(executors)?,
+            threads: waiting.into_iter().map(WaitingCore::release).collect(),
+            _watchdog: watchdog,
         })
     }
 }
 
-/// Runs one future to completion on its own executor on this thread.
-pub fn block_on<E: Executor, T>(future: impl Future<Output = T>) -> io::Result<T> {
-    let mut result = Ok(());
-    let executor = Arc::new(E::new()?);
-    let _watchdog = Watchdog::start(vec![executor.clone()])?;
-    let value = executor.run(future, |started| result = started);
-    result?;
-    Ok(value.unwrap_or_else(|| unreachable!("a started executor returns a value")))
+/// The thread of a core whose executor is set up, but waits until the other cores' executors are set up too. Dropping
+/// this ends the thread without running anything.
+struct WaitingCore {
+    thread: Option<JoinHandle<()>>,
+    should_run: mpsc::Sender<bool>,
+}
+
+impl WaitingCore {
+    fn set_up<E: Executor, F: Future<Output = ()>>(
+        core: usize,
+        executor: Arc<E>,
+        main: impl Fn(usize) -> F + Send + 'static,
+    ) -> io::Result<WaitingCore> {
+        let (report_set_up, set_up_result) = mpsc::channel();
+        let (should_run, decision) = mpsc::channel();
+        let body = move || {
+            if let Err(error) = pin_to_cpu(core) {
+                Fallback::NoPinning.enable(&format!(
+                    "sched_setaffinity failed: {error}; allow it in the sandbox"
+                ));
+            }
+
+            // The receiver waits for the result, so neither send can fail.
+            match executor.set_up() {
+                Err(error) => drop(report_set_up.send(Err(error))),
+                Ok(resources) => {
+                    drop(report_set_up.send(Ok(())));
+                    if decision.recv() == Ok(true) {
+                        executor.run(resources, async move { main(core).await });
+                    }
+                }
+            }
+        };
+
+        let thread = Builder::new().name(format!("core-{core}")).spawn(body)?;
+        let waiting = WaitingCore {
+            thread: Some(thread),
+            should_run,
+        };
+        match set_up_result.recv() {
+            Ok(result) => result.map(|()| waiting),
+            Err(RecvError) => Err(io::Error::other("a core's thread exited during start-up")),
+        }
+    }
+
+    /// Lets the core run, and returns its thread.
+    fn release(mut self) -> JoinHandle<()> {
+        self.should_run.send(true).expect("the thread waits");
+        self.thread.take().expect("a core is released only once")
+    }
+}
+
+impl Drop for WaitingCore {
+    fn drop(&mut self) {
+        if let Some(thread) = self.thread.take() {
+            // The thread has ended already if its set-up failed, and `set_up` has returned that error.
+            let _ = self.should_run.send(false);
+            let _ = thread.join();
+        }
+    }
+}
+
+/// An executor that is set up on this thread, to run one future.
+pub struct LocalCore<E: Executor> {
+    executor: Arc<E>,
+    resources: E::Resources,
+    _watchdog: Watchdog,
+}
+
+impl<E: Executor> LocalCore<E> {
+    /// Sets up the executor, with the errors of [`Executor::set_up`].
+    pub fn set_up() -> io::Result<LocalCore<E>> {
+        let executor = Arc::new(E::new()?);
+        Ok(LocalCore {
+            resources: executor.set_up()?,
+            _watchdog: Watchdog::start(vec![executor.clone()])?,
+            executor,
+        })
+    }
+
+    /// Runs `future` to completion.
+    pub fn run<T>(self, future: impl Future<Output = T>) -> T {
+        self.executor.run(self.resources, future)
+    }
 }
 
 /// Pins this thread to one of the CPUs that the process may use, unless a cgroup quota grants only a share of them: all

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::epoll::Epoll;
 use super::readiness::Readiness;
-use super::ring::{Ring, is_unavailable, retry_set_up};
-use crate::io::Fallback;
+use super::ring::{Ring, retry_set_up};
+use crate::io::Backend;
 
 /// The kernel interface from which a core gets its I/O events.
 pub enum Driver {
@@ -18,24 +18,17 @@ pub enum Driver {
 }
 
 impl Driver {
-    /// Sets up io_uring, or epoll if the process has chosen it or io_uring is unavailable.
-    /// `doorbell` is an eventfd that outlives the driver.
+    /// Sets up the kernel interface of the [current backend](Backend::current). `doorbell` is an eventfd that outlives
+    /// the driver.
     ///
     /// # Errors
     /// Returns the errors of [`Ring::new`] and [`Epoll::new`].
     pub fn new(doorbell: &OwnedFd) -> io::Result<Driver> {
-        if Fallback::Epoll.is_enabled() {
+        if Backend::current() == Backend::Epoll {
             return Epoll::new(doorbell).map(Driver::Epoll);
         }
-        match retry_set_up(|| Ring::new(doorbell.as_raw_fd())) {
-            Err(error) if is_unavailable(&error) => {
-                Fallback::Epoll.enable(&format!(
-                    "io_uring cannot be used ({error}): check the kernel and the sandbox"
-                ));
-                Epoll::new(doorbell).map(Driver::Epoll)
-            }
-            made => made.map(|ring| Driver::Ring(Box::new(ring))),
-        }
+        let ring = retry_set_up(|| Ring::new(doorbell.as_raw_fd()))?;
+        Ok(Driver::Ring(Box::new(ring)))
     }
 
     /// Returns the ring; `None` with epoll, where a thread pool reads the files.

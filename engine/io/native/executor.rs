@@ -1,4 +1,5 @@
-//! The per-core executor: one thread pinned to a CPU, one io_uring, and a queue of ready tasks.
+//! The state of a core, and our own executor, which runs the core where glommio cannot start. A core is one thread pinned
+//! to a CPU, with one io_uring or epoll instance.
 //!
 //! Each round of the event loop runs the ready tasks, then submits new entries and fetches completions in one system
 //! call. An idle core blocks in that same call. To wake a task of a sleeping core, another thread writes to the core's
@@ -123,6 +124,8 @@ impl Heartbeat for Remote {
 }
 
 impl Executor for Remote {
+    type Resources = Driver;
+
     fn new() -> io::Result<Remote> {
         let doorbell = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Remote {
@@ -133,20 +136,13 @@ impl Executor for Remote {
         })
     }
 
-    fn run<T>(
-        self: Arc<Self>,
-        future: impl Future<Output = T>,
-        started: impl FnOnce(io::Result<()>),
-    ) -> Option<T> {
-        let guard = match Driver::new(&self.doorbell) {
-            Ok(driver) => Core::enter(self, driver),
-            Err(error) => {
-                started(Err(error));
-                return None;
-            }
-        };
-        started(Ok(()));
-        Some(guard.0.run(future))
+    fn set_up(&self) -> io::Result<Driver> {
+        Driver::new(&self.doorbell)
+    }
+
+    fn run<T>(self: Arc<Self>, driver: Driver, future: impl Future<Output = T>) -> T {
+        let entered = Core::enter(self, driver);
+        entered.0.run(future)
     }
 }
 

@@ -1,11 +1,12 @@
-//! The I/O backend for Linux: one executor per core on io_uring, or on epoll where io_uring is unavailable.
+//! The I/O backend for Linux: one executor per core. It is glommio where that can start, and otherwise our own.
 //!
 //! Each module imports only modules listed before it:
 //! - [`timer`]: the timer queue; [`batching`]: event batching on a busy core.
 //! - [`readiness`]: the state of a socket; [`ring`]: io_uring operations in flight; [`epoll`]: the fallback for the
 //!   ring.
 //! - [`driver`]: selects the ring or epoll; [`executor`]: a core's state, and our own event loop.
-//! - [`mod@glommio`]: the same core with glommio as its executor; [`tasks`]: starts cores and tasks on either executor.
+//! - [`glommio_set_up`]: creates glommio's executors; [`mod@glommio`]: the same core with glommio as its executor.
+//! - [`tasks`]: starts cores and tasks on either executor.
 //! - [`write_path`]: which files may be written through the ring; [`operation`]: a read, write or sync.
 //! - [`mod@file`]: files with direct I/O.
 //! - [`net`]: TCP sockets; [`mod@sleep`]: the sleep future.
@@ -18,6 +19,7 @@ mod epoll;
 mod executor;
 mod file;
 mod glommio;
+mod glommio_set_up;
 mod net;
 mod operation;
 mod readiness;

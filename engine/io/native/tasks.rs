@@ -1,4 +1,4 @@
-//! Starts cores on the [selected](ExecutorKind::selected) executor, and tasks on the executor of their thread.
+//! Starts cores on the first [`Backend`] that works, and tasks on the executor of their thread.
 
 use std::future::Future;
 use std::io;
@@ -7,35 +7,79 @@ use std::task::{Context, Poll};
 
 use super::executor::{self, Priority};
 use super::glommio;
-use crate::io::ExecutorKind;
-use crate::io::host::cores::{self, Executors};
+use super::ring::is_unavailable;
+use crate::io::host::cores::{Executors, LocalCore};
+use crate::io::{Backend, Fallback};
 
 /// Starts `cores` pinned executors. Each runs the future that `main(core)` builds on it. There may
 /// be more executors than the machine has CPUs.
 ///
 /// # Errors
-/// The ring cannot be set up (io_uring is forbidden, the limit on locked memory is too low), or a thread cannot be
-/// started.
+/// A thread cannot be started, no descriptor is free, or the [required](Backend::require) backend cannot be set up.
 pub fn run_executors<G, F>(cores: usize, main: G) -> io::Result<Executors>
 where
     G: Fn(usize) -> F + Clone + Send + 'static,
     F: Future<Output = ()> + 'static,
 {
-    match ExecutorKind::selected() {
-        ExecutorKind::Native => Executors::start::<executor::Remote, G, F>(cores, main),
-        ExecutorKind::Glommio => Executors::start::<glommio::Remote, G, F>(cores, main),
+    loop {
+        let backend = Backend::current();
+        let started = match backend {
+            Backend::Glommio => Executors::start::<glommio::Remote, G, F>(cores, main.clone()),
+            Backend::IoUring | Backend::Epoll => {
+                Executors::start::<executor::Remote, G, F>(cores, main.clone())
+            }
+        };
+        match started {
+            Ok(executors) => return Ok(executors),
+            Err(error) => fall_back(backend, error)?,
+        }
     }
 }
 
 /// Runs one future to completion on its own executor on this thread. For tests and tools.
 ///
 /// # Errors
-/// The ring cannot be set up.
+/// The same as those of [`run_executors`].
 pub fn block_on<T>(future: impl Future<Output = T>) -> io::Result<T> {
-    match ExecutorKind::selected() {
-        ExecutorKind::Native => cores::block_on::<executor::Remote, T>(future),
-        ExecutorKind::Glommio => cores::block_on::<glommio::Remote, T>(future),
+    loop {
+        let backend = Backend::current();
+        let error = match backend {
+            Backend::Glommio => match LocalCore::<glommio::Remote>::set_up() {
+                Ok(core) => return Ok(core.run(future)),
+                Err(error) => error,
+            },
+            Backend::IoUring | Backend::Epoll => match LocalCore::<executor::Remote>::set_up() {
+                Ok(core) => return Ok(core.run(future)),
+                Err(error) => error,
+            },
+        };
+        fall_back(backend, error)?;
     }
+}
+
+/// Makes the process use the backend after `failed`. Returns `error` if there is none, or if it would fail as well.
+fn fall_back(failed: Backend, error: io::Error) -> io::Result<()> {
+    if Backend::is_required() {
+        return Err(error);
+    }
+
+    let lacks_locked_memory = error.kind() == io::ErrorKind::OutOfMemory;
+    let advice = if lacks_locked_memory {
+        "too little locked memory is left for this user: raise the limit with `ulimit -l` \
+         (LimitMEMLOCK= under systemd)"
+            .to_owned()
+    } else {
+        format!("the set-up failed with \"{error}\": check the kernel, the sandbox and `ulimit -a`")
+    };
+
+    match failed {
+        Backend::Glommio => Fallback::OwnExecutor.enable(&advice),
+        Backend::IoUring if lacks_locked_memory || is_unavailable(&error) => {
+            Fallback::Epoll.enable(&advice);
+        }
+        Backend::IoUring | Backend::Epoll => return Err(error),
+    }
+    Ok(())
 }
 
 /// A future for a task's result. Dropping it detaches the task.

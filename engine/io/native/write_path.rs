@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use rustix::fs::OFlags;
 
-use crate::io::{Fallback, WritePath, now, random_u64};
+use crate::io::{Backend, WritePath, now, random_u64};
 
 /// The first version of Linux, major and minor, whose workers run direct writes in parallel.
 const KERNEL_MIN: (u32, u32) = (6, 4);
@@ -36,7 +36,7 @@ static IS_KERNEL_SUITABLE: LazyLock<bool> =
 /// Returns the write path of a file that was just opened for writing. Blocking.
 pub fn choose(file: &OwnedFd) -> io::Result<WritePath> {
     let is_direct = rustix::fs::fcntl_getfl(file)?.contains(OFlags::DIRECT);
-    if !is_direct || Fallback::Epoll.is_enabled() || !has_parallel_writes(file)? {
+    if !is_direct || Backend::current() == Backend::Epoll || !has_parallel_writes(file)? {
         return Ok(WritePath::Threads);
     }
     lock_byte(file, *OWN_OFFSET)?;

@@ -186,7 +186,7 @@ struct PerformanceFlags {
     /// most half of the machine's, plus the index]
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     memory: Option<u64>,
-    /// I/O backend; auto prefers io_uring to epoll
+    /// Executor and I/O interface; auto takes the first that works of glommio, uring and epoll
     #[arg(long, value_name = "MODE", default_value = "auto")]
     io: IoMode,
     /// Bytes per second for repair, unless `hamster tune` sets a rate [default: 10MiB per core, at

@@ -125,13 +125,13 @@ impl Default for Config {
 /// The choice of I/O backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum IoMode {
-    /// io_uring if the machine allows it, otherwise epoll.
+    /// The first of glommio, uring and epoll that the machine allows.
     Auto,
-    /// io_uring; the node refuses to start without it.
+    /// Hamster's own executor on io_uring; the node refuses to start without io_uring.
     Uring,
-    /// epoll, with a thread pool for file I/O.
+    /// Hamster's own executor on epoll, with a thread pool for file I/O.
     Epoll,
-    /// io_uring, with glommio as the executor; the node refuses to start without io_uring.
+    /// glommio on io_uring; the node refuses to start if glommio cannot run.
     Glommio,
 }
 

@@ -9,7 +9,7 @@ use std::os::unix::net::{self as unix, UnixListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use engine::io::{ExecutorKind, Fallback};
+use engine::io::{Backend, Fallback};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
@@ -31,24 +31,62 @@ const CONNECTIONS_MIN: usize = 16;
 const PORT_ATTEMPTS: u32 = 20;
 const PORT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Chooses the executor of this process, and between io_uring and epoll.
+/// Chooses the backend of this process. With [`IoMode::Auto`], cores that fail to start on it fall back further.
 ///
 /// # Errors
 /// The machine does not allow the backend that `mode` requires.
 pub fn choose_io(mode: IoMode, cores: u16) -> Result<()> {
     let check_rings = || probe_io_uring().and_then(|()| check_locked_memory(cores));
+    let check_glommio = || {
+        let locked_bytes = getrlimit(Resource::Memlock).current;
+        let open_files = getrlimit(Resource::Nofile).current;
+        glommio_fits(locked_bytes, open_files, cores)
+    };
+
     match mode {
         IoMode::Auto => {
             if let Err(refusal) = check_rings() {
                 Fallback::Epoll.enable(&refusal.to_string());
+            } else if let Err(refusal) = check_glommio() {
+                Fallback::OwnExecutor.enable(&refusal.to_string());
             }
         }
-        IoMode::Uring => check_rings()?,
-        IoMode::Epoll => Fallback::Epoll.enable("--io epoll was given"),
         IoMode::Glommio => {
-            ExecutorKind::Glommio.select();
             check_rings()?;
+            check_glommio()?;
+            Backend::Glommio.require();
         }
+        IoMode::Uring => {
+            check_rings()?;
+            Backend::IoUring.require();
+        }
+        IoMode::Epoll => Fallback::Epoll.enable("--io epoll was given"),
+    }
+    Ok(())
+}
+
+/// Checks the limits of the process against what glommio needs in addition to our rings. `None` means unlimited.
+fn glommio_fits(locked_bytes: Option<u64>, open_files: Option<u64>, cores: u16) -> Result<()> {
+    if let Some(limit) = locked_bytes
+        && limit < Backend::GLOMMIO_LOCKED_BYTES_MIN
+    {
+        return Err(Error::refused(format!(
+            "glommio needs {} KiB of locked memory, and {} KiB are allowed: raise the limit with \
+             `ulimit -l` (LimitMEMLOCK= under systemd)",
+            Backend::GLOMMIO_LOCKED_BYTES_MIN >> 10,
+            limit >> 10
+        )));
+    }
+
+    // glommio may take half of the quarter that connections and segments leave for everything else.
+    let files_needed = 8 * Backend::GLOMMIO_FILES_PER_CORE * u64::from(cores);
+    if let Some(limit) = open_files
+        && limit < files_needed
+    {
+        return Err(Error::refused(format!(
+            "glommio needs a limit of {files_needed} open files for {cores} cores, and the limit \
+             is {limit}: raise it with `ulimit -n` (LimitNOFILE= under systemd)"
+        )));
     }
     Ok(())
 }
@@ -83,19 +121,15 @@ fn io_uring_error(error: &std::io::Error) -> Error {
 
 /// Checks that the cores' rings fit within the locked-memory limit (`RLIMIT_MEMLOCK`).
 fn check_locked_memory(cores: u16) -> Result<()> {
-    let limit = getrlimit(Resource::Memlock).current;
-    if !geteuid().is_root() {
-        return locked_memory_fits(limit, cores);
+    // The limit does not apply to root.
+    if geteuid().is_root() {
+        return Ok(());
     }
-    // The limit does not apply to root, but glommio refuses one that is below the need of one core.
-    match ExecutorKind::selected() {
-        ExecutorKind::Native => Ok(()),
-        ExecutorKind::Glommio => locked_memory_fits(limit, 1),
-    }
+    locked_memory_fits(getrlimit(Resource::Memlock).current, cores)
 }
 
 fn locked_memory_fits(limit: Option<u64>, cores: u16) -> Result<()> {
-    let needed = u64::from(cores) * ExecutorKind::selected().locked_bytes_per_core();
+    let needed = u64::from(cores) * Backend::LOCKED_BYTES_PER_CORE;
     match limit {
         Some(limit) if limit < needed => Err(locked_memory_error(Some((limit, needed)))),
         _ => Ok(()),
@@ -406,7 +440,7 @@ mod tests {
     #[test]
     fn locked_memory_is_counted_per_core() {
         assert!(locked_memory_fits(None, 256).is_ok());
-        let per_core = ExecutorKind::Native.locked_bytes_per_core();
+        let per_core = Backend::LOCKED_BYTES_PER_CORE;
         assert!(locked_memory_fits(Some(64 * per_core), 64).is_ok());
         let message = locked_memory_fits(Some(64 << 10), 2)
             .unwrap_err()
@@ -416,6 +450,17 @@ mod tests {
                 && message.contains("ulimit -l"),
             "{message}"
         );
+    }
+
+    #[test]
+    fn glommio_needs_its_least_locked_memory_and_a_small_share_of_the_open_files() {
+        assert!(glommio_fits(None, None, 256).is_ok());
+        assert!(glommio_fits(Some(512 << 10), Some(1024), 32).is_ok());
+
+        let locked_memory = glommio_fits(Some(256 << 10), None, 1).unwrap_err();
+        assert!(locked_memory.to_string().contains("ulimit -l"));
+        let open_files = glommio_fits(None, Some(1024), 33).unwrap_err();
+        assert!(open_files.to_string().contains("ulimit -n"));
     }
 
     #[test]

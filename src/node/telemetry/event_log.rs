@@ -114,6 +114,8 @@ pub fn parse_filter(text: &str) -> std::result::Result<Filter, &'static str> {
             "openraft::replication::snapshot_transmitter",
             LevelFilter::OFF,
         )
+        // glommio warns if it cannot lock a buffer that we do not use.
+        .with_target("glommio", level.min(LevelFilter::ERROR))
         .with_targets(OWN_CRATES.map(|name| (name, level)))
         .with_target(AUDIT, level.max(LevelFilter::INFO))
         .with_targets(given))

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use hamster_node::health::report::{
-    Class, Core, Drive, DriveState, Encryption, Job, Member, MemberState, Status, WritePath,
-    json_name,
+    Class, Core, Drive, DriveState, Encryption, IoBackend, Job, Member, MemberState, Status,
+    WritePath, json_name,
 };
 use hamster_node::health::{RECENT_ERROR, Severity};
 use hamster_node::telemetry::metrics::REPAIR_JOB;
@@ -315,7 +315,11 @@ fn write_cluster(page: &mut Page, status: &Status) {
     );
     let own_member = status.member(status.number);
     let name = own_member.map_or("", |member| &member.name);
-    let io = json_name(status.io());
+    let io = match status.io() {
+        IoBackend::Glommio => "glommio",
+        IoBackend::IoUring => "io_uring with its own executor",
+        IoBackend::Epoll => "epoll with its own executor",
+    };
     let ready = if status.waits_for.is_empty() {
         "ready"
     } else {

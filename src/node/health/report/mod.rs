@@ -82,16 +82,16 @@ pub enum Wait {
     Start = 2,
 }
 
-/// The kernel interface that a node uses for I/O. Numbers are frozen.
+/// The executor of a node's cores, and the kernel interface that they use for I/O. Numbers are frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration, Serialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 #[repr(i32)]
 pub enum IoBackend {
-    /// io_uring.
+    /// Hamster's own executor on io_uring.
     IoUring = 0,
-    /// epoll, and a thread pool for files.
+    /// Hamster's own executor on epoll, with a thread pool for files.
     Epoll = 1,
-    /// io_uring, with glommio as the executor.
+    /// glommio on io_uring.
     Glommio = 2,
 }
 

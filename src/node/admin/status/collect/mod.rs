@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine::drives::{DriveStatus, Integrity, IoSource};
 use engine::ids::NodeId;
-use engine::io::{ExecutorKind, Fallback, spawn_urgent, timeout, unix_ms};
+use engine::io::{Backend, spawn_urgent, timeout, unix_ms};
 use engine::placement::layout::{Layout, LayoutDrive, Policy, Role};
 use engine::placement::plan::{Condition, Reason, Topology};
 use engine::placement::redundancy::{Redundancy, State};
@@ -265,10 +265,10 @@ fn with_quorum_and_metadata(status: &Status, of_blobs: Tolerates) -> Tolerates {
 }
 
 fn io_backend() -> IoBackend {
-    match ExecutorKind::selected() {
-        ExecutorKind::Glommio => IoBackend::Glommio,
-        ExecutorKind::Native if Fallback::Epoll.is_enabled() => IoBackend::Epoll,
-        ExecutorKind::Native => IoBackend::IoUring,
+    match Backend::current() {
+        Backend::Glommio => IoBackend::Glommio,
+        Backend::IoUring => IoBackend::IoUring,
+        Backend::Epoll => IoBackend::Epoll,
     }
 }
 
