@@ -2,7 +2,7 @@
 
     perf/run pairs --before OTHER_BINARY     the dist build against another build
     perf/run pairs --encrypted               the dist build with encryption at rest against itself without
-    perf/run pairs --io MODE                 the dist build on epoll or glommio against itself with the default I/O
+    perf/run pairs --io MODE                 the dist build with another --io against itself with the default
     perf/run pairs --policy                  an access key under a bucket policy of ten statements against the root credential
     perf/run pairs                           the dist build against itself, which shows the noise
 
@@ -101,6 +101,7 @@ def main():
     options.add_argument("--policy", action="store_true")
     options.add_argument("--io", choices=("uring", "epoll", "glommio"))
     options.add_argument("--sizes", nargs="+", choices=LOADS, default=list(LOADS))
+    options.add_argument("--connections", type=int, help="instead of the number that suits each size")
     options.add_argument("--rounds", type=int, default=10)
     options.add_argument("--seconds", type=float, default=2, help="of each measurement")
     args = options.parse_args()
@@ -110,11 +111,16 @@ def main():
         (binary(), args.encrypted, args.policy, ["--io", args.io] if args.io else []),
     ]
     for size in args.sizes:
+        size_bytes, connections, requests = LOADS[size]
+        if args.connections:
+            requests = max(requests * args.connections // connections, min(requests, 500))
+            connections = args.connections
+
         ratios = {"PUT": [], "GET": []}
         for number in range(args.rounds):
             # Each side is the first in every other round.
             order = (-1) ** number
-            sides = [Side(*program, *LOADS[size]) for program in programs[::order]]
+            sides = [Side(*program, size_bytes, connections, requests) for program in programs[::order]]
             for method, found in ratios.items():
                 ratio(sides, method, 1)  # Warms up, and lets the previous step's background work finish.
                 found.append(ratio(sides, method, args.seconds) ** order)

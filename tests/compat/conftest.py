@@ -36,7 +36,7 @@ def pytest_generate_tests(metafunc):
     if is_slow or "servers" in metafunc.fixturenames:
         tiers["default"] = "ci"
     if path.stem in DATA_PATH:
-        tiers.update(dict.fromkeys(("four_cores", "encrypted", "sandbox", "glommio", "release"), "full"))
+        tiers.update(dict.fromkeys(("four_cores", "encrypted", "sandbox", "own_executor", "release"), "full"))
     variants.parametrize(metafunc, tiers)
 
 

@@ -63,6 +63,24 @@ def test_a_lone_put_puts_few_threads_to_sleep_and_writes_few_pages():
         falls_to(14 << 10, lambda: kernel_counts([node], node.user, "put", **flags)["bytes written"])
 
 
+@pytest.mark.parametrize("connections", [1, 4, 64])
+@pytest.mark.parametrize("operation", ["put", "get"])
+def test_glommio_makes_no_more_system_calls_than_our_own_executor(operation, connections):
+    require("perf", root=True)
+    flags = {"keys": 2000, "requests": 2000, "signing": "unsigned"}
+    with (
+        cluster(1, cores=1, drives=0, serve_args=["--io", "glommio"]) as [on_glommio],
+        cluster(1, cores=1, drives=0, serve_args=["--io", "uring"]) as [on_own_executor],
+    ):
+        for node in (on_glommio, on_own_executor):
+            load(node.user, "put", **flags)
+
+        def system_calls(node):
+            return kernel_counts([node], node.user, operation, connections=connections, **flags)["system calls"]
+
+        falls_to(1.05, lambda: system_calls(on_glommio) / system_calls(on_own_executor))
+
+
 def test_apply_reads_no_disk_for_a_cold_overwrite():
     with cluster(1, cores=1, drives=1, serve_args=["--memory", "128MiB"]) as [node]:
         flags = {"size": 64, "keys": 40_000, "signing": "unsigned", "connections": 256}

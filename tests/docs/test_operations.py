@@ -213,7 +213,7 @@ def test_the_checklist_finds_the_new_cluster_sound(site):
         wait_all_ready(site)
         printed = run_section(site, page, "Ask the cluster", on=["node-1"])
         assert_shown(
-            page, printed, "health OK", FULL_TOLERANCE, "on io_uring", "YES: node-1", "the scrub found no damage"
+            page, printed, "health OK", FULL_TOLERANCE, "on glommio", "YES: node-1", "the scrub found no damage"
         )
 
 

@@ -49,7 +49,7 @@ def crash_repeatedly(clients, rounds):
     return test
 
 
-@pytest.mark.variants(default="quick", sandbox="ci", glommio="full", release="full")
+@pytest.mark.variants(default="quick", sandbox="ci", own_executor="ci", release="full")
 def test_acknowledged_writes_survive_three_crashes():
     crash_repeatedly(clients=8, rounds=[100, 5, 200])
 

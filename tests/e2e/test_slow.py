@@ -269,8 +269,8 @@ def test_slow_clients_fail_no_other_request(nodes, cores, kinds):
     check_slow_clients(nodes, cores, kinds)
 
 
-@pytest.mark.variants(glommio="full")
-def test_slow_clients_fail_no_other_request_on_glommio():
+@pytest.mark.variants(own_executor="full")
+def test_slow_clients_fail_no_other_request_on_our_own_executor():
     check_slow_clients(1, 1, ["mixed"])
 
 

@@ -49,7 +49,7 @@ def test_no_secret_has_a_default(file, variable):
 def test_one_node_serves_its_bucket_and_keeps_it(network):
     (node,) = containers(network, "one-node.yaml")
     objects = fill(node.start().wait_healthy().s3(), "first-bucket")
-    assert node.status()["io"] == "io_uring"
+    assert node.status()["io"] == "glommio"
     node.check_console(9001)
     assert node.kill("TERM") == 0
     check(node.start().wait_healthy().s3(), "first-bucket", objects)

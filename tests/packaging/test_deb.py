@@ -89,7 +89,7 @@ def test_an_upgrade_leaves_the_node_running_and_a_purge_keeps_the_data(machine, 
     machine.wait_ready()
     pid = machine.service("MainPID")
     assert machine.run(f"stat --format %U /proc/{pid}/task") == "hamster"
-    assert json.loads(machine.run("hamster status --json --data-dir /var/lib/hamster"))["io"] == "io_uring"
+    assert json.loads(machine.run("hamster status --json --data-dir /var/lib/hamster"))["io"] == "glommio"
     machine.run(f"{CURL} --request PUT http://127.0.0.1:9000/kept")
     machine.run(f"{CURL} --upload-file {PACKAGE} http://127.0.0.1:9000/kept/object")
 

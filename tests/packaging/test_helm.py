@@ -172,7 +172,7 @@ def test_the_pods_form_one_cluster_even_if_the_first_loses_its_volume(network):
     ports = check_probes(nodes[0], objects)
     (port,) = objects["Service", "s3-hamster"]["spec"]["ports"]
     nodes[0].s3(ports[port["targetPort"]]).head_bucket(Bucket="kept")
-    assert nodes[0].status()["io"] == "io_uring"
+    assert nodes[0].status()["io"] == "glommio"
     with pytest.raises(ConnectionRefusedError):
         nodes[0].request(ports["console"], "/")
 

@@ -27,7 +27,7 @@ def test_the_image_serves_with_io_uring_and_without_privileges(network, runtime,
     )
     process = dict(line.split(":\t", 1) for line in pathlib.Path(f"/proc/{node.pid}/status").read_text().splitlines())
     assert (set(process["Uid"].split()), int(process["CapEff"], 16), process["Seccomp"]) == ({"10001"}, 0, "2")
-    assert node.status()["io"] == "io_uring"
+    assert node.status()["io"] == "glommio"
     assert " WARN " not in node.log() and SECRET_KEY not in node.log()
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection((node.address, 9001), timeout=10)

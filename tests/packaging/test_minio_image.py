@@ -110,7 +110,7 @@ def test_it_runs_as_any_user_with_a_read_only_root_and_the_seccomp_profile(minio
     )
     (node.volume / "photos").mkdir()
     until(lambda: bucket_names(node.s3()) == ["photos"], what="the bucket")
-    assert node.status()["io"] == "io_uring" and warnings(node) == []
+    assert node.status()["io"] == "glommio" and warnings(node) == []
 
 
 def test_variables_set_the_region_the_origins_and_the_buckets(minio):

@@ -11,6 +11,7 @@ from support.nodes.server import ROOT
 
 pytestmark = pytest.mark.serial
 CARGO_TEST = ("cargo", "test", "--no-fail-fast")
+TESTS_OF_IO = ("io::", "transport::link", "segment::")
 
 
 @pytest.mark.quick
@@ -36,22 +37,12 @@ def test_the_unit_tests_reuse_the_libraries_of_cargo_run():
 
 @pytest.mark.ci
 def test_the_unit_tests_of_io_pass_without_io_uring(succeeds):
-    succeeds(
-        sys.executable,
-        sandbox.__file__,
-        "io_uring",
-        *CARGO_TEST,
-        "--lib",
-        "--",
-        "--quiet",
-        "io::",
-        "transport::link",
-        "segment::",
-    )
+    succeeds(sys.executable, sandbox.__file__, "io_uring", *CARGO_TEST, "--lib", "--", "--quiet", *TESTS_OF_IO)
 
 
-def test_the_unit_tests_of_the_engine_pass_on_glommio(succeeds):
-    succeeds("env", "HAMSTER_TEST_IO=glommio", *CARGO_TEST, "--package=hamster-engine", "--lib", "--", "--quiet")
+@pytest.mark.ci
+def test_the_unit_tests_of_io_pass_on_our_own_executor(succeeds):
+    succeeds("env", "HAMSTER_TEST_IO=uring", *CARGO_TEST, "--lib", "--", "--quiet", *TESTS_OF_IO)
 
 
 @pytest.mark.long

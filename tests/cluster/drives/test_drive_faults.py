@@ -1,5 +1,5 @@
 """Each way in which a drive half works, on a real file system, under checked load: on one node with four drives and on three nodes
-with two each. The faults that block or fail a write are repeated on epoll and on glommio."""
+with two each. The faults that block or fail a write are repeated on epoll and on our own executor."""
 
 import contextlib
 import time
@@ -92,9 +92,9 @@ def test_a_drive_that_half_works_costs_no_request_on_epoll(lab, fault):
     check_fault(lab, 1, 4, fault, serve_args=["--io", "epoll"])
 
 
-@pytest.mark.variants(glommio="full")
+@pytest.mark.variants(own_executor="full")
 @pytest.mark.parametrize("fault", [hung, frozen, read_only])
-def test_a_drive_that_half_works_costs_no_request_on_glommio(lab, fault):
+def test_a_drive_that_half_works_costs_no_request_on_our_own_executor(lab, fault):
     check_fault(lab, 1, 4, fault)
 
 

@@ -36,7 +36,7 @@ def fill(node):
     return {**node.fill("small", 10, 5000), **node.fill("large", 2, 3 * MIB)}
 
 
-@pytest.mark.parametrize("kind, io", [("ext4", "uring"), ("xfs", "uring"), ("ext4", "glommio")])
+@pytest.mark.parametrize("kind, io", [("ext4", "glommio"), ("xfs", "glommio"), ("ext4", "uring")])
 def test_commits_are_durable_writes_on_the_ring(lab, kind, io):
     require("perf", root=True)
     node = lab.add(data_dir=disk.mounted(1400, kind=kind) / "data", drives=0, serve_args=["--io", io])

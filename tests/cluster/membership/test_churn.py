@@ -13,7 +13,7 @@ from support.nodes.lab import MIB
 LARGE = 300 * MIB
 
 
-@pytest.mark.variants(default="quick", glommio="full")
+@pytest.mark.variants(default="quick", own_executor="ci")
 @pytest.mark.shape(cores=1, drives=0)
 def test_three_nodes_serve_without_their_leader_and_repair_it_when_it_returns(lab):
     lab.cluster(3)

@@ -33,6 +33,25 @@ def tmpfs():
     return pathlib.Path(folder)
 
 
+def as_ordinary_user(lab, user, *limits, **settings):
+    """Returns a node that runs as `user` under the options of prlimit(1). The kernel counts locked memory by user, so
+    each test takes a user of its own."""
+    folder = tmpfs()
+    os.chown(folder, user, user)
+    program = shutil.copy(binary(), folder)
+    node = lab.node(data_dir=folder / "data", drives=0, **settings)
+    prefix = ["prlimit", *limits, "setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups", program]
+    subprocess.run([*prefix, "init", "--data-dir", node.data_dir, "--node", node.name], check=True, capture_output=True)
+    node.founded = True
+    node.command = lambda command=node.command: [*prefix, *command()[1:]]
+    return node
+
+
+def check_serves(node):
+    node.set_up()
+    node.check({**node.fill("small", 5, 1000), **node.fill("large", 2, 3 << 20)})
+
+
 def overlayfs():
     if os.geteuid() != 0:
         pytest.skip("mounting a file system needs root")
@@ -72,8 +91,8 @@ def test_quickstart_works_in_a_container_from_its_environment(lab, file_system):
     objects = {**node.fill("small", 3, 1000), **node.fill("large", 2, 3 << 20)}
     assert "io_uring is forbidden here" in node.cli("status")
     node.wait_logged("I/O uses epoll")
-    assert node.log().count("I/O uses epoll") == 1
-    assert "on epoll" in node.cli("status") and node.status()["io"] == "epoll"
+    assert node.log().count("instead of glommio") == 1
+    assert "on epoll with its own executor" in node.cli("status") and node.status()["io"] == "epoll"
     assert node.secret_key not in node.log() and node.status()["members"][0]["zone"] == "rack"
     node.kill()
     node.start()
@@ -118,16 +137,58 @@ def test_io_can_be_forced_and_flags_override_variables(lab):
 
 
 @pytest.mark.ci
-def test_glommio_is_chosen_at_run_time_and_needs_io_uring(lab):
-    node = lab.add(serve_args=["--io", "glommio"])
+def test_glommio_is_the_default_and_can_be_required(lab):
+    node = lab.add()
     assert "on glommio" in node.run_command("status")[1] and node.status()["io"] == "glommio"
+    assert "instead of glommio" not in node.log()
     objects = {**node.fill("small", 5, 1000), **node.fill("large", 2, 3 << 20)}
-    node.check(objects)
     assert node.stop() == 0
-    node.serve_args = []
+
+    node.serve_args = ["--io", "uring"]
     node.start()
+    assert "on io_uring with its own executor" in node.run_command("status")[1]
     node.check(objects)
+
     assert "io_uring is forbidden" in sandboxed(lab.node(serve_args=["--io", "glommio"]), "io_uring").refusal()
+
+
+@pytest.mark.ci
+def test_a_node_says_once_why_it_cannot_run_on_glommio(lab):
+    node = lab.node(open_files=300, cores=10)
+    node.start()
+    check_serves(node)
+
+    node.wait_logged("instead of glommio")
+    [line] = [line for line in node.log().splitlines() if "instead of glommio" in line]
+    assert "ulimit -n" in line
+    assert node.status()["io"] == "io_uring" and node.status()["health"]["status"] == "OK"
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(
+    "user, cores, locked_kib, io",
+    [(61001, 32, 8192, "glommio"), (61002, 2, 256, "io_uring"), (61003, 2, 64, "epoll")],
+)
+def test_an_ordinary_user_gets_the_best_backend_that_the_locked_memory_allows(lab, user, cores, locked_kib, io):
+    node = as_ordinary_user(lab, user, f"--memlock={locked_kib << 10}", cores=cores)
+    node.start()
+    check_serves(node)
+
+    assert node.status()["io"] == io
+    if io != "glommio":
+        node.wait_logged("instead of glommio")
+    assert node.log().count("glommio") == node.log().count("ulimit -l") == int(io != "glommio")
+
+
+@pytest.mark.root
+def test_nodes_that_share_the_locked_memory_of_one_user_all_start(lab):
+    """Each passes the check of the limit. The later ones find out only while they set up their cores."""
+    nodes = [as_ordinary_user(lab, 61004, f"--memlock={1400 << 10}", cores=8) for _ in range(3)]
+    for node in nodes:
+        node.start()
+        check_serves(node)
+
+    assert [node.status()["io"] for node in nodes] == ["glommio", "io_uring", "epoll"]
 
 
 @pytest.mark.ci

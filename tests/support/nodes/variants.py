@@ -24,7 +24,7 @@ VARIANTS = {
     "four_cores": Variant(nodes=1, cores=4),
     "encrypted": Variant(encrypts=True),
     "sandbox": Variant(denied="io_uring,direct_io"),
-    "glommio": Variant(io="glommio"),
+    "own_executor": Variant(io="uring"),
     "release": Variant(build="release"),
     "dist": Variant(build="dist"),
 }
