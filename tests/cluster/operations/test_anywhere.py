@@ -3,6 +3,7 @@
 import itertools
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 import sys
@@ -177,18 +178,33 @@ def test_an_ordinary_user_gets_the_best_backend_that_the_locked_memory_allows(la
     assert node.status()["io"] == io
     if io != "glommio":
         node.wait_logged("instead of glommio")
-    assert node.log().count("glommio") == node.log().count("ulimit -l") == int(io != "glommio")
+    lines = [line for line in node.log().splitlines() if "glommio" in line]
+    assert ["ulimit -l" in line for line in lines] == [True] * (io != "glommio")
+
+    # The buffers that glommio has registered with its rings are released.
+    assert re.search(r"VmPin:\s+0 kB", pathlib.Path(f"/proc/{node.pid}/status").read_text())
 
 
 @pytest.mark.root
 def test_nodes_that_share_the_locked_memory_of_one_user_all_start(lab):
-    """Each passes the check of the limit. The later ones find out only while they set up their cores."""
+    """Each passes the check of the limit. If the kernel counts rings, the later ones find out only while they set up
+    their cores."""
     nodes = [as_ordinary_user(lab, 61004, f"--memlock={1400 << 10}", cores=8) for _ in range(3)]
     for node in nodes:
         node.start()
         check_serves(node)
+    assert nodes[0].status()["io"] == "glommio"
 
-    assert [node.status()["io"] for node in nodes] == ["glommio", "io_uring", "epoll"]
+
+@pytest.mark.ci
+def test_a_node_falls_back_if_glommio_fails_only_while_the_cores_are_set_up(lab):
+    node = sandboxed(lab.node(), "io_uring_register")
+    node.start()
+    check_serves(node)
+
+    assert node.status()["io"] == "io_uring"
+    node.wait_logged("instead of glommio")
+    assert "failed to register a probe" in node.log()
 
 
 @pytest.mark.ci

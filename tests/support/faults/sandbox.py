@@ -13,6 +13,8 @@ import sys
 
 # System call numbers of io_uring_setup, fallocate, sched_setaffinity, openat and open (aarch64 has no open).
 SYSCALLS = {"x86_64": (425, 285, 203, 257, 2), "aarch64": (425, 47, 122, 56, None)}
+# The same on both architectures.
+IO_URING_REGISTER = 427
 # See linux/filter.h and linux/seccomp.h.
 LOAD, JUMP_IF_EQUAL, JUMP_IF_SET, RETURN, ALLOW, FAIL = 0x20, 0x15, 0x45, 0x06, 0x7FFF0000, 0x00050000
 PR_SET_SECCOMP, PR_SET_NO_NEW_PRIVS, SECCOMP_MODE_FILTER = 22, 38, 2
@@ -37,6 +39,7 @@ def deny(features):
     io_uring_setup, fallocate, sched_setaffinity, openat, open_ = SYSCALLS[platform.machine()]
     rules = {
         "io_uring": fail(io_uring_setup, errno.EPERM),
+        "io_uring_register": fail(IO_URING_REGISTER, errno.EPERM),
         "fallocate": fail(fallocate, errno.EOPNOTSUPP),
         "pinning": fail(sched_setaffinity, errno.EPERM),
         "direct_io": fail_direct(openat, 2) + (fail_direct(open_, 1) if open_ else []),
