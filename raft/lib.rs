@@ -15,11 +15,11 @@ pub use consensus::applied_state::AppliedState;
 #[cfg(sim)]
 pub use consensus::applier::Replayer;
 pub use consensus::applier::{GenerationGuard, OnFatal};
-pub use consensus::durability::{DurabilityStats, Provenance};
 pub use consensus::group::{LastSeen, Peers, PendingResponse, RpcHandler, Unavailable};
 pub use consensus::lifetime::CancellationToken;
 pub use consensus::node::{GroupConfig, Node, NodeInit};
-pub use consensus::offline;
+pub use consensus::recovery::offline;
+pub use consensus::recovery::{DurabilityStats, Provenance};
 pub use consensus::role::Role;
 #[cfg(sim)]
 pub use consensus::types::Entry;

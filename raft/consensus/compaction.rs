@@ -7,9 +7,9 @@ use std::time::Duration;
 use engine::io::sleep;
 use openraft::async_runtime::WatchReceiver;
 
-use super::durability::checker::Checker;
-use super::durability::copies::Copies;
 use super::group::Outbox;
+use super::recovery::checker::Checker;
+use super::recovery::copies::Copies;
 
 /// Interval between checks for log entries that can be purged.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);

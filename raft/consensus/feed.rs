@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use engine::FixedState;
 use engine::placement::{home_core, partition_of_key};
 
-use crate::consensus::durability::Signals;
-use crate::consensus::freshness::digest::Digests;
 use crate::consensus::log_signals::LogSignals;
+use crate::consensus::recovery::Signals;
+use crate::consensus::recovery::freshness::digest::Digests;
 use crate::consensus::watermark::Watermark;
 use crate::limits::CORES_PER_RECLAIMER;
 use crate::state::apply::Change;

@@ -11,8 +11,8 @@ use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use super::applied_state::AppliedState;
-use super::durability::copies::Copies;
-use super::durability::rebuild::{Rebuilder, next_index};
+use super::recovery::copies::Copies;
+use super::recovery::rebuild::{Rebuilder, next_index};
 use super::types::{LogId, StoredMembership, TypeConfig};
 use crate::consensus::snapshot::Source;
 

@@ -13,8 +13,8 @@ use engine::io::{Event, sleep, spawn, timeout};
 use engine::limits::DISK_TIMEOUT;
 
 use super::Metadata;
-use crate::consensus::durability::Trust;
 use crate::consensus::feed::reclaiming_core;
+use crate::consensus::recovery::Trust;
 use crate::limits::RECLAIM_BATCH;
 use crate::state::command::{CommandKind, Reclaimed};
 use crate::state::read;

@@ -3,13 +3,15 @@
 //! [`startup`] runs a node from a validated [`config::Config`]. This crate has no HTTP client and no web framework: the binary
 //! passes in the admin port and the clients of other servers ([`startup::Outside`]).
 //!
-//! Each module imports only those listed after it: `startup`, `admin`, `changes`, `health`, `jobs`, `cluster`, `identity`, `tls`,
-//! `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`, `limits`, `minio` and `text`.
+//! Each module imports only those listed after it: `startup`, `admin`, `changes`, `health`, `jobs`, `cluster`, `recovery`,
+//! `identity`, `checks`, `tls`, `config`, `fatal`, `telemetry`, `data_dir`, and the leaves `endpoint`, `error`, `json`, `latch`,
+//! `limits`, `minio` and `text`.
 
 #![forbid(unsafe_code)]
 
 pub mod admin;
 pub mod changes;
+pub mod checks;
 pub mod cluster;
 pub mod config;
 pub mod data_dir;
@@ -25,6 +27,7 @@ mod json;
 pub mod latch;
 pub mod limits;
 pub mod minio;
+pub mod recovery;
 pub mod startup;
 pub mod telemetry;
 pub mod text;

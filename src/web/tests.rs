@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use hamster_node::admin::api::TABLE;
+use hamster_node::checks;
 use hamster_node::health::Stage;
-use hamster_node::startup::checks;
 
 use super::*;
 

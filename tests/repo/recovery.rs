@@ -11,11 +11,11 @@ const TABLES: [(char, &str); 9] = [
     ('S', "engine/segment/open.rs"),
     ('B', "engine/segment/recovery/mod.rs"),
     ('L', "raft/consensus/wal/recovery.rs"),
-    ('T', "raft/consensus/reconcile/mod.rs"),
-    ('F', "raft/consensus/freshness/mod.rs"),
+    ('T', "raft/consensus/recovery/reconcile/mod.rs"),
+    ('F', "raft/consensus/recovery/freshness/mod.rs"),
     ('D', "src/node/data_dir/mod.rs"),
     ('V', "src/node/data_dir/drives/matcher/mod.rs"),
-    ('R', "src/node/data_dir/replaced.rs"),
+    ('R', "src/node/recovery/replaced.rs"),
     ('I', "src/node/identity/mod.rs"),
 ];
 

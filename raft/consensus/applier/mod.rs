@@ -22,10 +22,10 @@ use smallvec::SmallVec;
 use tokio::sync::oneshot;
 
 use super::applied_state::AppliedState;
-use super::durability::{Trust, on_thread};
 use super::prefetch::{PrefetchedRows, Prefetcher, RecentWrites};
 use super::proposal::Commands;
-use super::reconcile::StoreContents;
+use super::recovery::reconcile::StoreContents;
+use super::recovery::{Trust, on_thread};
 use super::snapshot;
 use super::types::{Entry, Payload, StoredMembership};
 use crate::consensus::feed::{Applied, Feed, Progress, distribute};

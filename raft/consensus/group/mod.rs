@@ -1,14 +1,12 @@
-//! Raft between nodes: RPCs, snapshot transfer, membership and voter selection, cluster time, and fencing of stale data
-//! directories.
+//! Raft between nodes: RPCs, snapshot transfer, membership and voter selection, and cluster time.
 
 mod clock;
 mod deadline;
 mod decoder;
-mod fence;
 mod handle;
 mod handler;
 mod membership;
-mod message;
+pub(crate) mod message;
 mod monitor;
 mod network;
 mod peers;
@@ -20,7 +18,6 @@ mod succession;
 mod validate;
 mod voters;
 
-pub(crate) use fence::Fence;
 pub(crate) use handle::RaftHandle;
 pub use handler::RpcHandler;
 pub(crate) use membership::maintain_membership;

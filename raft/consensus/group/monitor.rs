@@ -21,7 +21,7 @@ use crate::limits::PROBE_INTERVAL;
 
 /// Interval between probes while the directory waits for confirmation.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time between two calls of [`super::Fence::invalidate_copies`], each of which costs two syncs.
+/// Minimum time between two calls of [`crate::consensus::recovery::fence::Fence::invalidate_copies`], each of which costs two syncs.
 const COPY_INTERVAL: Duration = Duration::from_secs(1);
 /// The deadline of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);

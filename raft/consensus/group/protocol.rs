@@ -10,12 +10,12 @@ use std::time::Duration;
 use engine::io::{Instant, WaitQueue, now};
 use tokio::sync::Notify;
 
-use super::Fence;
 use super::clock::Clocks;
 use super::deadline::{Deadlines, SteadyTime};
 use super::message::{ClockReading, PeerState, Probe, RpcKind};
 use super::peers::{Peers, call, message};
 use crate::consensus::feed::Progress;
+use crate::consensus::recovery::fence::Fence;
 use crate::consensus::types::LeaderId;
 
 /// The state that this member's senders and handlers share.

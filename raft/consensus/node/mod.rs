@@ -29,20 +29,21 @@ pub use stats::Stats;
 use super::applied_state::AppliedState;
 use super::applier::{self, ApplierHandle, GenerationGuard, OnFatal};
 use super::compaction::compact_log;
-use super::durability::checker::{Checker, CheckerState, initial_trust};
-use super::durability::checkpoint::Checkpoints;
-use super::durability::copies::Copies;
-use super::durability::rebuild::Rebuilder;
-use super::durability::{Provenance, log_error};
-use super::freshness::{Evidence, Verdict, judge};
 use super::group::{
-    Fence, LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, ProtocolState,
-    RaftHandle, RpcHandler, maintain_membership,
+    LEADER_RETRY_PAUSE, Monitor, Network, Outbox, Peers, ProposalResult, ProtocolState, RaftHandle,
+    RpcHandler, maintain_membership,
 };
 use super::log::LogStore;
 use super::proposal::Proposal;
 use super::proposer::{self, ProposalCounts, Submission};
-use super::reconcile::{self, LogContents, StartAction, StoreContents};
+use super::recovery::checker::{Checker, CheckerState, initial_trust};
+use super::recovery::checkpoint::Checkpoints;
+use super::recovery::copies::Copies;
+use super::recovery::fence::Fence;
+use super::recovery::freshness::{Evidence, Verdict, judge};
+use super::recovery::rebuild::Rebuilder;
+use super::recovery::reconcile::{self, LogContents, StartAction, StoreContents};
+use super::recovery::{Provenance, log_error};
 use super::state_machine::StateMachine;
 use super::wal::{Wal, WalConfig};
 use crate::consensus::feed::{Feed, Progress};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hamster_node::admin::api::{BackupRequest, ReadBackup};
 use hamster_node::data_dir::files;
 use hamster_node::error::{Error, Result};
-use hamster_node::startup::recovery::BackupFile;
+use hamster_node::recovery::BackupFile;
 use hamster_node::text::{bytes, counted};
 
 use crate::cli::Out;

@@ -7,6 +7,7 @@ use hamster_node::config::{parse_address, parse_bytes};
 use hamster_node::data_dir::{DataDir, user};
 use hamster_node::error::Result;
 use hamster_node::identity::NodeRecord;
+use hamster_node::recovery::phase;
 use hamster_node::{config, identity};
 
 use crate::cli::{Out, how_to_start, print_line};
@@ -99,7 +100,7 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
         ..record
     };
     user::become_owner(&flags.data_dir, &[])?;
-    let record = identity::init(&DataDir::lock(&flags.data_dir)?, &record)?;
+    let record = phase::init(&DataDir::lock(&flags.data_dir)?, &record)?;
     print_line(
         out,
         format_args!("cluster {} ({})", record.cluster_id(), record.cluster_name),

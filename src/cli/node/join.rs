@@ -10,7 +10,7 @@ use hamster_node::data_dir::files::Secrecy;
 use hamster_node::data_dir::{DataDir, drives, files, user};
 use hamster_node::error::{Error, Result};
 use hamster_node::identity::{NodeRecord, Token};
-use hamster_node::startup::recovery;
+use hamster_node::recovery;
 use hamster_node::{config, data_dir, identity};
 
 use super::init::Labels;

@@ -14,7 +14,8 @@ use hamster_node::config::credentials::Credentials;
 use hamster_node::data_dir::{Addresses, DataDir, user};
 use hamster_node::error::{Error, Result};
 use hamster_node::identity::NodeRecord;
-use hamster_node::startup::recovery::automatic;
+use hamster_node::recovery::automatic;
+use hamster_node::recovery::phase;
 use hamster_node::{config, identity, startup};
 
 use super::{init, serve};
@@ -82,7 +83,7 @@ pub fn run(flags: Flags, _out: Out<'_>) -> Result<()> {
     if !identity::exists(data.path()) {
         let listen = config.listen.unwrap_or(config::LISTEN_ADDRESS);
         let record = flags.labels.record(listen, config.advertise.as_deref())?;
-        identity::init(
+        phase::init(
             &data,
             &NodeRecord {
                 cluster_name: "hamster".to_owned(),

@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use hamster_node::admin::api::{
     ConfirmRecovery, ConfirmRequest, DeletionRequest, PreviewConfirmation,
 };
-use hamster_node::cluster::position::Position;
+use hamster_node::cluster::client::is_running;
 use hamster_node::data_dir::{DataDir, holds_data, user};
 use hamster_node::error::{Error, Result};
 use hamster_node::identity;
-use hamster_node::startup::recovery::{
+use hamster_node::recovery::position::Position;
+use hamster_node::recovery::{
     BackupFile, Confirmation, Recovery, RecoveryOptions, Source, Summary,
 };
 use hamster_node::text::counted;
@@ -78,7 +79,12 @@ pub fn run(flags: &Flags, out: Out<'_>) -> Result<()> {
     for line in explain(&recovery) {
         print_line(out, format_args!("{line}"))?;
     }
-    let running = recovery.running();
+    let running: Vec<String> = recovery
+        .others()
+        .into_iter()
+        .filter(|member| is_running(member, recovery.identity.as_ref()))
+        .map(|member| member.name)
+        .collect();
     if !running.is_empty() {
         return Err(Error::refused(format!(
             "nothing was changed, because other members are running ({}). If they serve requests \

@@ -16,7 +16,7 @@ use hamster_node::config::{
 use hamster_node::data_dir::{Addresses, DataDir, drives, user};
 use hamster_node::error::{Error, Result};
 use hamster_node::identity::{NodeRecord, Token};
-use hamster_node::startup::recovery::automatic;
+use hamster_node::recovery::automatic;
 use hamster_node::telemetry::access_log::{AccessLog, LogFormat};
 use hamster_node::telemetry::event_log;
 use hamster_node::{config, identity, startup};

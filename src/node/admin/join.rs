@@ -9,8 +9,8 @@ use raft::state::record::{Bytes16, Member, MemberRecord, MemberState};
 use super::dependents::{self, Dependents, is_dependable};
 use super::{Admin, unexpected};
 use crate::cluster::join_server::{Admission, Candidate};
-use crate::cluster::position::{Lack, LogEntry, Position};
 use crate::cluster::{ErrorCode, RpcError, RpcResult};
+use crate::recovery::position::{Lack, LogEntry, Position};
 
 pub(super) async fn admit(admin: &Admin, candidate: Candidate) -> RpcResult<Admission> {
     admin.wait_for_start().await?;

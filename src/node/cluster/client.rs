@@ -9,6 +9,7 @@ use engine::ids::NodeId;
 use engine::io::{Instant, now};
 use engine::transport::wire::{HEAD_BYTES, Head};
 use prost::Message;
+use raft::state::record::MemberRecord;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use super::{
@@ -291,6 +292,19 @@ pub fn dial_address(address: SocketAddr) -> SocketAddr {
 pub fn is_closed(address: SocketAddr) -> bool {
     std::net::TcpStream::connect_timeout(&dial_address(address), Duration::from_secs(1))
         .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Whether a member is running, and has its recorded key or a certificate that `identity` trusts. Blocks.
+pub fn is_running(member: &MemberRecord, identity: Option<&Identity>) -> bool {
+    let Some(key) = key_at(&member.address) else {
+        return false;
+    };
+    if key == member.public_key {
+        return true;
+    }
+
+    let id = NodeId(member.node_id.to_bytes());
+    identity.is_some_and(|identity| answers(identity, &member.address, id))
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use super::{CALL_BYTES_MAX, ErrorCode, RpcKind, encode, tls};
 use crate::data_dir::{DataDir, drives};
 use crate::error::{Error, Result};
 use crate::identity::{self, Ca, Identity, NodeRecord};
+use crate::recovery::phase;
 
 /// The pause between two rounds of questions.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -239,7 +240,7 @@ pub fn form(
             Decision::Found => {
                 tracing::info!("no peer belongs to a cluster: this node founds it");
                 record.cluster_name = "hamster".to_owned();
-                break identity::init(data, &record).map(|_| true);
+                break phase::init(data, &record).map(|_| true);
             }
             Decision::Wait(waits_for) => waits_for,
             Decision::Join(_) if drive_owner.is_some() => readmission_advice(data, &record, paths),

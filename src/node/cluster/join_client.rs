@@ -16,12 +16,13 @@ use raft::state::record::Member;
 
 use super::client::{Connection, Socket, dial};
 use super::join_server::{Join, Joined};
-use super::position::Position;
 use super::{ErrorCode, RpcError, RpcKind, encode, tls};
-use crate::data_dir::phase::StartHistory;
-use crate::data_dir::{DataDir, replaced};
+use crate::data_dir::DataDir;
 use crate::error::{Error, Result, note};
 use crate::identity::{Applicant, NodeRecord, Token};
+use crate::recovery::phase::StartHistory;
+use crate::recovery::position::Position;
+use crate::recovery::replaced;
 
 /// How long to wait for the token's member to start listening. Operators often start several nodes together.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 10 });
@@ -51,7 +52,7 @@ pub enum Replaces<'a> {
 }
 
 /// Joins the cluster that a token names, and stores the new identity in the data directory. `record` holds the
-/// operator's choices, as for `identity::init`.
+/// operator's choices, as for `phase::init`.
 ///
 /// # Errors
 /// The error names the next step. A retry uses the same node id and key, whatever the outcome of this attempt.

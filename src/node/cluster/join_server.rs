@@ -13,10 +13,10 @@ use prost::Message;
 use raft::state::record::{Member, MemberRecord, RecoveryRecord};
 use rcgen::{PublicKey, PublicKeyData};
 
-use super::position::{Fork, LogEntry, Position};
 use super::server::{Handler, Server};
 use super::{ErrorCode, RpcResult};
 use crate::identity::{self, Ca, Identity, NodeRecord, Token};
+use crate::recovery::position::{Fork, LogEntry, Position};
 
 /// How long the cluster may take to admit a node.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);

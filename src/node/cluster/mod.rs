@@ -15,7 +15,6 @@ pub mod forming;
 pub mod join_client;
 pub mod join_server;
 pub mod peer_pool;
-pub mod position;
 mod roster;
 mod rpc_error;
 pub mod server;

@@ -38,7 +38,7 @@ pub(super) fn init_cluster(name: &str) -> (tempfile::TempDir, Identity) {
         cluster_name: name.into(),
         ..new_node("n")
     };
-    identity::init(&DataDir::lock(dir.path()).unwrap(), &record).unwrap();
+    crate::recovery::phase::init(&DataDir::lock(dir.path()).unwrap(), &record).unwrap();
     let identity = identity::load(dir.path()).unwrap();
     (dir, identity)
 }

@@ -7,9 +7,9 @@
 //! | `drives`         | the drives that this node has; [`mirrored`]             | [`drives`]                     |
 //! | `drive-history`  | the counts of their faults                              | [`drives`]                     |
 //! | `addresses`      | the listen addresses of the running node                | here                           |
-//! | a marker         | the directory's phase, unless it is the normal one      | [`phase`]                      |
+//! | a marker         | the directory's phase, unless it is the normal one      | `recovery::phase`                 |
 //! | `generation`     | the generation that a binary needs for this directory   | here                           |
-//! | `replaced/`      | the log and store before a resynchronisation or recovery| [`replaced`]                   |
+//! | `replaced/`      | the log and store before a resynchronisation or recovery| `recovery::replaced`           |
 //! | `probe`          | a page that is overwritten to test the disk             | `engine/drives/health/`        |
 //! | `reserve`        | space that a start frees on a full disk                 | [`reserve`]                    |
 //! | `applied-keys`   | digests of the credentials that `apply` has set         | `src/cli/apply/at_start.rs`    |
@@ -17,7 +17,7 @@
 //!
 //! Segments, the Raft log and the metadata store are described in their own modules. Except for `lock`, `reserve`, the founding marker and
 //! `probe`, files are written under a temporary name and then renamed. Recovery after a crash or an accident (for
-//! `identity/` see `src/node/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/reconcile/mod.rs`):
+//! `identity/` see `src/node/identity`, for the other data `engine/segment/open.rs` and `raft/consensus/recovery/reconcile/mod.rs`):
 //!
 //! |     | found                                             | meaning                              | action                                                |
 //! |-----|---------------------------------------------------|--------------------------------------|-------------------------------------------------------|
@@ -39,10 +39,8 @@
 pub mod drives;
 pub mod files;
 pub mod mirrored;
-pub mod phase;
 pub mod record;
 pub mod remedy;
-pub mod replaced;
 pub mod reserve;
 pub mod space;
 pub mod user;

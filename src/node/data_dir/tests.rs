@@ -3,8 +3,9 @@
 
 use std::fs;
 
-use super::phase::{Phase, StartHistory};
 use super::*;
+use crate::recovery::phase::{Phase, StartHistory};
+use crate::recovery::replaced;
 
 #[test]
 fn a_locked_directory_is_refused_with_the_id_of_its_process() {

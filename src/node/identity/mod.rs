@@ -59,7 +59,6 @@ pub use token::Token;
 use zeroize::Zeroizing;
 
 use crate::data_dir::files;
-use crate::data_dir::phase::Phase;
 use crate::data_dir::record::RecordType;
 use crate::data_dir::remedy::Remedy;
 use crate::data_dir::{self, DataDir};
@@ -266,19 +265,17 @@ pub fn is_absent(data_dir: &Path) -> bool {
     matches!(identity_dir(data_dir).try_exists(), Ok(false))
 }
 
-/// Creates a one-node cluster in a data directory. Fails if the directory already holds a node.
+/// Returns the record of a new cluster's first node. Fails if the data directory already holds a node.
 ///
 /// `record` holds the operator's choices: names, addresses, labels. A capacity of 0 means the size of the file system.
-pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
+pub fn prepare_founder(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
     refuse_used(data.path())?;
     discard(&joining_dir(data.path()))?;
-    let record = NodeRecord {
+    Ok(NodeRecord {
         cluster: new_id(),
         number: 1,
         ..complete_record(record)
-    };
-    Phase::Founding.write(data.path())?;
-    create(data, record)
+    })
 }
 
 /// Creates the identity of the node that `record` describes, with a new key and a new CA. It replaces

@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::*;
 use crate::data_dir::record;
+use crate::recovery::phase::init;
 
 const FILES: [&str; 5] = [CA_CERTIFICATE, CA_KEY, NODE_CERTIFICATE, NODE_KEY, NODE];
 

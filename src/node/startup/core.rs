@@ -25,7 +25,7 @@ use crate::admin::{self, Admin};
 use crate::changes::Outlets;
 use crate::cluster::peer_pool::PeerPool;
 use crate::cluster::server::Server;
-use crate::data_dir::{LOG_DIR, METADATA_DIR, phase};
+use crate::data_dir::{LOG_DIR, METADATA_DIR};
 use crate::error::Error;
 use crate::fatal;
 use crate::health::{NodeMonitor, NodeSetup, Stage};
@@ -35,6 +35,7 @@ use crate::jobs::drives::{DriveKeeper, log_opening};
 use crate::jobs::survey::RedundancyCalculator;
 use crate::latch::Latch;
 use crate::limits::{OPENING_WAIT, REPORT_INTERVAL};
+use crate::recovery::phase;
 use crate::startup::{Launch, NodeContext, Plan, jobs};
 
 /// How long in-flight requests may take to finish once shutdown has begun.

@@ -1,14 +1,11 @@
 //! Runs a node: builds the state that its cores share, starts one executor thread per core, and shuts down in order.
 
-pub mod checks;
 pub mod core;
 pub mod drives;
 mod jobs;
 mod prepare;
-pub mod recovery;
 pub mod signals;
 mod stats;
-mod store;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,14 +33,15 @@ use crate::cluster::discovery::ClusterSecret;
 use crate::cluster::peer_pool::Handover;
 use crate::config::{Config, MAX_REPAIR_RATE, REPAIR_RATE_PER_CORE};
 use crate::data_dir::drives::{DriveSource, HistoryKeeper};
-use crate::data_dir::phase::Phase;
-use crate::data_dir::{Addresses, LOG_DIR};
+use crate::data_dir::{Addresses, DataDir, LOG_DIR};
 use crate::error::{Error, Result};
 use crate::fatal;
 use crate::health::{NodeHealth, Stage};
-use crate::identity::NodeRecord;
+use crate::identity::{self, NodeRecord};
 pub use crate::jobs::access_keys::FetchIssuerKeys;
 use crate::latch::{self, Latch, Opener};
+use crate::recovery::phase::Phase;
+use crate::recovery::store;
 use crate::telemetry::access_log::Logger;
 use crate::telemetry::metrics::StatsRegistry;
 use crate::telemetry::trace::Tracer;
@@ -407,7 +405,13 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         memory.total >> 20
     );
     let data = Arc::new(data);
-    let (kv, phase) = store::open(&data, &mut plan, memory.store)?;
+    let (kv, phase) = store::open(
+        &data,
+        &plan.identity.record,
+        &plan.config.drives,
+        memory.store,
+    )?;
+    reload_identity(&data, &mut plan.identity)?;
     let drives::OpenDrives {
         shared: drives,
         records,
@@ -442,13 +446,14 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         cores,
         on_fatal(),
     );
+    let keys = plan.identity.cluster_tls.clone();
     let group = GroupConfig {
         row_cache_bytes: memory.row_cache,
         member,
         founds,
         resyncs: phase == Phase::Resyncing,
         drives,
-        on_lost: store::on_lost(&data, plan.identity.cluster_tls.clone()),
+        on_lost: store::on_lost(&data, move || keys.identity().record.clone()),
         generation: store::generation_guard(&data),
         ..group
     };
@@ -477,6 +482,16 @@ fn open_and_serve(startup: Startup) -> Result<()> {
         writer.finish();
     }
     check_rescued(&drives)
+}
+
+/// Takes over the identity that a restoration has stored, if there was one.
+fn reload_identity(data: &DataDir, local: &mut LocalNode) -> Result<()> {
+    let stored = identity::load(data.path())?;
+    if stored.record.lineage != local.record.lineage {
+        local.record = stored.record.clone();
+        local.cluster_tls.update(|_| Ok(stored.clone()))?;
+    }
+    Ok(())
 }
 
 /// Fails if the node has ended before it could copy the records of a log segment that was removed.

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use engine::segment::Sizes;
 use s3::auth::sigv4::keys::{Credentials as Signers, Secret};
 
-use super::{checks, signals};
+use super::signals;
+use crate::checks;
 use crate::cluster::LocalNode;
 use crate::cluster::tls::ClusterKeys;
 use crate::config::credentials::Credentials;

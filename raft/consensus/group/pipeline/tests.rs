@@ -9,8 +9,9 @@ use engine::transport::link::Message;
 use futures_lite::future::poll_once;
 
 use super::*;
-use crate::consensus::group::{Fence, Peers, PendingResponse};
+use crate::consensus::group::{Peers, PendingResponse};
 use crate::consensus::proposal::Proposal;
+use crate::consensus::recovery::fence::Fence;
 use crate::consensus::types::{Vote, log_id};
 use crate::state::command::Stamp;
 

@@ -4,16 +4,12 @@
 //! The recovered cluster keeps its id, on which the master keys depend, and draws a new lineage. The former members do not know
 //! that lineage, so they and the recovered cluster refuse each other.
 
-pub mod automatic;
-mod sources;
-
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Seek;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use engine::ids::NodeId;
 use engine::io::{random_u64, unix_ms};
 use raft::AppliedState;
 use raft::consensus::snapshot;
@@ -25,17 +21,16 @@ use raft::state::read;
 use raft::state::record::{
     BackupRecord, DriveState, Member, MemberRecord, MemberState, RecoveryRecord, Totals,
 };
-use sources::Scratch;
 
-use super::checks;
+use super::sources::{self, Scratch};
 use super::store::{log_at, offline_work};
-use crate::cluster::client::{answers, key_at};
-use crate::cluster::position::{Fork, LogEntry, Position};
+use crate::checks;
 use crate::config::{IoMode, LISTEN_ADDRESS};
-use crate::data_dir::phase::Phase;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::{self, Identity, NodeRecord};
+use crate::recovery::phase::Phase;
+use crate::recovery::position::{Fork, LogEntry, Position};
 
 /// How long a node that has restored itself keeps the shards that its metadata does not name.
 const ORPHAN_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
@@ -90,7 +85,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    fn of(rows: &impl Reader) -> Result<Summary> {
+    pub(super) fn of(rows: &impl Reader) -> Result<Summary> {
         Summary::read(rows).map_err(failed)
     }
 
@@ -127,8 +122,9 @@ impl Summary {
 /// A recovery that has changed nothing yet.
 pub struct Recovery<'a> {
     data: &'a DataDir,
-    drives: &'a [PathBuf],
-    identity: Option<Identity>,
+    pub(super) drives: &'a [PathBuf],
+    /// The node's identity, if it has survived.
+    pub identity: Option<Identity>,
     survey: DriveSurvey,
     /// The directory of the new store, which is in `_scratch`.
     store: PathBuf,
@@ -150,7 +146,7 @@ pub struct Recovery<'a> {
     pub was_interrupted: bool,
 }
 
-fn failed(error: raft::Error) -> Error {
+pub(super) fn failed(error: raft::Error) -> Error {
     Error::refused(error.to_string())
 }
 
@@ -185,7 +181,7 @@ impl BackupFile {
     }
 
     /// Returns a reader of the whole file. All readers of this backup share one file offset.
-    fn rewound(&self) -> Result<snapshot::Source> {
+    pub(super) fn rewound(&self) -> Result<snapshot::Source> {
         let mut file = self
             .file
             .try_clone()
@@ -368,7 +364,7 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
-    fn survivor(&self) -> Result<Member> {
+    pub(super) fn survivor(&self) -> Result<Member> {
         let mut members = self.summary.members.iter();
         let own = members.find(|member| member.number == self.node.number());
         own.cloned().ok_or_else(|| {
@@ -423,28 +419,6 @@ impl<'a> Recovery<'a> {
             .into_values()
             .filter(|member| member.state() != MemberState::Removed)
             .collect()
-    }
-
-    /// The names of the other members that are running, and have the recorded key or a trusted certificate. Blocks.
-    pub fn running(&self) -> Vec<String> {
-        self.others()
-            .into_iter()
-            .filter(|member| self.is_running(member))
-            .map(|member| member.name)
-            .collect()
-    }
-
-    fn is_running(&self, member: &MemberRecord) -> bool {
-        let Some(key) = key_at(&member.address) else {
-            return false;
-        };
-        if key == member.public_key {
-            return true;
-        }
-        let id = NodeId(member.node_id.to_bytes());
-        self.identity
-            .as_ref()
-            .is_some_and(|identity| answers(identity, &member.address, id))
     }
 
     /// Carries the recovery out, and returns the summary of the result. After a crash, plan and run it again.

@@ -18,9 +18,9 @@
 //!
 //! The table for the log itself is in `wal/recovery.rs`.
 
-use super::applied_state::AppliedState;
-use super::types::LogId;
-use super::wal::Wal;
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::types::LogId;
+use crate::consensus::wal::Wal;
 use crate::state::kv::{Kv, Reader};
 use crate::{Error, Result};
 

@@ -14,9 +14,9 @@ use futures_lite::future;
 use openraft::storage::IOFlushed;
 
 use super::Copies;
-use crate::consensus::durability::checkpoint::{self, Checkpoint};
-use crate::consensus::durability::rebuild::next_index;
-use crate::consensus::durability::{log_error, roster};
+use crate::consensus::recovery::checkpoint::{self, Checkpoint};
+use crate::consensus::recovery::rebuild::next_index;
+use crate::consensus::recovery::{log_error, roster};
 use crate::consensus::types::LogId;
 use crate::consensus::wal::{Wal, WalConfig};
 use crate::limits::DURABILITY_INTERVAL;

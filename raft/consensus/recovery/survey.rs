@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::roster::{self, Roster};
-use crate::consensus::salvage::Findings;
+use crate::consensus::recovery::salvage::Findings;
 
 /// The roster and the copies on one drive.
 pub struct DriveMetadata {

@@ -1,6 +1,6 @@
 //! Fences a node off from Raft while its data directory may have lost a vote or a log entry.
 //!
-//! The [`freshness`](crate::consensus::freshness) table decides whether the directory can be
+//! The [`freshness`](crate::consensus::recovery::freshness) table decides whether the directory can be
 //! trusted. If the directory is stale, the process ends, and every later start is refused.
 //!
 //! A new or copied directory is *unconfirmed*: it may be stale, although nothing proves it. The
@@ -21,10 +21,10 @@ use std::time::Duration;
 
 use engine::io::{Semaphore, timeout};
 
-use super::message::{PeerState, Voters};
 use crate::consensus::applier::OnFatal;
-use crate::consensus::freshness::history::History;
-use crate::consensus::freshness::{Cause, Evidence, Verdict, judge};
+use crate::consensus::group::message::{PeerState, Voters};
+use crate::consensus::recovery::freshness::history::History;
+use crate::consensus::recovery::freshness::{Cause, Evidence, Verdict, judge};
 use crate::consensus::types::{LeaderId, LogId, Vote};
 use crate::{Error, Result};
 

@@ -15,9 +15,9 @@ use std::path::{Path, PathBuf};
 
 use raft::offline::HISTORY_FILE;
 
-use super::files::{self, Secrecy};
 use super::phase::{Phase, StartHistory};
-use super::{DataDir, LOG_DIR, METADATA_DIR};
+use crate::data_dir::files::{self, Secrecy};
+use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR};
 use crate::error::{Error, Result};
 
 /// The directory that holds the former log and store.
@@ -54,11 +54,11 @@ impl DataDir {
     /// # Errors
     /// A recovery was interrupted, or a file cannot be moved.
     pub fn prepare_start(&self) -> Result<Phase> {
-        match Phase::read(&self.path)? {
+        match Phase::read(self.path())? {
             Phase::Recovering | Phase::Restoring => Err(Error::refused(format!(
                 "a recovery of {} was interrupted: run `hamster recover --force` with the same flags \
                  as before. If the node began it by itself, give its --data-dir and --drive flags",
-                self.path.display()
+                self.path().display()
             ))),
             Phase::ResyncRequested(history) => {
                 self.set_aside(METADATA_DIR)?;
@@ -67,7 +67,7 @@ impl DataDir {
                 if history == StartHistory::Keep {
                     self.copy_history_back()?;
                 }
-                Phase::Resyncing.write(&self.path)?;
+                Phase::Resyncing.write(self.path())?;
                 Ok(Phase::Resyncing)
             }
             phase @ (Phase::Normal | Phase::Founding | Phase::Resyncing) => Ok(phase),
@@ -76,35 +76,35 @@ impl DataDir {
 
     /// Copies the history of starts from the log that was set aside, unless it is damaged too.
     fn copy_history_back(&self) -> Result<()> {
-        let old_log = self.path.join(REPLACED_DIR).join(LOG_DIR);
+        let old_log = self.path().join(REPLACED_DIR).join(LOG_DIR);
         let history = old_log.join(HISTORY_FILE);
         if !raft::offline::is_history(&history) {
             return Ok(());
         }
         let bytes = files::read(&history, Secrecy::Public)?;
-        files::replace_secret(&self.path.join(LOG_DIR).join(HISTORY_FILE), &bytes)
+        files::replace_secret(&self.path().join(LOG_DIR).join(HISTORY_FILE), &bytes)
     }
 
     /// Moves the log's or the store's directory to `replaced/`. If an earlier step has done that, deletes the newer one.
     pub fn set_aside(&self, name: &str) -> Result<()> {
-        let current = self.path.join(name);
-        let aside = self.path.join(REPLACED_DIR).join(name);
+        let current = self.path().join(name);
+        let aside = self.path().join(REPLACED_DIR).join(name);
         if aside.exists() || !current.exists() {
             return files::remove(&current);
         }
-        files::make_private_dir(&self.path.join(REPLACED_DIR))?;
+        files::make_private_dir(&self.path().join(REPLACED_DIR))?;
         files::rename(&current, &aside)
     }
 
     /// Returns the log's or the store's directory from before a resynchronisation that has not ended, or else the current one.
     pub fn before_resync(&self, name: &str) -> Result<PathBuf> {
-        let aside = self.path.join(REPLACED_DIR).join(name);
-        let phase = Phase::read(&self.path)?;
+        let aside = self.path().join(REPLACED_DIR).join(name);
+        let phase = Phase::read(self.path())?;
         let resyncs = matches!(phase, Phase::ResyncRequested(_) | Phase::Resyncing);
         if resyncs && aside.exists() {
             Ok(aside)
         } else {
-            Ok(self.path.join(name))
+            Ok(self.path().join(name))
         }
     }
 
@@ -112,20 +112,20 @@ impl DataDir {
     pub fn begin_recovery(&self, phase: Phase) -> Result<()> {
         for name in [METADATA_DIR, LOG_DIR] {
             let before = self.before_resync(name)?;
-            let current = self.path.join(name);
+            let current = self.path().join(name);
             if before != current {
                 files::remove(&current)?;
                 files::rename(&before, &current)?;
             }
         }
-        if !Phase::read(&self.path)?.is_recovery() {
-            archive(&self.path)?;
+        if !Phase::read(self.path())?.is_recovery() {
+            archive(self.path())?;
         }
-        phase.write(&self.path)
+        phase.write(self.path())
     }
 
     /// Lets the node start again.
     pub fn end_recovery(&self) -> Result<()> {
-        Phase::Normal.write(&self.path)
+        Phase::Normal.write(self.path())
     }
 }

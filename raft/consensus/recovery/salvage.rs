@@ -9,14 +9,14 @@ use std::sync::Arc;
 
 use engine::io::Spool;
 
-use super::applied_state::AppliedState;
-use super::applier::Replayer;
-use super::durability::checkpoint::{self, Checkpoint};
-use super::durability::log_error;
-use super::snapshot::{self, Source};
-use super::types::{LogId, Payload};
-use super::wal::RecordLocation;
-use super::wal::salvage::{Run, SalvagedLog};
+use super::checkpoint::{self, Checkpoint};
+use super::log_error;
+use crate::consensus::applied_state::AppliedState;
+use crate::consensus::applier::Replayer;
+use crate::consensus::snapshot::{self, Source};
+use crate::consensus::types::{LogId, Payload};
+use crate::consensus::wal::RecordLocation;
+use crate::consensus::wal::salvage::{Run, SalvagedLog};
 use crate::state::cluster::recount;
 use crate::state::command::CommandKind;
 use crate::state::kv::{Batch, Kv, Reader, Snapshot};

@@ -3,7 +3,7 @@
 //! If the log or the checkpoints are damaged too, a member sets them aside and gets the metadata from the leader again,
 //! and a single node restores it from its drives. Either keeps its shards.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use engine::drives::Disk;
@@ -14,19 +14,22 @@ use raft::state::generation::CHECK_GENERATION;
 use raft::state::kv::{DiskKv, Kv, StoreMemory, legacy};
 use raft::{GenerationGuard, OnFatal, offline};
 
-use super::Plan;
-use super::recovery::automatic;
-use crate::cluster::tls::ClusterKeys;
-use crate::data_dir::phase::{Phase, StartHistory};
-use crate::data_dir::replaced::{REPLACED_DIR, request_resync};
+use super::automatic;
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, files, record_generation};
 use crate::error::{Error, Result};
-use crate::{fatal, identity};
+use crate::fatal;
+use crate::identity::NodeRecord;
+use crate::recovery::phase::{Phase, StartHistory};
+use crate::recovery::replaced::{REPLACED_DIR, request_resync};
 
-/// Returns the store, and the phase in which the node starts. A restoration changes the identity in `plan`.
-pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc<DiskKv>, Phase)> {
+/// Returns the store, and the phase in which the node starts. A restoration changes the stored identity.
+pub fn open(
+    data: &DataDir,
+    record: &NodeRecord,
+    flags: &[PathBuf],
+    memory: StoreMemory,
+) -> Result<(Arc<DiskKv>, Phase)> {
     let mut phase = data.prepare_start()?;
-    let record = plan.identity.record.clone();
     let id = record.number().into();
     let mut opened = open_and_prepare(data, id, memory);
     let mut epoch_of_copies = None;
@@ -34,7 +37,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
         // A directory that only tests a backup has claimed no drive, whatever its flags say.
         let mut drives = data.drive_paths();
         if data.unclaimed_drives().is_empty() {
-            drives.extend_from_slice(&plan.config.drives);
+            drives.extend_from_slice(flags);
         }
         epoch_of_copies = automatic::epoch_of_copies(&drives, &record.node);
     }
@@ -47,8 +50,7 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
             )));
         }
         if epoch_of_copies.is_some()
-            && let Some(path) =
-                automatic::late_drive(data, &plan.config.drives, &record, &kv.snapshot())?
+            && let Some(path) = automatic::late_drive(data, flags, record, &kv.snapshot())?
         {
             has_late_drive = true;
             let path = path.display();
@@ -70,13 +72,10 @@ pub fn open(data: &DataDir, plan: &mut Plan, memory: StoreMemory) -> Result<(Arc
             opened = open_and_prepare(data, id, memory);
         } else if epoch_of_copies.is_some() {
             if has_late_drive {
-                automatic::take_in_late_drive(data, &plan.config.drives, damage)?;
+                automatic::take_in_late_drive(data, flags, damage)?;
             } else {
-                automatic::restore(data, &plan.config.drives, damage)?;
+                automatic::restore(data, flags, damage)?;
             }
-            let restored = identity::load(data.path())?;
-            plan.identity.record = restored.record.clone();
-            plan.identity.cluster_tls.update(|_| Ok(restored.clone()))?;
             phase = data.prepare_start()?;
             opened = open_and_prepare(data, id, memory);
         }
@@ -143,11 +142,15 @@ fn remove_legacy_store(data: &DataDir, kv: &DiskKv) -> Result<()> {
     Ok(())
 }
 
-/// Returns the handler for a running node whose store cannot be rebuilt. It ends the process.
-pub fn on_lost(data: &DataDir, keys: Arc<ClusterKeys>) -> OnFatal {
+/// Returns the handler for a running node whose store cannot be rebuilt. It ends the process. `current_record`
+/// returns the node's record.
+pub fn on_lost(
+    data: &DataDir,
+    current_record: impl Fn() -> NodeRecord + Send + Sync + 'static,
+) -> OnFatal {
     let data_dir = data.path().to_owned();
     Arc::new(move |damage: &str| {
-        let record = keys.identity().record.clone();
+        let record = current_record();
         if !record.has_peers() {
             fatal::exit(&record.remedy().advise(Error::damaged(damage)));
         }

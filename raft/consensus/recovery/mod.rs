@@ -13,8 +13,13 @@
 pub(crate) mod checker;
 pub(crate) mod checkpoint;
 pub(crate) mod copies;
+pub(crate) mod fence;
+pub(crate) mod freshness;
+pub mod offline;
 pub(crate) mod rebuild;
+pub(crate) mod reconcile;
 pub(crate) mod roster;
+pub(crate) mod salvage;
 pub(crate) mod survey;
 
 use std::io;

@@ -3,7 +3,7 @@
 //! Raft assumes that a member never forgets a vote or an acknowledged entry. A directory that was
 //! emptied, restored from a backup or copied breaks that assumption. Signs of such a directory can
 //! appear at several points while a node starts or runs, and [`judge`] evaluates each sign. The
-//! [fence](super::group::Fence) enforces the verdict.
+//! [fence](super::fence::Fence) enforces the verdict.
 //!
 //! |     | when            | evidence                                                        | verdict     |
 //! |-----|-----------------|-----------------------------------------------------------------|-------------|

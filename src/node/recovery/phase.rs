@@ -13,8 +13,10 @@ use std::path::Path;
 
 use engine::io::{self, file_identity};
 
-use super::files::{self, Secrecy};
+use crate::data_dir::DataDir;
+use crate::data_dir::files::{self, Secrecy};
 use crate::error::{Error, Result};
+use crate::identity::{self, NodeRecord};
 
 const RECOVERING: &str = "recovering";
 const RESYNC_REQUESTED: &str = "resync.begin";
@@ -122,6 +124,17 @@ impl Phase {
             Phase::Recovering | Phase::Restoring => Some(RECOVERING),
         }
     }
+}
+
+/// Creates a one-node cluster in a data directory, whose next start founds the Raft group. `record` is as for
+/// [`identity::prepare_founder`].
+///
+/// # Errors
+/// The directory already holds a node, or cannot be written.
+pub fn init(data: &DataDir, record: &NodeRecord) -> Result<NodeRecord> {
+    let record = identity::prepare_founder(data, record)?;
+    Phase::Founding.write(data.path())?;
+    identity::create(data, record)
 }
 
 /// Ends the founding or the resynchronisation once the node has joined its group. It runs on a

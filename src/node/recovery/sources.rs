@@ -9,13 +9,14 @@ use prost::Message;
 use raft::offline::{self, DriveMetadata, DriveSurvey, Findings, Sources};
 use raft::state::kv::{DiskKv, Kv, legacy};
 
-use super::{RecoveryOptions, Summary, failed};
-use crate::data_dir::phase::Phase;
-use crate::data_dir::replaced::REPLACED_DIR;
+use super::plan::failed;
+use super::store::offline_work;
+use super::{RecoveryOptions, Summary};
 use crate::data_dir::{DataDir, LOG_DIR, METADATA_DIR, drives, files};
 use crate::error::{Error, Result, note};
 use crate::identity::NodeRecord;
-use crate::startup::store::offline_work;
+use crate::recovery::phase::Phase;
+use crate::recovery::replaced::REPLACED_DIR;
 
 /// The directory in which stores are built.
 const SCRATCH_DIR: &str = "recovery.tmp";

@@ -10,12 +10,12 @@ use raft::state::read;
 use raft::state::record::DriveState;
 
 use super::{Confirmation, Recovery, RecoveryOptions, sources};
+use crate::checks;
 use crate::config::Config;
-use crate::data_dir::phase::Phase;
 use crate::data_dir::{DataDir, drives, user};
 use crate::error::{Error, Result};
 use crate::identity::{self, NodeRecord};
-use crate::startup::checks;
+use crate::recovery::phase::Phase;
 use crate::text::counted;
 
 /// Restores a data directory that holds no node, if its `--drive` flags name the drives of a single node.
